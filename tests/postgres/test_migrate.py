@@ -427,6 +427,10 @@ def test_an_application_cannot_use_up_an_embedded_database(empty: Access):
         usage = "SELECT pg_has_role(%s, 'pg_use_reserved_connections', 'USAGE')"
         assert owner.execute(usage, [f"{empty.prefix}_{Part.INGEST}"]).fetchone() == (True,)
         assert owner.execute(usage, [f"{empty.prefix}_{Part.ENQUEUE}"]).fetchone() == (False,)
+    limits = {Part.ENQUEUE: "1GB", Part.ADMIN: "-1"}
+    for part, limit in limits.items():
+        with psycopg.connect(empty.of(part)) as login:
+            assert login.execute("SHOW temp_file_limit").fetchone() == (limit,)
     with psycopg.connect(empty.of(Part.ENQUEUE), autocommit=True) as application:
         for statement in (
             "CREATE TEMP TABLE t ()",

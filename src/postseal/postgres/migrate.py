@@ -111,7 +111,7 @@ def migrate(
         if todo:
             let_migrate(connection, prefix)
             if ours_alone:
-                connection.execute(BOUND_LOGINS)
+                _bound_logins(connection, prefix)
         for migration in todo:
             _apply(connection, migration, prefix)
     finally:
@@ -133,6 +133,18 @@ BEGIN
   LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', function); END LOOP;
 END $$;
 """
+BOUND_FILES: LiteralString = "ALTER DATABASE {} SET temp_file_limit = '1GB'"
+FREE_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
+
+
+def _bound_logins(connection: psycopg.Connection[Any], prefix: str) -> None:
+    """Bound what applications' logins may use of an embedded database, and not what the service's own may."""
+    connection.execute(BOUND_LOGINS)
+    connection.execute(sql.SQL(BOUND_FILES).format(sql.Identifier(connection.info.dbname)))
+    for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
+        connection.execute(sql.SQL(FREE_FILES).format(sql.Identifier(name)))
+
+
 # Any login can take an advisory lock. Only one that may make a schema can be another migration. NULL: nobody has it.
 IS_MIGRATING: LiteralString = """
 SELECT bool_or(has_database_privilege(a.usesysid, a.datid, 'CREATE'))
