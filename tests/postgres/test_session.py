@@ -6,10 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.errors import Unavailable
 from postseal.postgres import database as database_module
 from postseal.postgres import session
 from postseal.postgres.access import Access
@@ -19,8 +22,6 @@ from until import until
 pytestmark = pytest.mark.anyio
 
 CONNECTIONS = 4
-BLACK_HOLE = "192.0.2.1"
-"""An address for documentation (RFC 5737): nothing answers there."""
 
 
 @pytest.fixture
@@ -73,6 +74,20 @@ async def test_a_dead_first_host_delays_nobody(shared_access: Access):
         conninfo = make_conninfo("", **{**parameters, **hosts, "connect_timeout": "60"})
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
+
+
+async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The pool reports only a time-out. A later connection that works clears the cause."""
+    monkeypatch.setattr(database_module, "POOL_WAIT_S", 0.1)
+    missing = make_conninfo(shared_access.owner, dbname="missing")
+    with pytest.raises(psycopg.OperationalError):
+        await connect(missing, prepare=True)
+    async with Database(missing, prepare=True) as database:
+        with capture_logs() as logs, pytest.raises(Unavailable):
+            await database.transact(pid, tenant=None)
+    assert 'database "missing" does not exist' in logs[0]["why"]
+    async with await connect(shared_access.owner, prepare=True):
+        assert session.Session.last_failure is None
 
 
 def test_a_client_that_freezes_keeps_no_locks(shared_access: Access):

@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 import psycopg
 import structlog
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg_pool import AsyncConnectionPool
+from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
 from postseal.errors import StartupError, Unavailable
@@ -201,7 +201,9 @@ class Database:
             return
         self._logged_s[name] = now_s
         advice = NEEDS_SETTING if error.sqlstate in NO_SUCH_STATEMENT else None
-        _log.warning("database_failed", error=type(error).__name__, sqlstate=error.sqlstate, kind=kind, advice=advice)
+        why = Session.last_failure if isinstance(error, PoolTimeout) else None
+        named = {"error": type(error).__name__, "sqlstate": error.sqlstate, "kind": kind, "why": why}
+        _log.warning("database_failed", **named, advice=advice)
 
     def failing(self) -> str | None:
         """Why requests of some kind fail again and again; None if all kinds work, as far as is known."""

@@ -188,5 +188,6 @@ def _make_database(home: Home) -> None:
             if not there:
                 connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(DATABASE)))
     except psycopg.Error as error:
-        line = str(error).strip().splitlines()[-1]
-        raise StartupError(f"the server refuses the password in {home.passfile} or its database: {line}") from None
+        line = str(error).partition("\n")[0]
+        why = "the server refuses the password in" if "password" in line else "the server cannot be used with"
+        raise StartupError(f"{why} {home.passfile}: {line}") from None

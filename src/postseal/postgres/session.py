@@ -47,6 +47,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     _last_way: ClassVar[Way] = ("", "", "")
     """The one that worked last in this process."""
+    last_failure: ClassVar[str | None] = None
+    """libpq's message if the latest attempt to connect failed. The pool's time-out does not include it."""
 
     @classmethod
     async def connect(cls, conninfo: str = "", **options: Any) -> Self:
@@ -55,7 +57,12 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         Raises psycopg.OperationalError.
         """
         hosts = sorted(_hosts(conninfo), key=lambda way: way[:2] != cls._last_way[:2])
-        connection = await _race([partial(cls._connect_to, host, conninfo, options) for host in hosts])
+        try:
+            connection = await _race([partial(cls._connect_to, host, conninfo, options) for host in hosts])
+        except psycopg.OperationalError as error:
+            Session.last_failure = str(error).partition("\n")[0]
+            raise
+        Session.last_failure = None
         try:
             arrays.register(connection)
             row = await (await connection.execute(SET_UP, prepare=False)).fetchone()
