@@ -171,3 +171,16 @@ def test_a_claim_waits_as_long_as_a_proxy_lets_it(
         plane.deliver("sensor")
         until(lambda: kept != [])
     assert waits[:4] == [8, 4, 2, 1]
+
+
+def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+    """The error must reach the thread's backoff. After a good round it was swallowed, and the device spun."""
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device = opened(tmp_path / "home")
+    device.sync()
+    for project in ("apollo", "zeus"):
+        device.send("heartbeat", beat(1), project=project)
+    lead(device, "http://127.0.0.1:1")
+    with pytest.raises(Unreachable):
+        connecting.sending(device._syncer, device._sent)(connecting.Ending())

@@ -63,7 +63,7 @@ class Batches:
 
     def begin_round(self) -> None:
         """Forget what was not certain in the round before."""
-        self.is_carried = False
+        self.is_carried = self.is_partial = False
         self._lost.clear()
 
     def is_held(self, project: str) -> bool:

@@ -144,6 +144,7 @@ class Syncer:
         Raises Unreachable once nothing went well for `patience_s`, and NotEnrolled.
         """
         report = SyncReport()
+        self.batches.is_partial = False  # The sync may fail before its first round.
         with self._home.conditions.watch("sending", stop), self._home.alone("syncing", stop) as alone:
             if alone:
                 self._insist(report, patience_s, stop)
