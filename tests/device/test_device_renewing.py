@@ -207,6 +207,15 @@ def test_upkeep_that_fails_stops_nothing(device: Device, monkeypatch: pytest.Mon
     assert device.status().me.credential != before
     [condition] = device.status().conditions
     assert "the device's key is not renewed yet" in condition.text
+    device.rotate_key()
+    assert device.status().conditions == []
+
+
+def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device) -> None:
+    """A wrong Date header can make a renewal due for a moment."""
+    device._home.conditions.report("renewal of the credential", "unreachable", "not renewed yet")
+    device.sync()
+    assert device.status().conditions == []
 
 
 def test_a_rotation_that_cannot_begin_leaves_nothing(

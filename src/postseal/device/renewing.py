@@ -59,6 +59,9 @@ class Renewing:
         NotEnrolled only where there is no device.
         """
         me = enrolled.read(self._store)
+        for name, is_due in (("credential", me.is_to_renew), ("key", me.rotating)):
+            if not is_due:
+                self._home.conditions.clear(f"renewal of the {name}")
         if time.monotonic() < self._again_s or not (me.rotating or me.is_to_renew):
             return
         self._again_s = time.monotonic() + AGAIN_S
@@ -86,6 +89,7 @@ class Renewing:
                 self._keys.keep(key)
                 enrolled.note_rotation(self._store, key.keyid)
             self._replace_by(key, signer, me)
+            self._home.conditions.clear("renewal of the key")
             return key.keyid
 
     def introduce_key(self) -> bool:
