@@ -26,7 +26,8 @@ def read_private(file: Path, most_bytes: int) -> bytes:
             raise NotPrivate(f"it belongs to user id {found.st_uid}: let it belong to {os.geteuid()}")
         if found.st_mode & 0o007:
             raise NotPrivate("others may read it: chmod 600 it, and change what is in it")
-        close_to_group(file)
+        if found.st_uid != 0 or found.st_gid == 0:  # The service may read root's file through its group.
+            close_to_group(file)
         return opened.read(most_bytes)
 
 

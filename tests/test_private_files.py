@@ -1,0 +1,21 @@
+"""Reading a key file leaves it usable for the service."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from postseal.private_files import read_private
+
+
+def test_a_key_of_root_stays_readable_for_its_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One command under sudo turned root:postseal 0640 into 0600, which locked the service out."""
+    file = tmp_path / "key"
+    file.write_bytes(b"key")
+    file.chmod(0o640)
+    mode = file.stat().st_mode
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fstat", lambda _: SimpleNamespace(st_mode=mode, st_uid=0, st_gid=999))
+        assert read_private(file, 10) == b"key"
+    assert file.stat().st_mode == mode
