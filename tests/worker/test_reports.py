@@ -127,3 +127,8 @@ def test_an_answer_shows_that_our_network_works():
         assert [outage.judge(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [True] * 2
         assert outage.judge(answer, "https://e.example/") == answer
         assert not outage.judge(refused, "https://a.example/").ours
+
+
+def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
+    """The count of unreachable hosts overruled the sender, so the attempt counted."""
+    assert Outage().judge(Attempted(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours

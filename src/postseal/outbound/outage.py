@@ -28,4 +28,4 @@ class Outage:
             return attempted
         if len(self._hosts) < HOSTS:
             self._hosts.add(urlsplit(url).netloc)
-        return msgspec.structs.replace(attempted, ours=len(self._hosts) >= HOSTS)
+        return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= HOSTS)
