@@ -59,15 +59,18 @@ async def test_a_worker_mends_both_ways(access: Access, database: Database, monk
 async def test_a_destination_that_cannot_be_mended_holds_up_no_other(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """Such as one that somebody has locked for long."""
+    """One destination stays locked, and the other one fails once."""
     monkeypatch.setattr(worker, "MEND_EVERY_S", 0.1)
     locked, other = make_box(access), make_box(access, "crm")
     for box in (locked, other):
         fill(access, box, 1)
         switch(access, box, disabled=True)
 
+    failed: set[int] = set()
+
     async def move(database: Database, tenant: str, stream: int) -> None:
-        if stream == locked.stream:
+        if stream == locked.stream or stream not in failed:
+            failed.add(stream)
             raise Unavailable("its lock was not had in time")
         await move_mail(database, tenant, stream)
 

@@ -11,8 +11,8 @@ Nothing here relies on the clock of this machine for what is due, leased or expi
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from types import TracebackType
 from typing import Self
@@ -255,18 +255,21 @@ class Worker:
     async def _mend(self) -> None:
         """Move what stayed held, or in its lane, because whoever switched its destination did not come to the end."""
         database = self._database
-        failed: set[tuple[str, int]] = set()
         while not self._stopping.is_set():
             await asyncio.sleep(MEND_EVERY_S * (1 - self._chance() / 2))
-            try:
-                found = await database.transact(lambda c: misplaced(c, limit=MENDED_STREAMS), tenant=None)
-                # Those that failed come last, so that a destination that somebody has locked holds up no other.
-                for place in sorted(found, key=failed.__contains__):
-                    failed.add(place)
-                    await move_mail(database, *place)
-                    failed.remove(place)
-            except Exception as fault:  # noqa: BLE001 - as in _next_turn
-                _report("not_mended", fault)
+            with _reporting("not_mended"):
+                for place in await database.transact(lambda c: misplaced(c, limit=MENDED_STREAMS), tenant=None):
+                    with _reporting("not_mended"):
+                        await move_mail(database, *place)
+
+
+@contextmanager
+def _reporting(event: str) -> Generator[None]:
+    """Log an error of the block and continue after it."""
+    try:
+        yield
+    except Exception as fault:  # noqa: BLE001 - the worker outlives any failure of the database
+        _report(event, fault)
 
 
 def _report(event: str, fault: Exception) -> None:
