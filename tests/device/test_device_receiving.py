@@ -12,7 +12,7 @@ from plane import BOOT_ID, Opened, Plane, beat
 from fleet import as_owner
 from postseal.admin import signing_keys
 from postseal.admin.actor import Actor
-from postseal.device import Device, HomeUnusable, Received, Reject, Unreachable, receiving, trust
+from postseal.device import Device, HomeUnusable, NotEnrolled, Received, Reject, Unreachable, receiving, trust
 from postseal.device.calls import Answer, Calls
 from postseal.envelope import ed25519
 from postseal.outbound import marks
@@ -280,3 +280,13 @@ def test_a_handler_may_send(plane: Plane, device: Device) -> None:
     plane.deliver("sensor")
     assert device.receive(lambda _event: device.send("heartbeat", beat(1))).handled == 1
     assert device.sync().acknowledged == 1
+
+
+def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device: Device) -> None:
+    """One claim with the greatest number stopped the device from receiving for ever."""
+    assert not device._down.post("/v1/deliveries/claim", {"number": 2**53 - 1}).problem
+    plane.deliver("sensor")
+    with pytest.raises(NotEnrolled, match="rotate-key"):
+        device.receive(print)
+    device.rotate_key()
+    assert device.receive(print).handled == 1

@@ -29,6 +29,7 @@ from postseal.device.home import Home
 from postseal.device.renewing import Renewing
 from postseal.device.store import Store, retry_repaired
 from postseal.envelope import dsse, ed25519, v1
+from postseal.envelope.canonical import MAX_INTEGER
 from postseal.errors import NotCarried, NotEnrolled, Refused
 from postseal.outcomes import Reason
 
@@ -165,10 +166,13 @@ class Receiver:
 
     def _ask_for_claims(self, wait_s: int) -> Answer:
         """The number only has to grow: where this clock was set back, the service tells the greatest."""
-        self._number = max(self._number + 1, time.time_ns() // 1_000_000)
+        self._number = max(self._number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
         document = {"limit": self._most, "number": self._number, "wait": wait_s}
         answer = self._signed("/v1/deliveries/claim", document, wait_s)
         if answer.problem and answer.reason == Reason.CLAIM_REPEATED:
+            if answer.problem.highest == MAX_INTEGER:
+                advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
+                raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=answer.reason)
             self._number = document["number"] = answer.problem.highest + 1
             answer = self._signed("/v1/deliveries/claim", document, wait_s)
         return answer

@@ -133,11 +133,11 @@ class Pulling:
         """How many claims wait for something to be due."""
         return self._taken.total()
 
-    async def require_new(self, caller: VerifiedIdentity, number: int) -> None:
-        """Let a claim with this number come once. Raises ClaimRepeated and Unavailable."""
+    async def require_new(self, caller: VerifiedIdentity, keyid: str, number: int) -> None:
+        """Let a claim with this key and number come once. Raises ClaimRepeated and Unavailable."""
         device = caller.device or ""
         highest = await self._database.transact(
-            lambda connection: count_up(connection, tenant=caller.tenant, device=device, number=number),
+            lambda connection: count_up(connection, tenant=caller.tenant, device=device, keyid=keyid, number=number),
             tenant=caller.tenant,
         )
         if highest is not None:

@@ -20,15 +20,17 @@ async def read_pulled(connection: Connection, *, tenant: str, device: str, proje
 
 
 COUNT_UP: LiteralString = """
-INSERT INTO claim_numbers AS c (tenant, device, number) VALUES (%(tenant)s, %(device)s, %(number)s)
-ON CONFLICT (tenant, device) DO UPDATE SET number = excluded.number WHERE c.number < excluded.number
+INSERT INTO claim_numbers AS c (tenant, device, keyid, number) VALUES (%(tenant)s, %(device)s, %(keyid)s, %(number)s)
+ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE c.number < excluded.number
 """
-LAST: LiteralString = "SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s"
+LAST: LiteralString = """
+SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
+"""
 
 
-async def count_up(connection: Connection, *, tenant: str, device: str, number: int) -> int | None:
-    """Keep the number of a device's claim if it is the greatest. Otherwise return the greatest."""
-    parameters = {"tenant": tenant, "device": device, "number": number}
+async def count_up(connection: Connection, *, tenant: str, device: str, keyid: str, number: int) -> int | None:
+    """Keep the number of a device's claim if it is the greatest of its key. Otherwise return the greatest."""
+    parameters = {"tenant": tenant, "device": device, "keyid": keyid, "number": number}
     if (await connection.execute(COUNT_UP, parameters)).rowcount == 1:
         return None
     row = await (await connection.execute(LAST, parameters)).fetchone()

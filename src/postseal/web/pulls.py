@@ -126,7 +126,7 @@ class PullCalls:
 
     async def claim(self, asked: Asked[Nothing, Claim]) -> ClaimedDeliveries:
         """Lease a device's due deliveries; with `wait` it comes empty only after so many seconds."""
-        await self._pulling.require_new(asked.caller, asked.body.number)
+        await self._pulling.require_new(asked.caller, asked.signer, asked.body.number)
         leases = await self._pulling.claim(asked.caller, most=asked.body.limit, wait_s=asked.body.wait)
         # Whose credential was revoked while it waited gets nothing more.
         await self._door.identify(asked.peer, asked.credential)

@@ -23,12 +23,14 @@ CREATE TABLE keysets (
     version bigint NOT NULL CHECK (version BETWEEN 1 AND 9007199254740991)
 );
 
--- The greatest number that a claim of the device had. A claim with a smaller one is a recording that somebody replays.
+-- The greatest number that a claim signed by this key had. A claim with a smaller number is a replay.
+-- Each key counts for itself, so a new key helps a device whose numbers were used up.
 CREATE TABLE claim_numbers (
     tenant text COLLATE "C" NOT NULL,
     device text COLLATE "C" NOT NULL,
+    keyid  text COLLATE "C" NOT NULL,
     number bigint NOT NULL,
-    PRIMARY KEY (tenant, device)
+    PRIMARY KEY (tenant, device, keyid)
 ) WITH (fillfactor = 50);
 
 GRANT SELECT, INSERT, UPDATE (last_at, kept_until) ON key_uses TO {prefix}_ingest;
