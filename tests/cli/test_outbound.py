@@ -563,3 +563,18 @@ def test_logins(outbound: Cli, access: Access) -> None:
         ("login.allow", {"login": "billing", "projects": ["zeus"]}),
         ("login.disallow", {"login": "billing"}),
     ]
+
+
+@pytest.mark.parametrize(
+    ("words", "change"),
+    [
+        ("intent cancel", "deliveries.cancel_intents"),
+        ("delivery cancel --all", "deliveries.cancel_all"),
+        ("dead-letter dismiss --all", "dead_letters.dismiss_all"),
+        ("dead-letter redrive --all", "dead_letters.redrive_all"),
+    ],
+)
+def test_no_bulk_change_runs_unasked(outbound: Cli, monkeypatch: pytest.MonkeyPatch, words: str, change: str) -> None:
+    """A count of 0 skipped the question, and the change then hit rows that had arrived meanwhile."""
+    monkeypatch.setattr(f"postseal.admin.{change}", lambda *_, **__: pytest.fail("the change ran"))
+    assert outbound(*words.split()).text.startswith("0 ")

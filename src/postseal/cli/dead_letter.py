@@ -19,7 +19,7 @@ from postseal.cli.arguments import (
     one_of,
 )
 from postseal.cli.command import Session, command
-from postseal.cli.failures import confirm
+from postseal.cli.failures import is_confirmed
 from postseal.cli.output import at_least, print_json, print_table, record
 from postseal.postgres.database import Connection, Part
 from postseal.postgres.dead_letters import MAX_PAGE_ROWS, DeadFilter, DeadLetter, Position
@@ -100,10 +100,10 @@ def redrive(
     if one := one_of(tenant, project, delivery, everything=everything, is_filtered=wanted != DeadFilter()):
         session.transact(lambda connection: dead_letters.redrive(connection, session.actor, *one, budget=attempts))
         number = 1
+    elif not (yes or _is_confirmed(session, "Redrive", tenant, project, wanted)):
+        number = 0
     else:
         scope = scope_of(tenant, project)
-        if not yes:
-            _confirm(session, "Redrive", tenant, project, wanted)
         number = session.run(
             Part.ADMIN,
             lambda database: dead_letters.redrive_all(database, session.actor, scope, wanted, budget=attempts),
@@ -133,10 +133,10 @@ def dismiss(
     if one := one_of(tenant, project, delivery, everything=everything, is_filtered=wanted != DeadFilter()):
         session.transact(lambda connection: dead_letters.dismiss(connection, session.actor, *one))
         number = 1
+    elif not (yes or _is_confirmed(session, "Dismiss", tenant, project, wanted)):
+        number = 0
     else:
         scope = scope_of(tenant, project)
-        if not yes:
-            _confirm(session, "Dismiss", tenant, project, wanted)
         number = session.run(
             Part.ADMIN, lambda database: dead_letters.dismiss_all(database, session.actor, scope, wanted)
         )
@@ -146,7 +146,7 @@ def dismiss(
         echo(f"{number} dismissed")
 
 
-def _confirm(session: Session, verb: str, tenant: str | None, project: str | None, wanted: DeadFilter) -> None:
+def _is_confirmed(session: Session, verb: str, tenant: str | None, project: str | None, wanted: DeadFilter) -> bool:
     scope = scope_of(tenant, project)
-    if count := session.transact(lambda connection: dead_letters.count(connection, scope, wanted)):
-        confirm(f"{verb} {at_least(count, MAX_COUNTED)} dead letters?")
+    count = session.transact(lambda connection: dead_letters.count(connection, scope, wanted))
+    return is_confirmed(count, f"{verb} {at_least(count, MAX_COUNTED)} dead letters?")

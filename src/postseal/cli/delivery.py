@@ -22,7 +22,7 @@ from postseal.cli.arguments import (
     one_of,
 )
 from postseal.cli.command import Session, command
-from postseal.cli.failures import confirm, fail
+from postseal.cli.failures import fail, is_confirmed
 from postseal.cli.output import at_least, print_json, print_record, print_table, record
 from postseal.outbound.wishes import Sealed, Unsealed, Wish
 from postseal.postgres.database import Database, Part
@@ -195,9 +195,14 @@ def cancel(
             echo(f"delivery {delivery} will not be sent")
         return
     scope = scope_of(tenant, project, destination)
-    if not yes and (count := session.transact(lambda c: deliveries.count_pending(c, scope, code=code))):
-        confirm(f"Cancel {at_least(count, MAX_COUNTED)} deliveries?")
-    number = session.run(Part.ADMIN, lambda database: deliveries.cancel_all(database, session.actor, scope, code=code))
+    if not yes:
+        count = session.transact(lambda connection: deliveries.count_pending(connection, scope, code=code))
+        yes = is_confirmed(count, f"Cancel {at_least(count, MAX_COUNTED)} deliveries?")
+    number = 0
+    if yes:
+        number = session.run(
+            Part.ADMIN, lambda database: deliveries.cancel_all(database, session.actor, scope, code=code)
+        )
     if session.as_json:
         print_json({"cancelled": number})
     else:

@@ -46,6 +46,13 @@ def confirm(question: str) -> None:
         fail("nothing was changed: answer y, or add --yes")
 
 
+def is_confirmed(count: int, question: str) -> bool:
+    """Ask before a bulk change of `count` rows. False for none: rows that arrive meanwhile must not change unasked."""
+    if count:
+        confirm(question)
+    return count > 0
+
+
 def fail(line: str) -> NoReturn:
     """End the command with one line on stderr."""
     say(line)

@@ -7,7 +7,7 @@ from typer import Option, Typer, echo
 from postseal.admin import deliveries
 from postseal.cli.arguments import OfDestination, SomeProject, SomeTenant, WithCode, Yes
 from postseal.cli.command import Session, command
-from postseal.cli.failures import confirm
+from postseal.cli.failures import is_confirmed
 from postseal.cli.output import print_json, print_table, record
 from postseal.postgres.database import Part
 from postseal.postgres.destinations import scope_of
@@ -53,11 +53,13 @@ def cancel(
     scope = scope_of(tenant, project, destination)
     if not yes:
         counted = session.transact(lambda connection: deliveries.count_intents(connection, scope, code=code))
-        if counted:
-            confirm(f"Remove {sum(number for _, _, number in counted)} intents?")
-    number = session.run(
-        Part.ADMIN, lambda database: deliveries.cancel_intents(database, session.actor, scope, code=code)
-    )
+        count = sum(number for _, _, number in counted)
+        yes = is_confirmed(count, f"Remove {count} intents?")
+    number = 0
+    if yes:
+        number = session.run(
+            Part.ADMIN, lambda database: deliveries.cancel_intents(database, session.actor, scope, code=code)
+        )
     if session.as_json:
         print_json({"cancelled": number})
     else:
