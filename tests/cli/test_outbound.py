@@ -578,3 +578,13 @@ def test_no_bulk_change_runs_unasked(outbound: Cli, monkeypatch: pytest.MonkeyPa
     """A count of 0 skipped the question, and the change then hit rows that had arrived meanwhile."""
     monkeypatch.setattr(f"postseal.admin.{change}", lambda *_, **__: pytest.fail("the change ran"))
     assert outbound(*words.split()).text.startswith("0 ")
+
+
+def test_a_deletion_leaves_senders_no_time_to_add_more(outbound: Cli, access: Access, destination: Destination) -> None:
+    """The last deliveries and the destination end in one transaction. Otherwise a busy sender keeps it alive."""
+    enqueued(outbound, "--data", data())
+    assert outbound("destination", "delete", "acme", "apollo", "orders", "--yes").code == 0
+    with as_owner(access) as owner:
+        query = "SELECT xid::text FROM audit_events WHERE action IN ('delivery.cancel', 'destination.delete')"
+        [cancelled, deleted] = owner.execute(query).fetchall()
+    assert cancelled == deleted

@@ -229,7 +229,8 @@ async def delete(database: Database, actor: Actor, tenant: str, project: str, de
             await actor.acted(connection, "delivery.cancel", **names, deliveries=ended.changed)
         if dismissed:
             await actor.acted(connection, "dead-letter.dismiss", **names, dismissed=dismissed)
-        if intents or ended.changed or dismissed:
+        # Waiting for an empty step would never end beside a busy sender.
+        if max(intents, ended.changed) >= pending.MAX_STEP_ROWS or dismissed >= dead_letters.MAX_CHANGED:
             return False
         await destinations.delete(connection, tenant, found.stream)
         await actor.acted(connection, "destination.delete", **names)
