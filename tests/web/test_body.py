@@ -15,6 +15,7 @@ from fleet import enrol
 from postseal.postgres.access import Access
 from postseal.settings import Settings
 from postseal.web.body import HeldBytes
+from until import until
 
 DEADLINE_S = 0.5
 PATIENT_DEADLINE_S = 3.0
@@ -229,6 +230,19 @@ def test_refused_bodies_leave_the_memory_at_once(site: Site) -> None:
                 assert b'"reason":' in site.ask(post_batch(credential, HALF)).body
             after_bytes, _ = tracemalloc.get_traced_memory()
             assert after_bytes - before_bytes < len(HALF)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+
+
+def test_bodies_that_were_never_read_leave_the_memory_at_once(site: Site) -> None:
+    """Requests that were refused by their head grew a process by 300 MB."""
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for _ in range(30):
+            assert site.ask(request("POST", "/v1/projects/apollo/deliveries", bytes(200_000))).status == 401
+        until(lambda: tracemalloc.get_traced_memory()[0] < 1_500_000, within_s=10)
     finally:
         tracemalloc.stop()
         gc.enable()

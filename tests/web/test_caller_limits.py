@@ -1,5 +1,6 @@
 """What a known caller may ask for, by what it costs, and which refusals leave an audit event."""
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -102,3 +103,12 @@ def test_refused_deliveries_of_a_batch_are_audited(mailer: Mailer) -> None:
     wanted = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
     assert mailer.post(DELIVERIES, {"deliveries": wanted}).status == 200
     until(lambda: audited(mailer) == [("request", "not_found", 1), ("request", "not_found", 2)])
+
+
+def test_a_limited_caller_cannot_retry_in_a_tight_loop(mailer: Mailer) -> None:
+    """Immediate refusals let eight such callers take most of the process."""
+    credential = mailer.credential("consumer")
+    until(lambda: mailer.read(CALLS["consumer"], credential=credential).status == 429)
+    began_s = time.monotonic()
+    assert mailer.read(CALLS["consumer"], credential=credential).status == 429
+    assert time.monotonic() - began_s > 0.09

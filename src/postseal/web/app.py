@@ -9,6 +9,7 @@ one names nothing.
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 
 from starlette.exceptions import HTTPException
 from starlette.routing import Route, Router
@@ -31,6 +32,9 @@ from postseal.web.surface import all_calls
 
 LEAVING_PERMITS = 50
 """What a caller pays for leaving: a connection to the database that is cut has to be made anew."""
+
+LIMITED_DELAY_S = 0.1
+"""Longest delay of an answer 429. It keeps clients that retry at once from using the process for refusals."""
 
 PART_BYTES = 64 * 1024
 """Of an answer that is written before its client has read more of it."""
@@ -67,7 +71,10 @@ class App:
             answer = self._problem(scope, error)
             # A frame that has raised a local variable holds itself, and the request's body, until the collector comes.
             error.__traceback__ = error.__context__ = None
-            await answers.send_answer(send, answer)
+            with suppress(asyncio.CancelledError):  # The client has left, or the process stops.
+                if isinstance(error, RateLimited):
+                    await asyncio.sleep(min(error.quota.retry_after_s, LIMITED_DELAY_S))
+                await answers.send_answer(send, answer)
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
         exact = self._exact.get(scope["raw_path"])

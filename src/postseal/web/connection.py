@@ -153,6 +153,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._disarm_deadline()
         self.resume_writing()
         self._lingering.lost()
+        self._drop_bodies()
         answering = self._answering
         if answering is not None and not answering.response_complete:
             answering.disconnected = True
@@ -160,6 +161,18 @@ class BoundedHttp(HttpToolsProtocol):
             state[CLIENT_LEFT] = True
             if work := state.get(WORK):
                 work.cancel()
+
+    def on_response_complete(self) -> None:
+        """Free the unread body of a request that was refused early."""
+        if self.transport.is_closing():
+            self._drop_bodies()
+        super().on_response_complete()
+
+    def _drop_bodies(self) -> None:
+        # Requests and their connection refer to each other, so only the rare garbage collection would free the bodies.
+        for cycle in (self._answering, *(waiting for waiting, _ in self.pipeline)):
+            if cycle is not None:
+                cycle.body = bytearray()
 
     def data_received(self, data: bytes) -> None:
         """Feed the parser, and refuse what it refuses."""
