@@ -1,13 +1,19 @@
 """The audit of limited callers, off the request path."""
 
+import asyncio
+
 import pytest
 
 from fleet import Device, as_owner
 from postseal.correlation import text
 from postseal.door import RateLimited
+from postseal.inbound.commit import Committer
+from postseal.inbound.judging import AuditOnly
+from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.service import running_service
 from postseal.settings import Settings
+from postseal.verdicts import Refusal
 
 pytestmark = pytest.mark.anyio
 
@@ -27,3 +33,37 @@ async def test_what_was_counted_is_committed_when_the_service_stops(access: Acce
         ).fetchall()
     assert [count for count, _ in rows] == [1, 7]
     assert str(rows[0][1]) == text(limited[0].correlation_id)
+
+
+def count_audited(access: Access, reason: Reason) -> int:
+    """How many refusals the trail has for a reason."""
+    with as_owner(access) as owner:
+        return sum(
+            n for (n,) in owner.execute("SELECT occurrences FROM audit_events WHERE reason = %s", [reason.value])
+        )
+
+
+async def test_refusals_of_the_adapter_are_audited_beyond_the_limit(access: Access, device: Device):
+    """A caller could hide its refusals by using up its permits first."""
+    async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
+        for _ in range(105):
+            await service.inbox.refuse(device.inbound(b""), Reason.BODY_TOO_LARGE, "")
+    assert count_audited(access, Reason.BODY_TOO_LARGE) == 105
+
+
+async def test_an_audit_event_that_failed_is_tried_again(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """A full commit queue dropped the event."""
+    failed = asyncio.Event()
+
+    async def fail(_self: Committer, entry: AuditOnly) -> Refusal:
+        failed.set()
+        return Refusal(Reason.UNAVAILABLE, entry.correlation_id, "")
+
+    async with running_service(Settings(), access) as service:
+        with monkeypatch.context() as patched:
+            patched.setattr(Committer, "audit", fail)
+            service.inbox.refusals.count(device.inbound(b"").caller, Reason.NOT_FOUND, bytes(16), action="request")
+            await failed.wait()
+    assert count_audited(access, Reason.NOT_FOUND) == 1

@@ -112,3 +112,13 @@ def test_a_limited_caller_cannot_retry_in_a_tight_loop(mailer: Mailer) -> None:
     began_s = time.monotonic()
     assert mailer.read(CALLS["consumer"], credential=credential).status == 429
     assert time.monotonic() - began_s > 0.09
+
+
+def test_a_refusal_is_audited_in_the_callers_project(mailer: Mailer) -> None:
+    """The operator of that project must see it. Other names in the path are unverified text."""
+    assert mailer.send(delivery("nowhere")).status == 404
+    assert mailer.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
+    until(lambda: len(audited(mailer)) == 2)
+    with as_owner(mailer.site.access) as owner:
+        query = "SELECT project FROM audit_events WHERE tenant = %s AND outcome = 'refused' ORDER BY id"
+        assert owner.execute(query, [mailer.tenant]).fetchall() == [("apollo",), (None,)]

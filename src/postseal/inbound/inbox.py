@@ -141,11 +141,12 @@ class Inbox:
         return [verdicts[place] for place in places]
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:
-        """What the adapter refused before `receive()`, audited if its caller is within the sync limit."""
+        """Audit a refusal of the adapter. Beyond the sync limit, refusals share an audit event."""
         self.require_room()
-        # Over the limit nothing is counted either: the caller is told the adapter's reason, not `sync_rate_limited`.
         if not self._sync.take(caller_key(inbound.caller)).granted:
-            return Refusal(reason, new_correlation_id(), detail)
+            refusal = Refusal(reason, new_correlation_id(), detail)
+            self.refusals.count(inbound.caller, reason, refusal.correlation_id, action=ENVELOPE)
+            return refusal
         entry = _undecodable(inbound.caller, inbound.body, Refused(reason, detail))
         return await self._committer.audit(entry)
 

@@ -1,12 +1,13 @@
 """The audit of refusals that are not committed before they are answered (protocol section 6).
 
 A row for each refusal would let a refused caller make work. So the first refusal of a caller for one reason is audited
-by itself, and all further ones within 60 seconds as one event with their number. A crash loses at most that number.
+by itself, and all further ones within 60 seconds as one event with their number.
+
+An event that the database does not take is tried again 60 seconds later. A crash loses the events not yet committed.
 """
 
 import asyncio
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 
 import structlog
 from structlog.typing import FilteringBoundLogger
@@ -17,63 +18,86 @@ from postseal.identity.verified import VerifiedIdentity
 from postseal.inbound.commit import Committer
 from postseal.inbound.judging import AuditOnly
 from postseal.outcomes import Reason
-from postseal.verdicts import Refusal
 
 WINDOW_S = 60.0
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
-@dataclass(slots=True)
-class _Window:
-    """The refusals of one caller for one reason since the first one."""
+@dataclass(frozen=True, slots=True)
+class _Subject:
+    """The fields that refusals must have in common to share an audit event."""
 
-    caller: VerifiedIdentity
+    caller: VerifiedIdentity = field(compare=False)
+    caller_key: str
     reason: Reason
     action: str
-    further: int = 0
+    project: str | None
 
 
 class RefusalAudit:
-    """Counts refusals by caller, reason and action."""
+    """Counts refusals by caller, reason, action and project."""
 
     def __init__(self, committer: Committer) -> None:
         self._committer = committer
-        self._windows: dict[tuple[str, Reason, str], _Window] = {}
-        self._commits: set[asyncio.Task[Refusal]] = set()
+        self._unaudited: dict[_Subject, int] = {}
+        self._commits: set[asyncio.Task[None]] = set()
+        self._is_closed = False
 
-    def count(self, caller: VerifiedIdentity, reason: Reason, correlation_id: bytes, *, action: str) -> None:
-        """Note one refusal of `caller`, who is told `correlation_id`. `unavailable` is none: it has no audit event."""
+    def count(
+        self,
+        caller: VerifiedIdentity,
+        reason: Reason,
+        correlation_id: bytes,
+        *,
+        action: str,
+        project: str | None = None,
+    ) -> None:
+        """Note one refusal, unless it is `unavailable`. `project` is recorded only if it is one of the caller's."""
         if reason is Reason.UNAVAILABLE:
             return
-        key = (caller_key(caller), reason, action)
-        window = self._windows.get(key)
-        if window is not None:
-            window.further += 1
-            return
-        window = self._windows[key] = _Window(caller, reason, action)
-        self._audit(window, 1, correlation_id)
-        asyncio.get_running_loop().call_later(WINDOW_S, self._close_window, key)
+        subject = _Subject(caller, caller_key(caller), reason, action, project if project in caller.projects else None)
+        if subject in self._unaudited:
+            self._add(subject, 1)
+        else:
+            self._add(subject, 0)
+            self._audit(subject, 1, correlation_id)
 
     async def close(self) -> None:
         """Close every window now; returns when their audit events are committed, or lost."""
-        for key in list(self._windows):
-            self._close_window(key)
+        self._is_closed = True
+        for subject in list(self._unaudited):
+            self._close_window(subject)
         if self._commits:
             await asyncio.wait(self._commits)
 
-    def _close_window(self, key: tuple[str, Reason, str]) -> None:
-        window = self._windows.pop(key, None)
-        if window is not None and window.further:
-            self._audit(window, window.further, new_correlation_id())
+    def _add(self, subject: _Subject, occurrences: int) -> None:
+        """Add refusals to the subject's window, and open the window if necessary."""
+        if subject not in self._unaudited:
+            asyncio.get_running_loop().call_later(WINDOW_S, self._close_window, subject)
+        self._unaudited[subject] = self._unaudited.get(subject, 0) + occurrences
 
-    def _audit(self, window: _Window, occurrences: int, correlation_id: bytes) -> None:
-        entry = AuditOnly(window.caller, window.reason, correlation_id, occurrences=occurrences, action=window.action)
-        task = asyncio.create_task(self._committer.audit(entry))
+    def _close_window(self, subject: _Subject) -> None:
+        if occurrences := self._unaudited.pop(subject, 0):
+            self._audit(subject, occurrences, new_correlation_id())
+
+    def _audit(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
+        task = asyncio.create_task(self._commit(subject, occurrences, correlation_id))
         self._commits.add(task)
-        task.add_done_callback(partial(self._audited, window.reason))
+        task.add_done_callback(self._commits.discard)
 
-    def _audited(self, reason: Reason, task: asyncio.Task[Refusal]) -> None:
-        self._commits.discard(task)
-        if not task.cancelled() and task.result().reason is Reason.UNAVAILABLE:
-            _log.warning("audit_lost", reason=reason.value)
+    async def _commit(self, subject: _Subject, occurrences: int, correlation_id: bytes) -> None:
+        entry = AuditOnly(
+            subject.caller,
+            subject.reason,
+            correlation_id,
+            subject.project,
+            occurrences=occurrences,
+            action=subject.action,
+        )
+        if (await self._committer.audit(entry)).reason is not Reason.UNAVAILABLE:
+            return
+        if self._is_closed:
+            _log.warning("audit_lost", reason=subject.reason.value)
+        else:
+            self._add(subject, occurrences)

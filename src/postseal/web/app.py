@@ -106,8 +106,10 @@ class App:
         head = read_head(scope, self._proxies)
         refusal = Refusal(refused.reason, correlation_id, refused.detail)
         caller = scope["state"].get(CALLER) or self._door.peek(head.credential)
-        is_audited = isinstance(error, RateLimited) and error.audited
-        (self.refusals.note if is_audited else self.refusals.audit)(refusal, caller, head.peer)
+        if isinstance(error, RateLimited) and error.audited:
+            self.refusals.note(refusal, caller, head.peer)
+        else:
+            self.refusals.audit(refusal, caller, head.peer, scope.get("path_params", {}).get("project"))
         return answers.of_refused(refused, correlation_id, *headers)
 
 

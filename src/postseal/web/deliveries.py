@@ -228,7 +228,7 @@ class DeliveryCalls:
         if isinstance(result, Sealed):
             return _sealed(result, _status(result))
         refusal = Refusal(result.reason, new_correlation_id(), result.detail)
-        self._refusals.audit(refusal, asked.caller, asked.peer)
+        self._refusals.audit(refusal, asked.caller, asked.peer, asked.path["project"])
         return answers.problem(refusal)
 
 

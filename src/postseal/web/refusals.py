@@ -36,10 +36,10 @@ class Refusals:
         self._audit = audit
         self._in_this_second: dict[Reason, int] = {}
 
-    def audit(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str) -> None:
+    def audit(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None) -> None:
         """Note a refusal that has no audit event yet; a `caller` who is known gets one."""
         if caller is not None:
-            self._audit.count(caller, refusal.reason, refusal.correlation_id, action=REQUEST)
+            self._audit.count(caller, refusal.reason, refusal.correlation_id, action=REQUEST, project=project)
         self.note(refusal, caller, peer)
 
     def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str) -> None:
