@@ -67,6 +67,10 @@ async def recover(
     tells what was released (`lease.release`).
     Raises psycopg.Error, and Unavailable: then some of it may be done, and the same call does the rest.
     """
+    if writes and skip:
+        # Only the administrators' role may write this event. It comes first, so that no skip is without one.
+        async with Database(reading, prepare=False, size=1) as admin:
+            await admin.transact(lambda connection: actor.acted_on_platform(connection, "recover.skip"), tenant=None)
     if writes:
         await delivery.transact(begin_timeline if skip else notice_return, tenant=None)
     async with await connect(reading, prepare=False) as connection:

@@ -588,3 +588,29 @@ def test_a_deletion_leaves_senders_no_time_to_add_more(outbound: Cli, access: Ac
         query = "SELECT xid::text FROM audit_events WHERE action IN ('delivery.cancel', 'destination.delete')"
         [cancelled, deleted] = owner.execute(query).fetchall()
     assert cancelled == deleted
+
+
+@pytest.mark.parametrize("words", ["destination enable acme apollo orders", "delivery send-now --all"])
+def test_the_end_of_a_pause_is_audited(outbound: Cli, access: Access, destination: Destination, words: str) -> None:
+    """The command changes nothing else here."""
+    enqueued(outbound, "--data", data())
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destination_health SET paused_until = now() + interval '1 hour'")
+    assert outbound(*words.split()).code == 0
+    assert ".".join(words.split()[:2]) in dict(acts(access))
+
+
+def test_a_skip_of_all_destinations_is_audited(outbound: Cli, access: Access) -> None:
+    """The skip concerns all tenants, so its event is in the platform's trail."""
+    assert outbound("recover", "--skip").code == 0
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'recover.skip'").rowcount == 1
+
+
+def test_a_new_url_ends_the_wait_for_a_retry(outbound: Cli, access: Access, destination: Destination) -> None:
+    """The backoff belongs to the old URL."""
+    enqueued(outbound, "--data", data())
+    destination.queued(1, "stage = 'retry', attempt = 20, due_at = now() + interval '1 hour'")
+    assert outbound("destination", "change", "acme", "apollo", "orders", "--url", f"{URL}new").code == 0
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM queue WHERE due_at <= now()").rowcount == 1

@@ -268,7 +268,7 @@ async def _change_all(
 
     async def step(connection: Connection, at: Pending, after: int) -> Step:
         done = await change(connection, at.tenant, at.stream, after=after, through=at.highest, code=code)
-        if done.changed:
+        if done.changed or done.has_resumed:
             detail = {"destination": at.destination, "code": code, "deliveries": done.changed}
             await actor.acted(connection, action, tenant=at.tenant, project=at.project, **detail)
         return done

@@ -152,6 +152,8 @@ async def change(
 ) -> Destination:
     """Give a destination another address, other room, or both; what is None stays, and so do secrets and mail.
 
+    A new URL ends the pause and makes up to 1,000 retries due. The others follow when the destination has recovered.
+
     AdminError: nothing to change, no such destination, an address that nothing may be pushed to, or one for a
     destination that is pulled from.
     """
@@ -164,7 +166,7 @@ async def change(
         _require_pushed(found)
     await destinations.change(connection, tenant, found.stream, url=url, max_pending=max_pending)
     if url is not None:
-        await destinations.resume(connection, tenant, found.stream)
+        await pending.send_now(connection, tenant, found.stream, through=found.highest)
     changed = replace(found, url=url or found.url, max_pending=max_pending or found.max_pending)
     await actor.acted(
         connection,
@@ -201,8 +203,8 @@ async def enable(connection: Connection, actor: Actor, tenant: str, project: str
             Reason.CONFLICT,
             f"device {destination!r} is retired and cannot pull: enrol a new device, and delete this destination",
         )
-    await destinations.resume(connection, tenant, found.stream)
-    if await destinations.enable(connection, tenant, found.stream):
+    was_paused = await destinations.resume(connection, tenant, found.stream)
+    if await destinations.enable(connection, tenant, found.stream) or was_paused:
         await actor.acted(connection, "destination.enable", tenant=tenant, project=project, destination=destination)
     return found
 

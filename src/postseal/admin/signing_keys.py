@@ -113,6 +113,8 @@ async def rotate(connection: Connection, actor: Actor, tenant: str, public_key: 
     elif retired is None:
         raise _has_none(tenant)
     await _insert(connection, tenant, keyid, public_key, KeyState.NEXT if promoted else KeyState.ACTIVE)
+    if promoted:
+        await actor.acted(connection, "signing-key.add-next", tenant=tenant, keyid=keyid)
     keyid = promoted or keyid
     before, accept_until = retired or (None, None)
     await actor.acted(connection, "signing-key.rotate", tenant=tenant, keyid=keyid, retiring=before, overlapS=overlap_s)

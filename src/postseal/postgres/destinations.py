@@ -299,9 +299,12 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
 """
 
 
-async def resume(connection: Connection, tenant: str, stream: int) -> None:
-    """End the pause of a destination, in all workers. The caller then takes no lock of another destination's rows."""
-    await connection.execute(RESUME, {"tenant": tenant, "stream": stream})
+async def resume(connection: Connection, tenant: str, stream: int) -> bool:
+    """End the pause of a destination in all workers, and return whether there was one.
+
+    The caller then takes no lock of another destination's rows.
+    """
+    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
 
 
 DELETE: LiteralString = """

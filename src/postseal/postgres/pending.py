@@ -31,6 +31,8 @@ class Step:
 
     changed: int
     last: int | None
+    has_resumed: bool = False
+    """Whether the step ended a pause of the destination."""
 
 
 FIND: LiteralString = """
@@ -100,7 +102,7 @@ async def send_now(
     bounds = {"after": after, "through": through, "code": code, "delayed": True, "in_flight": False}
     done = await _step(connection, SEND_NOW, {"tenant": tenant, "stream": stream} | bounds)
     if done.changed or code is None:  # A delivery can be due already and wait for the end of the pause alone.
-        await resume(connection, tenant, stream)
+        return Step(done.changed, done.last, await resume(connection, tenant, stream))
     return done
 
 
