@@ -9,7 +9,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -253,27 +253,43 @@ def test_a_file_of_another_account_is_named(home: Path) -> None:
     assert f"{home / 'device.db'} cannot be used: Permission denied. Run this as the owner" in done.stdout
 
 
-def test_a_full_disk_loses_nothing(plane: Plane, tmp_path: Path) -> None:
-    """`send` and `sync` say that it is full. Once it has room again all that was kept arrives, and nothing else."""
-    if in_own_namespace(f"{__file__}::test_a_full_disk_loses_nothing"):
+def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path) -> None:
+    """There was no room to record acknowledgements, so the device stayed full for ever."""
+    if in_own_namespace(f"{__file__}::test_an_outbox_that_filled_its_disk_recovers_by_itself"):
         return
     sent: dict[str, int] = {}
-    with mounted(tmp_path / "disk", 3) as disk:
-        (disk / "others").write_bytes(bytes(1 << 20))
+    with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            for attempt in range(2):
+            for _ in range(3):
                 with pytest.raises(OutboxFull, match="is full; nothing was kept"):
                     send_on(device, sent)
-                with pytest.raises(OutboxFull):
-                    device.sync()
-                assert plane.retained("sensor"), "the first events arrive, though that cannot be noted"
-                assert len(sent) > 30, attempt
-        with pytest.raises(DeviceError, match="full"), Device(disk / "home") as device:
-            device.send("heartbeat", beat(1))
-        (disk / "others").unlink()
+                assert device.sync().acknowledged > 1000
+                assert device.status().conditions == []
+            require_once(plane, device, "sensor", sent)
+
+
+@pytest.mark.parametrize("is_full", [True, False], ids=["full", "read-only"])
+def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: Path, *, is_full: bool) -> None:
+    """Only the first batch left, again and again."""
+    if in_own_namespace(f"{__file__}::test_all_events_leave_a_disk_that_cannot_be_written"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
+            sent = {device.send("heartbeat", beat(number)).event_id: number for number in range(1, 301)}
+        if is_full:
+            fill(disk / "others")
+        with (
+            nullcontext() if is_full else read_only(disk),
+            Device(disk / "home") as device,
+            pytest.raises(DeviceError, match="disk"),
+        ):
             device.sync()
+        assert plane.cursor("sensor") == (300, 300)
+        (disk / "others").unlink(missing_ok=True)
+        with Device(disk / "home") as device:
+            assert device.sync().pending == 0
             require_once(plane, device, "sensor", sent)
 
 

@@ -78,9 +78,9 @@ class Batches:
             for stream in self._outbox.streams()
         )
 
-    def next(self, project: str) -> list[Waiting]:
-        """The events that go together now, in order."""
-        waiting = self._outbox.due(project, BATCH_EVENTS + len(self._events) + len(self._lost))
+    def next(self, project: str, after: int = 0) -> list[Waiting]:
+        """The events above sequence `after` that go together now, in order."""
+        waiting = self._outbox.due(project, BATCH_EVENTS + len(self._events) + len(self._lost), after)
         numbers = {event.number for event in waiting}
         for number in [number for number, held in self._events.items() if held.project == project]:
             if number not in numbers:

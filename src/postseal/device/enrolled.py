@@ -13,7 +13,7 @@ from postseal.device.keys import KeyPlace
 from postseal.device.store import Store, retry_repaired
 from postseal.envelope import base64url, request_signature
 from postseal.envelope.credential import NewToken, new_token, parse
-from postseal.errors import NotEnrolled, OutboxFull
+from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull
 
 RENEWED_AFTER: Final = 2 / 3
 """Of a credential's life. The rest is for devices that are seldom in the net."""
@@ -157,7 +157,6 @@ class Known:
         me = read(self._store)
         return me.url, me.credential
 
-    @retry_repaired
     def heard(self, now_ms: int) -> None:
         """Keep it, and how this machine's clock compares.
 
@@ -165,8 +164,8 @@ class Known:
         each later answer may bring the renewal forward.
         """
         skew_ms = time.time_ns() // 1_000_000 - now_ms
-        # Events are sent from a full disk too.
-        with suppress(OutboxFull), self._store.transaction(durable=False) as database:
+        # Events are sent from a full or read-only disk too.
+        with suppress(OutboxFull, HomeUnusable), self._store.transaction(durable=False) as database:
             [expires_ms] = database.execute("SELECT credential_expires_ms FROM device").fetchone()
             database.execute(
                 "UPDATE device SET contact_ms = ?, skew_ms = ?, credential_renews_ms = min(credential_renews_ms, ?)",

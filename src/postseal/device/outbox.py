@@ -6,7 +6,8 @@ signed again; its sequence is lost to it, and it gets the next free one; or the 
 parked for a person. A heartbeat then fills its place, so that the stream has no hole.
 
 What was acknowledged stays for KEPT_S, by the clocks of both sides, but no more than KEPT_EVENTS of a stream: a service
-that was restored from an older backup can have it again.
+that was restored from an older backup can have it again. On a disk that is nearly full, the oldest acknowledged events
+make room for new ones.
 """
 
 import sqlite3
@@ -18,6 +19,7 @@ from typing import Any, Final, Literal
 from postseal.device import events
 from postseal.device.events import Event
 from postseal.device.keys import KeyPlace
+from postseal.device.repairing import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
 from postseal.device.writing import Sent, Waiting, Writer
 from postseal.envelope import dsse
@@ -31,6 +33,12 @@ KEPT_S: Final = 7 * 86_400
 KEPT_EVENTS: Final = 100_000
 AT_ONCE: Final = 1_000
 """What is pruned, or filled, in one transaction."""
+INDEX_PAGES: Final = 16
+"""Pages that one insertion may add to the indexes."""
+# Few rows at once, because a deletion needs room in SQLite's log.
+EVICT: Final = """
+DELETE FROM events WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)
+"""
 
 State = Literal["pending", "acknowledged", "parked"]
 Places = Sequence[tuple[int, int]]
@@ -80,9 +88,19 @@ class Outbox:
 
         Raises EventInvalid, EventConflict, OutboxFull, NotEnrolled and HomeUnusable.
         """
-        with self._store.transaction() as database:
+        self._make_room(len(wanted))
+        with self._store.growing() as database:
             writer = Writer.of(database, self._keys)
             return [self._add(writer, event) for event in wanted]
+
+    def _make_room(self, count: int) -> None:
+        """If the disk has no room for `count` events, delete acknowledged ones until the database has free pages."""
+        pages = count + INDEX_PAGES
+        while self._store.spare_bytes() < 2 * pages * PAGE:
+            with self._store.transaction(durable=False) as database:
+                [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
+                if free_pages >= pages or not database.execute(EVICT).rowcount:
+                    return
 
     def _add(self, writer: Writer, event: Event) -> Sent:
         project = writer.project(event.project)
@@ -99,17 +117,17 @@ class Outbox:
         writer.insert(project, payload)
         return Sent(project, sequence, payload["eventId"])
 
-    def due(self, project: str, most: int) -> list[Waiting]:
-        """The first events of a stream that wait, in order; of a blocked one the first alone, to see how it fares."""
+    def due(self, project: str, most: int, after: int = 0) -> list[Waiting]:
+        """The first pending events above sequence `after`, in order. A blocked stream gives one, as a probe."""
         with self._store.reading() as database:
             rows = database.execute(
                 "SELECT e.id, e.sequence, e.keyid, e.payload, e.signature FROM events e"
-                " WHERE e.project = ? AND e.state = 'pending' ORDER BY e.sequence"
+                " WHERE e.project = ? AND e.state = 'pending' AND e.sequence > ? ORDER BY e.sequence"
                 " LIMIT (SELECT iif(blocked IS NULL, ?, 1) FROM streams WHERE project = ?)",
-                [project, most, project],
+                [project, after, most, project],
             ).fetchall()
             if (
-                not rows
+                not (rows or after)
                 and database.execute("SELECT 1 FROM streams WHERE project = ? AND pending", [project]).fetchone()
             ):
                 raise Damaged
@@ -125,6 +143,7 @@ class Outbox:
         """
         # An acknowledgement can be had again. What is signed anew must not be forgotten once it went out.
         durable = any(refused is not None for _, refused in answers)
+        self._make_room(0)
         with self._store.transaction(durable=durable) as database:
             writer = Writer.of(database, self._keys)
             return [writer.settle(event, refused, now_ms) for event, refused in answers]

@@ -211,7 +211,7 @@ class Receiver:
         except Exception as error:  # noqa: BLE001 - whatever a handler lacks, its event comes again
             _log.exception("delivery %s was not handled, and comes again", name)
             problem = f"the application does not take deliveries ({type(error).__name__})"
-            advice = "They come again a few times. The application's log says more."
+            advice = "The service sends them again. The application's log says more."
             self._home.conditions.report("handler", "handler_failed", problem, advice)
             report.deferred += 1
             return RETRY

@@ -6,6 +6,7 @@ one (`repairing.py`), and the device goes on. Where it cannot be written, an err
 
 import errno
 import logging
+import math
 import os
 import random
 import sqlite3
@@ -30,6 +31,10 @@ BUSY_S = 30.0
 """How long one waits for another thread or process to commit."""
 LOOK_S: Final = (0.0005, 0.004)
 """How often one looks whether they have."""
+RESERVE_BYTES: Final = 1 << 20
+"""Disk space that new events leave free, so that acknowledgements can still be written."""
+LOG_BYTES: Final = 4 << 20
+"""Size at which SQLite copies its log into the database by itself."""
 UNREADABLE: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 """SQLite's errors where the disk has lost a part of the file."""
 
@@ -195,6 +200,10 @@ class Store:
         """
         with self._repairing(), self._alone(), self._connected() as connection:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+            if self.spare_bytes() < 2 * LOG_BYTES:
+                # A log that no longer fits into the database would block every write, including deletions.
+                with suppress(sqlite3.OperationalError):
+                    connection.execute("PRAGMA wal_checkpoint").fetchall()
             try:
                 connection.execute("BEGIN IMMEDIATE")
                 yield connection
@@ -217,6 +226,26 @@ class Store:
                 yield connection
             finally:
                 _end(connection)
+
+    def spare_bytes(self) -> float:
+        """Free disk space beyond the reserve. Infinite if the file system reports no size."""
+        with suppress(OSError):
+            disk = os.statvfs(self._file.parent)
+            if disk.f_blocks:
+                free = disk.f_bavail if os.geteuid() else disk.f_bfree
+                return free * disk.f_frsize - min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 4)
+        return math.inf
+
+    @contextmanager
+    def growing(self) -> Generator[sqlite3.Connection]:
+        """A transaction that raises OutboxFull and keeps nothing if the database would grow into the reserve."""
+        with self.transaction() as database:
+            [before] = database.execute("PRAGMA page_count").fetchone()
+            yield database
+            [after] = database.execute("PRAGMA page_count").fetchone()
+            # Each new page is written twice: to the log and to the database.
+            if after > before and 2 * (after - before) * repairing.PAGE > self.spare_bytes():
+                raise _full(self._file)
 
     def require_writable(self) -> None:
         """Write something that changes nothing. Raises HomeUnusable or OutboxFull where that fails."""

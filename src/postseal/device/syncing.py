@@ -30,9 +30,10 @@ from postseal.device.home import Home
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.renewing import Renewing
 from postseal.device.store import Store, retry_repaired
+from postseal.device.writing import Waiting
 from postseal.envelope import dsse
 from postseal.envelope.canonical import MAX_INTEGER
-from postseal.errors import NotCarried, OutboxFull, Refused, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, NotCarried, OutboxFull, Refused, Unreachable
 from postseal.outcomes import Reason
 from postseal.rules.sending import Fate
 
@@ -136,6 +137,8 @@ class Syncer:
         self._renewing = renewing
         self._looked_s: dict[str, float] = {}
         self._looked_in = store.identity
+        self._unrecorded: dict[str, int] = {}
+        """By project, the last sequence that was sent while the outbox could not be written."""
         self.batches = Batches(outbox)
 
     def sync(self, *, patience_s: float, stop: threading.Event) -> SyncReport:
@@ -145,9 +148,15 @@ class Syncer:
         """
         report = SyncReport()
         self.batches.is_partial = False  # The sync may fail before its first round.
-        with self._home.conditions.watch("sending", stop), self._home.alone("syncing", stop) as alone:
-            if alone:
-                self._insist(report, patience_s, stop)
+        try:
+            with self._home.conditions.watch("sending", stop), self._home.alone("syncing", stop) as alone:
+                if alone:
+                    self._insist(report, patience_s, stop)
+        except (OutboxFull, HomeUnusable):
+            with suppress(DeviceError):  # The disk is the problem to report.
+                self._send_unrecorded(stop)
+            raise
+        self._unrecorded.clear()
         if report.settled:
             self._home.conditions.clear("outbox")  # the database can be written, and has room
         streams = self._outbox.streams()
@@ -260,24 +269,15 @@ class Syncer:
         events = self.batches.next(project)
         if not events:
             return _Next.NOTHING
-        body = b"\n".join(event.envelope for event in events)
-        began_s = time.monotonic()
-        try:
-            answer = self._calls.send("/v1/envelopes/batch", body, "application/x-ndjson")
-            told = answer.read_lines(_Told, len(events))
-        except NotCarried as error:
-            self.batches.on_lost(events, error)
+        if not (posted := self._post(events)):
             return _Next.SMALLER
-        for event, each in zip(events, told, strict=True):
-            if each.outcome and each.event_identity != dsse.unwrap(event.envelope).identity.hex():
-                raise Unreachable("the answer is to other events than were sent", code="not_the_service")
-        self.batches.on_carried(events, time.monotonic() - began_s)
+        told, now_ms = posted
         refusals = [each.refused() for each in told]
         reasons = [None if refused is None else refused.reason for refused in refusals]
         contiguous, highest = max(each.contiguous_through for each in told), max(each.highest for each in told)
         if Reason.BELOW_REPLAY_FLOOR in reasons:
             self._outbox.go_on_at(project, highest + 1)
-        fates = self._outbox.settle(list(zip(events, refusals, strict=True)), answer.now_ms or 0)
+        fates = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
         report.acknowledged += fates.count(None) + fates.count(Fate.ARRIVED)
         self._count_parked(fates, report)
         if None in fates and self._outbox.follow(project, contiguous, highest, took=True):
@@ -286,6 +286,40 @@ class Syncer:
         if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._park_held(project, report):
             return _Next.AGAIN
         return self._next(project, reasons, fates)
+
+    def _post(self, events: Sequence[Waiting]) -> tuple[list[_Told], int] | None:
+        """Send a batch. Return the verdicts and the service's time, or None if a smaller batch should be tried."""
+        body = b"\n".join(event.envelope for event in events)
+        began_s = time.monotonic()
+        try:
+            answer = self._calls.send("/v1/envelopes/batch", body, "application/x-ndjson")
+            told = answer.read_lines(_Told, len(events))
+        except NotCarried as error:
+            self.batches.on_lost(events, error)
+            return None
+        for event, each in zip(events, told, strict=True):
+            if each.outcome and each.event_identity != dsse.unwrap(event.envelope).identity.hex():
+                raise Unreachable("the answer is to other events than were sent", code="not_the_service")
+        self.batches.on_carried(events, time.monotonic() - began_s)
+        return told, answer.now_ms or 0
+
+    def _send_unrecorded(self, stop: threading.Event) -> None:
+        """Send pending events while the outbox cannot be written.
+
+        The events stay pending. When they are sent again later, the service answers `duplicate`.
+        """
+        for stream in self._outbox.streams():
+            project = stream.project
+            self.batches.begin_round()
+            while not (stream.blocked or stop.is_set()):
+                events = self.batches.next(project, self._unrecorded.get(project, 0))
+                if not events:
+                    break
+                if posted := self._post(events):
+                    told, _ = posted
+                    if any(each.retryable for each in told) or not any(each.outcome for each in told):
+                        break
+                    self._unrecorded[project] = events[-1].sequence
 
     def _park_held(self, project: str, report: SyncReport) -> bool:
         """Give up the events that the way does not carry: the service takes no others above their gap any more."""
