@@ -12,7 +12,7 @@ import pytest
 from served import Site, running_site
 from wire import ENVELOPE, Client, get, post, request
 
-from fleet import enrol
+from fleet import as_owner, enrol
 from postseal.settings import Settings
 from postseal.web import answers, connection
 from postseal.web.connection import MAX_HEAD_BYTES, MAX_HEADERS, MAX_PIPELINED
@@ -94,6 +94,7 @@ def test_too_many_connections_are_told_so(site: Site, monkeypatch: pytest.Monkey
         return of_refusal(*args, **changes)
 
     monkeypatch.setattr(answers, "of_refusal", once_sent)
+    monkeypatch.setattr(connection, "EVICTABLE_S", 600.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as first, small.client() as second:
         assert (first.ask(get("/healthz")).status, second.ask(get("/healthz")).status) == (200, 200)
         with small.client() as third:
@@ -306,3 +307,30 @@ def test_who_does_not_read_is_cut_off_beyond_a_number(site: Site, monkeypatch: p
             assert {client.answer().status for _ in range(MAX_PIPELINED)} == {200}
         with pytest.raises((EOFError, ConnectionResetError)):
             collections.deque(iter(first.answer, None), maxlen=0)
+
+
+def test_idle_connections_make_room_for_new_ones(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stranger's idle connections turned away all other clients, and the health check too."""
+    monkeypatch.setattr(connection, "EVICTABLE_S", 0.0)
+    with running_site_of(site, 2, monkeypatch) as small, small.client() as oldest, small.client() as other:
+        assert other.ask(get("/healthz")).status == 200
+        assert small.ask(get("/healthz")).status == 200
+        assert oldest.is_closed()
+        assert other.ask(get("/healthz")).status == 200
+
+
+def test_a_body_in_thousands_of_chunks_is_refused(site: Site) -> None:
+    """A million chunks of one byte held the event loop for a second."""
+    head = request("POST", "/v1/envelopes", content_type=ENVELOPE, transfer_encoding="chunked")
+    with site.client() as client:
+        require_refused(client, head + b"1\r\nx\r\n" * 3000 + b"0\r\n\r\n", 400)
+
+
+def test_large_bodies_do_not_wait_behind_a_request(site: Site) -> None:
+    """They took memory that no limit counted, and hid the client's departure."""
+    device = enrol(site.access, "large-behind")
+    with site.client() as client, as_owner(site.access) as owner, owner.transaction():
+        owner.execute("SELECT FROM streams WHERE producer = 'large-behind' FOR UPDATE")
+        client.send(post(device.token.reveal(), device.envelope(1)) + post(None, bytes(70_000)))
+        assert client.answer().headers.get("connection") == "close"
+        assert client.is_closed()

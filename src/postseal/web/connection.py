@@ -13,7 +13,7 @@ What the parser refuses (both lengths at once, a bare LF, a folded line) stays r
   reads it (`body.TIMED_OUT`)
 * work for a client that has left is cancelled (`app.py`), also where further requests wait behind it
 * a connection that is idle, or does not read what we write, is closed; beyond a number of connections, and of
-  pipelined requests on one, no more are taken
+  pipelined requests on one, no more are taken. A full process first closes the connection that was idle longest
 * an answer before the end of its request ends the connection; what still comes is thrown away for a moment, because a
   socket that is closed with something unread takes the answer with it
 
@@ -21,7 +21,7 @@ What cannot be parsed is answered only where the answer could not be taken for t
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, cast
@@ -48,7 +48,13 @@ from postseal.web.refusals import Refusals
 MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 64
 CHUNK_FRAME_BYTES = 12
-"""A size of eight digits and two line ends: a body may come in the smallest chunks."""
+"""A size of eight digits and two line ends."""
+MAX_CHUNKS = 2048
+"""Chunks of one body. Each costs the event loop a callback, however small it is."""
+MAX_PIPELINED_BYTES = 64 * 1024
+"""Bodies that wait behind a request. Above this size uvicorn stops reading and would not see the client leave."""
+EVICTABLE_S = 1.0
+"""How long a connection has to send a request before a full process may close it for a new one."""
 MAX_TURNED_AWAY = 16
 """Connections beyond the bound that wait until their 503 was read; more are closed at once, to spare descriptors."""
 MAX_UNREAD = 128
@@ -111,12 +117,15 @@ class BoundedHttp(HttpToolsProtocol):
         bounds: Bounds,
         refusals: Refusals,
         unread: Unread,
+        idle_since: OrderedDict["BoundedHttp", float],
     ) -> None:
         super().__init__(config, server_state, app_state)
         self._bounds = bounds
         self._refusals = refusals
         self._all_unread = unread
+        self._idle_since = idle_since  # when the process began to wait for each connection's next request
         # Of the request that comes in:
+        self._chunks = 0
         self._phase = _Phase.HEAD
         self._begun = False  # more of it is to be expected
         self._head_bytes = 0  # of its head, as the parser tells it
@@ -140,11 +149,21 @@ class BoundedHttp(HttpToolsProtocol):
         self._lingering = LingeringTransport(transport, self.loop, lambda: self._begun)
         super().connection_made(self._lingering)
         beyond = len(self.connections) - self._bounds.max_connections
-        if beyond > 0:
+        if beyond > 0 and not self._evict_idle():
             self._begun = beyond <= MAX_TURNED_AWAY  # its request is on its way
             self._give_up(Reason.UNAVAILABLE, "too many connections")
             return
         self.timeout_keep_alive_task = self.loop.call_later(IDLE_S, self.timeout_keep_alive_handler)
+        self._idle_since[self] = self.loop.time()
+
+    def _evict_idle(self) -> bool:
+        """Close the connection that has gone longest without a complete request. Return whether there was one."""
+        oldest = next(iter(self._idle_since), None)
+        if oldest is None or self.loop.time() - self._idle_since[oldest] < EVICTABLE_S:
+            return False
+        del self._idle_since[oldest]
+        oldest.transport.abort()
+        return True
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let go of every timer."""
@@ -153,6 +172,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._disarm_deadline()
         self.resume_writing()
         self._lingering.lost()
+        self._idle_since.pop(self, None)
         self._drop_bodies()
         answering = self._answering
         if answering is not None and not answering.response_complete:
@@ -163,9 +183,11 @@ class BoundedHttp(HttpToolsProtocol):
                 work.cancel()
 
     def on_response_complete(self) -> None:
-        """Free the unread body of a request that was refused early."""
+        """Free the unread body of a request that was refused early, or begin to wait for the next request."""
         if self.transport.is_closing():
             self._drop_bodies()
+        else:
+            self._idle_since.setdefault(self, self.loop.time())
         super().on_response_complete()
 
     def _drop_bodies(self) -> None:
@@ -187,7 +209,10 @@ class BoundedHttp(HttpToolsProtocol):
         except httptools.HttpParserUpgrade:
             self._refuse("protocol upgrades are not taken")
         except httptools.HttpParserError:
-            self._refuse("this is not a request that can be taken")
+            if self._chunks > MAX_CHUNKS:
+                self._refuse(f"the body has more than {MAX_CHUNKS} chunks: send larger ones")
+            else:
+                self._refuse("this is not a request that can be taken")
         else:
             self._account(len(data))
 
@@ -264,12 +289,21 @@ class BoundedHttp(HttpToolsProtocol):
 
     def on_body(self, body: bytes) -> None:
         """Some decoded bytes of a body."""
+        if self.pipeline and len(body) + sum(len(cycle.body) for cycle, _ in self.pipeline) > MAX_PIPELINED_BYTES:
+            # Forget this request. The connection ends after the answers to the earlier ones.
+            self.pipeline.popleft()
+            self.cycle = self.pipeline[0][0] if self.pipeline else cast("RequestResponseCycle", self._answering)
+            self._phase = _Phase.HEAD
+            raise _Fault
         self._excused_bytes += len(body)
         super().on_body(body)
 
     def on_chunk_header(self) -> None:
         """The size of a chunk, which has at least one byte of data."""
         self._excused_bytes += CHUNK_FRAME_BYTES
+        self._chunks += 1
+        if self._chunks > MAX_CHUNKS:
+            raise _Fault
 
     def on_message_complete(self) -> None:
         """The last byte of a request."""
@@ -278,7 +312,8 @@ class BoundedHttp(HttpToolsProtocol):
         self._phase = _Phase.HEAD
         self._begun = False
         self._ended_a_request = True
-        self._overhead_bytes = self._head_bytes = 0
+        self._overhead_bytes = self._head_bytes = self._chunks = 0
+        self._idle_since.pop(self, None)
         self._disarm_deadline()
         self.cycle.keep_alive = self._stays_after and self._may_stay
         super().on_message_complete()

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import resource
 import socket
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from email.utils import formatdate
@@ -71,11 +72,11 @@ async def listening(service: Service, source: Source) -> AsyncGenerator[None]:
     )
     config.load()
     state = ServerState()
-    unread = Unread()
+    unread, idle_since = Unread(), OrderedDict[BoundedHttp, float]()
     bounds = Bounds(service.settings.receive_deadline_s, _max_connections(service.settings))
     dating = asyncio.create_task(_keep_date(state))
     try:
-        async with _taking(source, lambda: BoundedHttp(config, state, {}, bounds, app.refusals, unread)):
+        async with _taking(source, lambda: BoundedHttp(config, state, {}, bounds, app.refusals, unread, idle_since)):
             yield
     finally:
         service.waiting.end()
