@@ -7,6 +7,7 @@ import pytest
 from fleet import Device, as_owner
 from postseal.correlation import text
 from postseal.door import RateLimited
+from postseal.envelope import dsse, ed25519
 from postseal.inbound.commit import Committer
 from postseal.inbound.judging import AuditOnly
 from postseal.outcomes import Reason
@@ -67,3 +68,13 @@ async def test_an_audit_event_that_failed_is_tried_again(
             service.inbox.refusals.count(device.inbound(b"").caller, Reason.NOT_FOUND, bytes(16), action="request")
             await failed.wait()
     assert count_audited(access, Reason.NOT_FOUND) == 1
+
+
+async def test_envelopes_with_an_unknown_key_cost_more(access: Access, device: Device):
+    """Each one needs a query, and costs four times the processor time of a valid envelope."""
+    unknown = dsse.seal(dsse.unwrap(device.envelope(1)).payload, ed25519.generate())
+    line = dsse.wrap(unknown.payload, unknown.keyid, unknown.signature)
+    async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
+        await service.inbox.receive_batch(device.inbound(b"\n".join([line] * 25)))
+        with pytest.raises(RateLimited):
+            await service.inbox.receive(device.inbound(device.envelope(1)))

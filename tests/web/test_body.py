@@ -268,3 +268,12 @@ def test_a_body_without_room_costs_no_commit(patient: Site) -> None:
     with holding(patient, device.token.reveal()) as (answer, _):
         assert (answer.status, answer.reason, answer.headers["retry-after"]) == (503, "unavailable", "1")
         assert patient.audits(answer.document["correlationId"]) == []
+
+
+def test_one_caller_leaves_room_for_the_others_of_its_tenant(site: Site) -> None:
+    """Eight unfinished batches of one device stopped its whole tenant."""
+    held = HeldBytes(64 << 20)
+    greedy, other = (held.of_caller(enrol(site.access, name).inbound(b"").caller) for name in ("greedy", "modest"))
+    assert [greedy.take(1 << 20) for _ in range(8)] == [True] * 6 + [False] * 2
+    assert other.take(2 << 20)
+    assert not other.take(1)

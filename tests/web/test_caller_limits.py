@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from posting import DELIVERIES, Mailer, delivery, new_mailer, signing_site
 from served import Site
-from wire import get
+from wire import get, request
 
 from fleet import as_owner
 from postseal import door
@@ -122,3 +122,21 @@ def test_a_refusal_is_audited_in_the_callers_project(mailer: Mailer) -> None:
     with as_owner(mailer.site.access) as owner:
         query = "SELECT project FROM audit_events WHERE tenant = %s AND outcome = 'refused' ORDER BY id"
         assert owner.execute(query, [mailer.tenant]).fetchall() == [("apollo",), (None,)]
+
+
+def test_data_with_many_values_costs_more(mailer: Mailer) -> None:
+    """A small body can take long to check."""
+    nested = delivery("orders") | {"data": {"a": [[[]]] * 1600}}
+    assert mailer.send(nested).reason == "payload_invalid"
+    assert mailer.send().status == 429
+
+
+def test_an_operator_revoked_while_the_body_arrives_is_refused(mailer: Mailer) -> None:
+    """A thief could keep a request open and create a credential after the revocation."""
+    body = b'{"role":"consumer","projects":["apollo"]}'
+    fields = {"content_type": "application/json", "content_length": str(len(body)), "expect": "100-continue"}
+    with mailer.site.client() as client, as_owner(mailer.site.access) as owner:
+        client.send(request("POST", "/v1/admin/credentials", credential=mailer.credential("operator"), **fields))
+        assert b" 100 " in client.head()
+        owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [mailer.tenant])
+        assert client.ask(body).status == 401

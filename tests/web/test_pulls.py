@@ -387,3 +387,16 @@ def test_senders_that_wait_for_one_lock_leave_connections_to_others(puller: Pull
             assert len(other.claim()) == 1
             assert lock_waits(site.access) <= 4
         assert {each.answer().status for each in senders} <= {201, 503}
+
+
+def test_a_key_revoked_during_a_claim_gets_nothing(puller: Puller) -> None:
+    """The delivery stays pending and keeps all its attempts."""
+    tenant = [puller.mailer.tenant]
+    with puller.mailer.site.client() as waiting, as_owner(puller.mailer.site.access) as owner:
+        waiting.send(puller.request(CLAIM, {"wait": 30}))
+        until(lambda: owner.execute("SELECT FROM claim_numbers WHERE tenant = %s", tenant).rowcount)
+        owner.execute("UPDATE keys SET state = 'revoked' WHERE tenant = %s", tenant)
+        puller.get_mail()
+        assert waiting.answer().reason == "key_revoked"
+        left = owner.execute("SELECT token, attempt_limit - attempt FROM queue WHERE tenant = %s", tenant)
+        assert left.fetchall() == [(None, 100)]

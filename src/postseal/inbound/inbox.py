@@ -40,6 +40,8 @@ from postseal.verdicts import Refusal, Verdict, unavailable
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
+UNKNOWN_KEY_PERMITS = 3
+"""Extra cost of an envelope with an unknown key: each one needs a query."""
 REMEMBERED_SIGNERS = 50_000
 REMEMBERED_SIGNERS_S = 60.0
 """What is remembered never changes; a key's state is read under the stream's lock and is not part of it."""
@@ -218,6 +220,7 @@ class Inbox:
                 tenant=caller.tenant,
             )
             if signer is None:
+                self._sync.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
             self._signers.remember(scope, signer)
         return signer

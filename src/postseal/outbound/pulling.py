@@ -208,6 +208,11 @@ class Pulling:
             self._reports.add(Event.DEAD, f"{caller.tenant}/{settles[number].project}/{caller.device}", code)
         return [number in settled for number in range(len(settles))]
 
+    async def release(self, tenant: str, leases: Sequence[Lease]) -> None:
+        """Give back deliveries that the device never saw. Their attempt does not count. Raises Unavailable."""
+        released = [Settle(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases]
+        await self._database.transact(lambda connection: settle(connection, tenant, released), tenant=tenant)
+
     def wake(self, tenant: str, device: str) -> None:
         """Something may be due for a device: let what waits look at once."""
         for woken in self._waiting.get((tenant, device), ()):

@@ -13,7 +13,9 @@ from dataclasses import dataclass
 
 from starlette.types import Receive, Scope
 
+from postseal.door import caller_key
 from postseal.errors import PostsealError, Refused, Unavailable
+from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.web.head import Head
 
@@ -48,8 +50,12 @@ class HeldBytes:
         self.held_by: Counter[str] = Counter()
 
     def of(self, holder: str) -> "Holding":
-        """What `holder`, a tenant or a network peer, holds and may take."""
-        return Holding(self, holder)
+        """The share of a network peer."""
+        return Holding(self, {holder: self.share_bytes})
+
+    def of_caller(self, caller: VerifiedIdentity) -> "Holding":
+        """The share of a caller's tenant. One caller leaves a quarter of it to the tenant's other callers."""
+        return Holding(self, {caller.tenant: self.share_bytes, caller_key(caller): self.share_bytes * 3 // 4})
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,23 +63,28 @@ class Holding:
     """One holder's part of the bytes that are held."""
 
     all: HeldBytes
-    holder: str
+    limits: dict[str, int]
+    """The bytes count for each of these holders, up to its limit."""
 
     def take(self, size_bytes: int) -> bool:
         """Hold so many more, if there is room for them."""
-        held_bytes = self.all.held_by[self.holder] + size_bytes
-        if size_bytes > self.all.free_bytes or held_bytes > self.all.share_bytes:
+        if size_bytes > self.all.free_bytes:
             return False
-        self.all.free_bytes -= size_bytes
-        self.all.held_by[self.holder] = held_bytes
+        if any(self.all.held_by[holder] + size_bytes > limit for holder, limit in self.limits.items()):
+            return False
+        self._count(size_bytes)
         return True
 
     def release(self, size_bytes: int) -> None:
         """Let go of what was taken."""
-        self.all.free_bytes += size_bytes
-        self.all.held_by[self.holder] -= size_bytes
-        if not self.all.held_by[self.holder]:
-            del self.all.held_by[self.holder]
+        self._count(-size_bytes)
+
+    def _count(self, size_bytes: int) -> None:
+        self.all.free_bytes -= size_bytes
+        for holder in self.limits:
+            self.all.held_by[holder] += size_bytes
+            if not self.all.held_by[holder]:
+                del self.all.held_by[holder]
 
 
 async def receive_body(

@@ -6,7 +6,8 @@ A Reception makes those that take and answer JSON. In this order, and the first 
 where the call needs it the device's signature; 6. the work itself
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
@@ -75,7 +76,8 @@ class Asked(Generic[Q, B]):
     body: B
     request: Request
     peer: str
-    credential: str | None = field(repr=False)
+    authenticate: Callable[[], Awaitable[object]] = field(repr=False)
+    """Checks the credential and the signature again, after a wait. Raises Refused and Unavailable."""
     signer: str = ""
     """The id of the device's key that signed the request, where the call needs that."""
 
@@ -239,10 +241,10 @@ class Reception:
         """Where it takes nothing no body is read, and `decode` gets none."""
 
         async def endpoint(request: Request) -> Response:
-            asked = await self._ask(
+            async with self._ask(
                 request, roles, query, decode, cap_bytes if takes else None, path if is_signed else None
-            )
-            response = respond(await work(asked))
+            ) as asked:
+                response = respond(await work(asked))
             self._door.charge_caller(asked.caller, len(response.body) // BYTES_A_PERMIT)
             return response
 
@@ -251,6 +253,7 @@ class Reception:
         handle = responding(endpoint)
         return Call(method, path, said(work), handle, roles, query, headers, takes, answers, reasons)
 
+    @asynccontextmanager
     async def _ask(
         self,
         request: Request,
@@ -259,8 +262,8 @@ class Reception:
         decode: Callable[[bytes], B],
         cap_bytes: int | None,
         signed_path: str | None,
-    ) -> Asked[Q, B]:
-        """Steps 1 to 5. Raises Refused and Unavailable.
+    ) -> AsyncGenerator[Asked[Q, B]]:
+        """Steps 1 to 5. The body counts as held until the block ends. Raises Refused and Unavailable.
 
         Without `cap_bytes` there is no body. With `signed_path` the device has to have signed the request, with this
         path whatever a proxy put before it.
@@ -272,9 +275,19 @@ class Reception:
         self._door.take_permits(caller, CALL_PERMITS + taken_bytes // BYTES_A_PERMIT)
         require_role(caller, *roles)
         path, query = read_path(request), read_query(request, known)
+
+        async def authenticate() -> str:
+            await self._door.identify(head.peer, head.credential)
+            if signed_path is None:
+                return ""
+            return await verify(
+                self._database, caller, method="POST", path=signed_path, body=raw, headers=request.headers
+            )
+
         if cap_bytes is None:
-            return Asked(caller, path, query, decode(b""), request, head.peer, head.credential)
-        held = self._held.of(caller.tenant)
+            yield Asked(caller, path, query, decode(b""), request, head.peer, authenticate)
+            return
+        held = self._held.of_caller(caller)
         raw = await receive_body(
             request.scope,
             request.receive,
@@ -286,12 +299,9 @@ class Reception:
         if not head.declared_bytes:
             self._door.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
         try:
-            body, signer = decode(raw), ""
-            if signed_path is not None:
-                signer = await verify(
-                    self._database, caller, method="POST", path=signed_path, body=raw, headers=request.headers
-                )
-            return Asked(caller, path, query, body, request, head.peer, head.credential, signer)
+            body = decode(raw)
+            signer = await authenticate()  # The credential may have been revoked while the body arrived.
+            yield Asked(caller, path, query, body, request, head.peer, authenticate, signer)
         finally:
             held.release(len(raw))
 

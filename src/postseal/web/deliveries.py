@@ -21,8 +21,9 @@ from postseal.limits import EventLoopTurn
 from postseal.outbound.outbox import MAX_SEALED, Outbox
 from postseal.outbound.wishes import DestinationFull, Sealed, Unsealed, Wish, new_id
 from postseal.outcomes import Reason
-from postseal.postgres.database import Database
+from postseal.postgres.database import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database
 from postseal.postgres.mail import ShownDelivery, ShownIntent
+from postseal.postgres.shares import Shares
 from postseal.rules.delivery import SealCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.verdicts import Refusal
@@ -40,6 +41,7 @@ MAX_DATA_BYTES = 4 * MAX_PAYLOAD_BYTES
 """The data of one delivery as it was sent: escapes and white space make it longer than the payload that it becomes."""
 MAX_DELIVERY_BYTES = 2 * MAX_DATA_BYTES
 """The body of one delivery."""
+VALUES_PER_PERMIT = 100
 
 _BEGINS_MANY = re.compile(rb'\s*\{\s*"deliveries"')
 
@@ -151,6 +153,8 @@ class DeliveryCalls:
         self._door = door
         self._accepting = accepting
         self._refusals = refusals
+        # Decoded data can take thirty times the memory of its JSON, so a batch waits before it is decoded.
+        self._batches = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
 
     def calls(self, reception: Reception) -> list[Call]:
         """All of them."""
@@ -181,17 +185,20 @@ class DeliveryCalls:
         """Send one delivery, or up to 100."""
         project = own_project(asked)
         if isinstance(asked.body, NewDeliveries):
-            wishes: list[Wish | Unsealed] = []
-            turn = EventLoopTurn(asked.caller.tenant)
-            await turn.begin()
-            for number, wanted in enumerate(asked.body.deliveries):
-                wishes.append(_wish(wanted, wanted.idempotency_key, place=f"deliveries[{number}].data"))
-                await turn.pass_on_if_over()
-            results = await self._seal(asked.caller, project, wishes)
+            async with self._batches.place(asked.caller.tenant):
+                wishes: list[Wish | Unsealed] = []
+                turn = EventLoopTurn(asked.caller.tenant)
+                await turn.begin()
+                for number, wanted in enumerate(asked.body.deliveries):
+                    self._door.charge_caller(asked.caller, _cost(wanted))
+                    wishes.append(_wish(wanted, wanted.idempotency_key, place=f"deliveries[{number}].data"))
+                    await turn.pass_on_if_over()
+                results = await self._seal(asked.caller, project, wishes)
             return 200, DeliveryResults([self._item(asked, result) for result in results])
         key = read_headers(asked.request, KeyOfOne).idempotency_key
         if key is UNSET:
             raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "one delivery needs the header Idempotency-Key")
+        self._door.charge_caller(asked.caller, _cost(asked.body))
         [result] = await self._seal(asked.caller, project, [_wish(asked.body, key)])
         if isinstance(result, Unsealed):
             raise _refused(result)
@@ -217,7 +224,6 @@ class DeliveryCalls:
         self, caller: VerifiedIdentity, project: str, wishes: list[Wish | Unsealed]
     ) -> list[Sealed | Unsealed]:
         """One result each, in order; what is refused already stays so."""
-        self._door.charge_caller(caller, len(wishes))
         if not self._accepting():
             raise Unavailable("the database has no room for more")
         valid = [wish for wish in wishes if isinstance(wish, Wish)]
@@ -247,6 +253,12 @@ def own_project(asked: Asked[Any, Any]) -> str:
     if project not in asked.caller.projects:
         raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
     return project
+
+
+def _cost(wanted: NewDelivery) -> int:
+    """Permits for one delivery. The time to check its data grows with the number of JSON values, estimated here."""
+    data = bytes(wanted.data)[:MAX_DATA_BYTES]
+    return 1 + sum(data.count(mark) for mark in b",[{") // VALUES_PER_PERMIT
 
 
 def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> Wish | Unsealed:

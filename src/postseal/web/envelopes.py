@@ -110,7 +110,7 @@ class EnvelopeCalls:
         # Whoever is verified shares no room with strangers, and no tenant's bodies fill that of the others.
         if isinstance(caller, VerifiedIdentity):
             scope["state"][CALLER] = caller
-            held = self._held_for_known.of(caller.tenant)
+            held = self._held_for_known.of_caller(caller)
         else:
             held = self._held_for_strangers.of(peer_key(head.peer))
         try:

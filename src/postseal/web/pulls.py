@@ -10,8 +10,8 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from postseal.door import Door
 from postseal.envelope import dsse
+from postseal.errors import Refused
 from postseal.identity.verified import Role
 from postseal.outbound.pulling import Pulling, PullSettle, PullVerdict
 from postseal.outcomes import Reason
@@ -95,9 +95,8 @@ class SettledDeliveries(Struct, frozen=True):
 class PullCalls:
     """Claims and settlements over HTTP."""
 
-    def __init__(self, pulling: Pulling, door: Door, *, lease_s: float) -> None:
+    def __init__(self, pulling: Pulling, *, lease_s: float) -> None:
         self._pulling = pulling
-        self._door = door
         self._lease_s = lease_s
 
     def calls(self, reception: Reception) -> list[Call]:
@@ -128,8 +127,12 @@ class PullCalls:
         """Lease a device's due deliveries; with `wait` it comes empty only after so many seconds."""
         await self._pulling.require_new(asked.caller, asked.signer, asked.body.number)
         leases = await self._pulling.claim(asked.caller, most=asked.body.limit, wait_s=asked.body.wait)
-        # Whose credential was revoked while it waited gets nothing more.
-        await self._door.identify(asked.peer, asked.credential)
+        if leases and asked.body.wait:
+            try:
+                await asked.authenticate()  # The credential or the key may have been revoked during the wait.
+            except Refused:
+                await self._pulling.release(asked.caller.tenant, leases)
+                raise
         return ClaimedDeliveries([_claimed(lease) for lease in leases], self._lease_s)
 
     async def settle(self, asked: Asked[Nothing, Settlements]) -> tuple[int, Struct]:

@@ -51,7 +51,7 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
     )
     streams = StreamCalls(service.reads, service.waiting, door=door, proxies=proxies, clock=time.monotonic)
     deliveries = DeliveryCalls(service.outbox, service.admin, door, accepting=service.accepting, refusals=refusals)
-    pulls = PullCalls(service.pulling, door, lease_s=settings.lease_s)
+    pulls = PullCalls(service.pulling, lease_s=settings.lease_s)
     renewals = RenewalCalls(
         service.admin, credential_lifetime_s=credential_lifetime_s, overlap_s=settings.rotation_overlap_s
     )
