@@ -11,7 +11,8 @@ from plane import Opened, Plane, beat, require_once
 from fleet import as_owner
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, enrolled, renewing
 from postseal.device.calls import Answer, Calls
-from postseal.device.keys import KeyFolder
+from postseal.device.keys import KeyFolder, SigningKey
+from postseal.envelope import ed25519
 from postseal.errors import HomeUnusable
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
@@ -260,3 +261,28 @@ def test_a_credential_that_is_not_taken(device: Device) -> None:
     with pytest.raises(NotEnrolled):
         device.receive(print)
     assert device.status().streams[0].pending == 1
+
+
+@pytest.mark.parametrize("has_date", [True, False])
+@pytest.mark.parametrize("call", ["sync", "receive"])
+def test_the_first_call_after_a_long_absence_renews(
+    device: Device, monkeypatch: pytest.MonkeyPatch, call: str, has_date: bool
+) -> None:
+    """The device judged by the time of its previous contact, and the credential ended before the next one."""
+    if not has_date:
+        monkeypatch.setattr("postseal.device.calls._date_ms", lambda _text: None)
+    with device._store.transaction() as database:
+        database.execute("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
+    before = device.status().me.credential
+    device.sync() if call == "sync" else device.receive(print)
+    assert device.status().me.credential != before
+
+
+def test_a_service_that_lost_two_rotations_learns_the_key(device: Device) -> None:
+    """After a restore the service knows only the first of three keys."""
+    for _ in range(2):
+        key = SigningKey.of(ed25519.generate())
+        device._keys.keep(key)
+        enrolled.use_key(device._store, key.keyid)
+    device.send("heartbeat", beat(1))
+    assert device.sync().acknowledged == 1

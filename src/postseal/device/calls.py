@@ -269,8 +269,8 @@ class Calls:
         media_type = response.headers.get_content_type()
 
         def heard() -> None:
-            if now_ms is not None:
-                self._caller.heard(now_ms)
+            # Some gateways drop the Date header. Without any time the credential would never be renewed.
+            self._caller.heard(time.time_ns() // 1_000_000 if now_ms is None else now_ms)
 
         if response.status == OK and media_type in JSON:
             return Answer(None, raw, None, now_ms, came_s, heard)

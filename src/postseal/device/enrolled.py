@@ -19,6 +19,7 @@ RENEWED_AFTER: Final = 2 / 3
 """Of a credential's life. The rest is for devices that are seldom in the net."""
 ROUNDING_MS: Final = 2_000
 """The service tells its time in whole seconds, and its answer takes some time."""
+EARLIER_KEYS: Final = 5
 NOBODY: Final = (
     "there is no device here yet: `postseal device init` makes one. If there was one, mount the disk of its home"
 )
@@ -229,14 +230,18 @@ def note_rotation(store: Store, keyid: str | None) -> None:
 def use_key(store: Store, keyid: str) -> None:
     """Sign with another key from now on: the service has taken it."""
     with store.transaction() as database:
-        database.execute("UPDATE device SET keyid_before = keyid, keyid = ?, rotating = NULL", [keyid])
+        database.execute(
+            "UPDATE device SET keyid_before = substr(keyid || ' ' || coalesce(keyid_before, ''), 1, ?),"
+            " keyid = ?, rotating = NULL",
+            [EARLIER_KEYS * (len(keyid) + 1), keyid],
+        )
 
 
-def keyid_before(store: Store) -> str | None:
-    """The key that spoke for the one that signs now."""
+def earlier_keyids(store: Store) -> list[str]:
+    """The keys that the last rotations replaced, newest first."""
     with store.reading() as database:
         row = database.execute("SELECT keyid_before FROM device").fetchone()
-    return row and row[0]
+    return row[0].split() if row and row[0] else []
 
 
 def trust(store: Store, keys: Mapping[str, bytes], version: int) -> None:

@@ -135,6 +135,8 @@ class Receiver:
                 if alone:
                     self._store.require_writable()  # else each event would be handled again and again
                     self._claim(handler, report, wait_s, stop)
+            if not stop.is_set():
+                self._renewing.in_time()  # After a long absence, the device has only now learned the service's time.
         return report
 
     def _claim(self, handler: Handler, report: ReceiveReport, wait_s: int, stop: threading.Event) -> None:

@@ -95,11 +95,12 @@ class Renewing:
     def introduce_key(self) -> bool:
         """Send the present key again, which the service does not know. Return whether it does now.
 
-        The service may have been restored from a backup of before the last rotation. Then it knows the key before.
+        The service may have been restored from a backup of before some rotations. Then it knows an earlier key.
         """
         with self._home.alone("renewing"), suppress(HomeUnusable):  # that key may be gone
-            me, before = enrolled.read(self._store), enrolled.keyid_before(self._store)
-            return before is not None and not self._refusal(self._keys.find(me.keyid), self._keys.find(before), me)
+            me = enrolled.read(self._store)
+            key, earlier = self._keys.find(me.keyid), enrolled.earlier_keyids(self._store)
+            return any(not self._refusal(key, self._keys.find(keyid), me) for keyid in earlier)
         return False
 
     def _renew_credential(self, me: Enrolled) -> None:

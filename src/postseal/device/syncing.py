@@ -220,6 +220,7 @@ class Syncer:
             turns = [project for project, step in steps.items() if step in _GOES_ON]
             failed |= {project: _later() for project, step in steps.items() if step is _Next.LATER}
             fruitless = 0 if _Next.MORE in steps.values() else fruitless + (_Next.AGAIN in steps.values())
+        self._renewing.in_time()  # After a long absence, the device has only now learned the service's time.
         # Either clock may be wrong, and what is deleted would be missing after a restore of the service.
         now_ms = min(enrolled.read(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
         for stream in self._outbox.streams():
