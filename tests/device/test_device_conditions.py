@@ -201,3 +201,34 @@ def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     conditions = Conditions(tmp_path)
     conditions.report("sending", "unreachable", "no route")
     assert [condition.code for condition in conditions.current()] == ["disk_full"]
+
+
+def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture) -> None:
+    """Its body never ran, and the delivery counted as handled."""
+
+    async def handle(_event: Received) -> None: ...
+
+    plane.deliver("sensor")
+    with device.connected(handle):
+        until(lambda: problems(device) == {"handler": "handler_failed"}, within_s=10)
+    assert plane.states("sensor") == ["pending"]
+    assert "asyncio.run" in caplog.text
+
+
+def test_a_handler_that_hangs_is_a_condition(device: Device) -> None:
+    """The condition ends when the handler returns."""
+    with device._receiver._handling(lease_s=0.01):
+        until(lambda: problems(device) == {"handling": "handler_hangs"})
+    assert problems(device) == {}
+
+
+def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, device: Device) -> None:
+    """A delivery that killed the process used up the attempts of all that were claimed with it."""
+    plane.deliver("sensor")
+    dying = "import os, sys; from postseal.device import Device; Device(sys.argv[1]).receive(lambda _: os._exit(9))"
+    assert subprocess.run([sys.executable, "-c", dying, device._home.root], check=False).returncode == 9
+    plane.deliver("sensor", 3)
+    seen: list[dict[str, str]] = []
+    device.receive(lambda _event: seen.append(problems(device)))
+    assert seen == [{"handling": "handler_died"}]
+    assert (device.receive(print).handled, problems(device)) == (2, {})

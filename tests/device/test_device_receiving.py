@@ -12,7 +12,17 @@ from plane import BOOT_ID, Opened, Plane, beat
 from fleet import as_owner
 from postseal.admin import signing_keys
 from postseal.admin.actor import Actor
-from postseal.device import Device, HomeUnusable, NotEnrolled, Received, Reject, Unreachable, receiving, trust
+from postseal.device import (
+    Device,
+    HomeUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Received,
+    Reject,
+    Unreachable,
+    receiving,
+    trust,
+)
 from postseal.device.calls import Answer, Calls
 from postseal.envelope import ed25519
 from postseal.outbound import marks
@@ -290,3 +300,16 @@ def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device
         device.receive(print)
     device.rotate_key()
     assert device.receive(print).handled == 1
+
+
+def test_a_disk_that_fills_in_the_handler_repeats_nothing(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The delivery is settled although the device cannot record it."""
+
+    def fail(**_options: bool) -> None:
+        raise OutboxFull("the disk is full")
+
+    plane.deliver("sensor")
+    device.receive(lambda _event: monkeypatch.setattr(device._store, "transaction", fail))
+    assert plane.states("sensor") == ["delivered"]

@@ -119,9 +119,9 @@ def sending(syncer: Syncer, sent: threading.Event) -> Work:
 def receiving(receiver: Receiver, handler: Handler) -> Work:
     """Wait for deliveries, and hand them to `handler`."""
 
-    def handle(event: Received) -> None:
+    def handle(event: Received) -> object:
         try:
-            handler(event)
+            return handler(event)
         except Exception:
             raise
         except BaseException as error:  # such as SystemExit, which would end this thread and not the program

@@ -4,6 +4,7 @@ device.db       who it is, what it sends, what it received (`store.py`)
 keys/           its private keys; with the file `keyring`, the system's keyring has them instead
 begun           an enrolment whose answer has not come
 writing, syncing, receiving, renewing    each locked by the process that does it (`locking.py`)
+handling        exists while deliveries are handled, so the next process can tell that this one died
 condition.*     what is wrong at the moment (`conditions.py`)
 """
 
@@ -68,6 +69,11 @@ class Home:
     def begun(self) -> Path:
         """What is remembered of an enrolment until it is done."""
         return self.root / "begun"
+
+    @property
+    def handling(self) -> Path:
+        """Exists while a process handles deliveries, and after it died doing so."""
+        return self.root / "handling"
 
     @cached_property
     def conditions(self) -> Conditions:

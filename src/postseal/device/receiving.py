@@ -13,9 +13,11 @@ and its new mail is no old one. One process of a device receives at a time: the 
 """
 
 import logging
+import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -30,7 +32,7 @@ from postseal.device.renewing import Renewing
 from postseal.device.store import Store, retry_repaired
 from postseal.envelope import dsse, ed25519, v1
 from postseal.envelope.canonical import MAX_INTEGER
-from postseal.errors import NotCarried, NotEnrolled, Refused
+from postseal.errors import HomeUnusable, NotCarried, NotEnrolled, OutboxFull, Refused
 from postseal.outcomes import Reason
 
 CLAIMED_AT_ONCE: Final = 20
@@ -69,6 +71,15 @@ class Received:
 
 
 Handler = Callable[[Received], object]
+
+
+def _run_handler(handler: Handler, event: Received) -> None:
+    """Raise TypeError if the call only created a coroutine or generator: the event was not handled then."""
+    result = handler(event)
+    if isinstance(result, Coroutine | Generator):
+        result.close()
+    if isinstance(result, Coroutine | Generator | AsyncGenerator):
+        raise TypeError("the handler must be a plain function; wrap an async one: lambda e: asyncio.run(handle(e))")
 
 
 @dataclass(slots=True)
@@ -142,6 +153,12 @@ class Receiver:
     def _claim(self, handler: Handler, report: ReceiveReport, wait_s: int, stop: threading.Event) -> None:
         """Steps 1 to 5, for whoever sees to it that nobody else receives."""
         wait_s = min(wait_s, self._max_wait_s)
+        if self._home.handling.exists():
+            self._most = 1  # A delivery that kills the process must not use up the attempts of others.
+            advice = "The service sends it again. If this repeats, look for a crash in the application's log."
+            self._home.conditions.report(
+                "handling", "handler_died", "a process ended while it handled a delivery", advice
+            )
         try:
             answer = self._ask_for_claims(wait_s)
             claims = answer.read(_Claims)
@@ -154,17 +171,38 @@ class Receiver:
         begun_by_s = answer.came_s + max(claims.lease_s - LEASE_SLACK_S, claims.lease_s / 2)
         told: list[dict[str, object]] = []
         left = 0
-        for claimed in claims.items:
-            if stop.is_set() or time.monotonic() > begun_by_s:
-                verdict = RETRY
-                left += 1
-            else:
-                verdict = self._take(claimed, handler, report)
-            told.append(_settlement(claimed, verdict))
+        with self._handling(claims.lease_s):
+            for claimed in claims.items:
+                if stop.is_set() or time.monotonic() > begun_by_s:
+                    verdict = RETRY
+                    left += 1
+                else:
+                    verdict = self._take(claimed, handler, report)
+                told.append(_settlement(claimed, verdict))
         report.deferred += left
         self._most = max(1, len(claims.items) - left) if left else min(self._most + 1, CLAIMED_AT_ONCE)
-        self._forget()
+        with suppress(OutboxFull, HomeUnusable):
+            self._forget()
         self._signed("/v1/deliveries/settle", {"items": told}).read(_Settled)
+
+    @contextmanager
+    def _handling(self, lease_s: float) -> Generator[None]:
+        """Report a handler that outlasts the lease, and leave a file behind if the process dies in the block."""
+        problem = f"the handler in process {os.getpid()} has not returned within {lease_s:g} s, so nothing is received"
+        condition = ("handling", "handler_hangs", problem, "If it hangs, restart that process.")
+        timer = threading.Timer(lease_s, self._home.conditions.report, condition)
+        timer.daemon = True
+        timer.start()
+        with suppress(OSError):
+            self._home.handling.touch(0o600)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+            self._home.conditions.clear("handling")
+            with suppress(OSError):
+                self._home.handling.unlink()
 
     def _ask_for_claims(self, wait_s: int) -> Answer:
         """The number only has to grow: where this clock was set back, the service tells the greatest."""
@@ -197,16 +235,21 @@ class Receiver:
         except Refused as refused:
             _log.warning("delivery %s is not believed: %s", name, refused)
             if refused.reason is Reason.KEY_UNKNOWN:  # perhaps a new one, which nobody has spoken for yet
+                problem = "a delivery is signed by a key that this device does not trust"
+                advice = "If the key was revoked, ask an operator to cancel the delivery and enqueue it again."
+                self._home.conditions.report("delivery", "delivery_untrusted", problem, advice)
                 report.deferred += 1
                 return UNTRUSTED
             report.rejected += 1
             return REJECT
+        self._home.conditions.clear("delivery")
         if self._came_before(event):
             report.duplicates += 1
             return DELIVERED
         try:
-            handler(event)
+            _run_handler(handler, event)
         except Reject as error:
+            self._home.conditions.clear("handler")
             _log.warning("delivery %s is rejected: %s", name, error)
             report.rejected += 1
             return REJECT
@@ -218,7 +261,8 @@ class Receiver:
             report.deferred += 1
             return RETRY
         self._home.conditions.clear("handler")
-        self._remember(event)
+        with suppress(OutboxFull, HomeUnusable):  # The settlement still keeps the event from coming again.
+            self._remember(event)
         report.handled += 1
         return DELIVERED
 
