@@ -520,3 +520,49 @@ def test_a_lost_key_is_told(home: Path, spoil: Callable[[Path], None]) -> None:
         with pytest.raises(HomeUnusable, match="private key"):
             device.send("heartbeat", beat(1))
         assert device.status().streams[0].pending == 0
+
+
+@pytest.mark.parametrize("sends_on", [True, False])
+def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *, sends_on: bool) -> None:
+    """Two processes had an index each, and overwrote each other's events."""
+    sends = f"import sys; from postseal.device import Device; Device(sys.argv[1]).send('heartbeat', {beat(2)})"
+    with Device(home) as device:
+        device.send("heartbeat", beat(1))
+        (home / "device.db-shm").unlink()
+        subprocess.run([sys.executable, "-c", sends, home], check=True)
+        if sends_on:
+            device.send("heartbeat", beat(3))
+    kept = [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")]
+    assert kept == ([1, 2, 3] if sends_on else [1, 2])
+
+
+def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened) -> None:
+    """Every command ended in a traceback that quoted the credential."""
+    credential, file = Device.look(home).me.credential.encode(), home / "device.db"
+    file.write_bytes(file.read_bytes().replace(credential, b"\xf0" + credential[1:]))
+    device = opened(home)
+    device.send("heartbeat", beat(1))
+    assert device.sync().acknowledged == 1
+
+
+def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device) -> None:
+    """A retry gave the damaged data a valid signature."""
+    device.send("heartbeat", beat(100))
+    with device._store.transaction() as database:
+        database.execute("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
+    assert device.sync().parked == 1
+    with pytest.raises(DeviceError, match="damaged on the disk"):
+        device.outbox.retry(1)
+
+
+def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device) -> None:
+    """The call waited 30 s for its own lock, and then blamed another process."""
+    with device._store.transaction(), pytest.raises(DeviceError, match="signal handler"):
+        device.send("heartbeat", beat(1))
+
+
+def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path) -> None:
+    """An empty file made every enrolment crash."""
+    (home / "begun").touch()
+    plane.enrol(home, "sensor", adds_key=True)
+    assert not (home / "begun").exists()

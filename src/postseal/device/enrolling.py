@@ -8,6 +8,7 @@
 """
 
 import hashlib
+import logging
 import sqlite3
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -37,6 +38,10 @@ from postseal.outcomes import Reason
 from postseal.private_files import replace_private
 
 LOOPBACK: Final = {"localhost", "127.0.0.1", "::1"}
+MAY_REPEAT: Final = (
+    "cannot ask which pending events of %s have arrived. If an acknowledgement was lost, that event arrives under both"
+    " names, with the same eventId."
+)
 REFUSED: Final = (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID)
 
 
@@ -121,8 +126,11 @@ def _end_before(home: Home, store: Store, keys: KeyPlace, tenant: str, device: s
         return
     outbox = Outbox(store, keys)
     if (before.tenant, before.device) != (tenant, device) and any(stream.pending for stream in outbox.streams()):
-        with closing(Calls(enrolled.Known(store, keys))) as calls, suppress(NotEnrolled):
-            Syncer(home, store, outbox, calls, Renewing(home, store, keys, calls)).send_once()
+        with closing(Calls(enrolled.Known(store, keys))) as calls:
+            try:
+                Syncer(home, store, outbox, calls, Renewing(home, store, keys, calls)).send_once()
+            except NotEnrolled:
+                logging.getLogger("postseal.device").warning(MAY_REPEAT, before.device)
     with store.reading() as database:
         _require_nothing_waits(database, unless=before.tenant == tenant)
 
@@ -140,7 +148,7 @@ def _require_nothing_waits(database: sqlite3.Connection, *, unless: bool) -> Non
 def _key_for(home: Home, keys: KeyPlace, code: str) -> SigningKey:
     """A new key for a new code; for one that was tried before, the key that went with it."""
     hashed = hashlib.sha256(code.encode()).hexdigest()
-    if home.begun.exists():
+    with suppress(FileNotFoundError, ValueError):  # A damaged file counts as missing.
         begun = msgspec.json.decode(home.begun.read_bytes(), type=_Begun)
         if begun.code == hashed:
             return keys.find(begun.keyid)

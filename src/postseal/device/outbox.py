@@ -249,10 +249,12 @@ class Outbox:
 
     @retry_repaired
     def retry(self, number: int) -> Sent:
-        """Send a parked event once more, under the next free sequence. Raises DeviceError if it is not parked."""
+        """Send a parked event once more, under the next free sequence. DeviceError: not parked, or damaged."""
         with self._store.transaction() as database:
             writer = Writer.of(database, self._keys)
             project, payload = _parked(database, number)
+            if writer.is_damaged(number):
+                raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
             sequence = writer.move(number, project, payload)
         return Sent(project, sequence, events.decode(payload)["eventId"])
 

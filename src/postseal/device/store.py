@@ -21,7 +21,7 @@ from postseal.device import repairing
 from postseal.device.conditions import DISK_ADVICE, unusable
 from postseal.device.locking import FileLock
 from postseal.device.repairing import COMPANIONS
-from postseal.errors import HomeUnusable, OutboxFull, Repaired
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430
@@ -166,6 +166,9 @@ class Store:
         """Of the file that is open. It changes with a repair or a restore."""
         self._log = file.with_name(f"{file.name}-wal")
         self._log_identity: Identity = None
+        self._index = file.with_name(f"{file.name}-shm")
+        self._index_identity: Identity = None
+        self._thread = threading.local()
         self._is_closed = False
         self._is_inherited = False
         with suppress(Repaired), self.reading():
@@ -173,12 +176,14 @@ class Store:
 
     def close(self) -> None:
         """Give the file back."""
+        self._save_log()
         with self._turn:
             self._is_closed = True
             self._disconnect()
 
     def before_fork(self) -> None:
         """Wait until no other thread uses the connection, and close it."""
+        self._save_log()
         self._turn.acquire()
         if self._connection is not None and not self._connection.in_transaction:
             self._disconnect()
@@ -277,6 +282,8 @@ class Store:
             self._require_usable()
             if self._connection is not None and self._is_replaced():
                 self._disconnect()
+            if self._has_lost_index():
+                raise Damaged(self.identity)
             try:
                 try:
                     connection = self._connection or self._connect()
@@ -305,6 +312,16 @@ class Store:
         """Whether the database or its log has another file now, or none: what is written would be lost."""
         return (_identity(self._file), _identity(self._log)) != (self.identity, self._log_identity)
 
+    def _has_lost_index(self) -> bool:
+        """Whether the index of SQLite's log was deleted. This connection then misses other processes' commits."""
+        return self._connection is not None and _identity(self._index) != self._index_identity
+
+    def _save_log(self) -> None:
+        """Repair the database if the index is lost. Closing the connection would delete the commits that it missed."""
+        with suppress(DeviceError):
+            if self._has_lost_index() and not self._is_replaced():
+                self.require_writable()
+
     def _connect(self) -> sqlite3.Connection:
         """Open the file. Where it is damaged the connection stays: its end would delete a log that SQLite ignores."""
         copy = repairing.read_copy(self._file)
@@ -325,7 +342,7 @@ class Store:
             raise Damaged
         # Without it a commit on macOS is in the drive's cache.
         self._connection.execute("PRAGMA fullfsync = ON")
-        self._log_identity = _identity(self._log)
+        self._log_identity, self._index_identity = _identity(self._log), _identity(self._index)
         return self._connection
 
     def _connect_without_index(self) -> sqlite3.Connection:
@@ -349,7 +366,12 @@ class Store:
     @contextmanager
     def _repairing(self) -> Generator[None]:
         """Repair the file where the block finds damage, and raise Repaired."""
+        self._require_usable()
+        if getattr(self._thread, "is_inside", False):
+            problem = "a signal handler interrupted another call of this device, so nothing was done"
+            raise DeviceError(problem, "Set a flag in the signal handler, and make the call after it returns.")
         try:
+            self._thread.is_inside = True
             yield
         except Damaged as damaged:
             with self._alone(), self._turn, _explained(self._file):
@@ -359,6 +381,8 @@ class Store:
                 finally:
                     self._disconnect()
             raise Repaired(f"{self._file} was damaged and is repaired", "Try again.") from None
+        finally:
+            self._thread.is_inside = False
 
     def _repair(self) -> None:
         if not repairing.can_repair(self._file):
@@ -462,6 +486,8 @@ def _trouble(file: Path, code: int) -> HomeUnusable:
 
 
 def _is_damage(error: sqlite3.Error) -> bool:
+    if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
+        return True
     return _code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or (
         getattr(error, "sqlite_errorcode", 0) in UNREADABLE
     )

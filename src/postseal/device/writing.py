@@ -9,7 +9,7 @@ from postseal.device import enrolled, events
 from postseal.device.events import Event, Payload
 from postseal.device.keys import KeyPlace, SigningKey
 from postseal.envelope import dsse, ed25519, names
-from postseal.errors import EventConflict, EventInvalid, NotEnrolled, Refused
+from postseal.errors import EventConflict, EventInvalid, HomeUnusable, NotEnrolled, Refused
 from postseal.rules.sending import Fate, fate
 
 MOVED_AT_ONCE: Final = 1_000
@@ -46,7 +46,8 @@ class Writer:
     database: sqlite3.Connection
     tenant: str
     device: str
-    key: SigningKey
+    keyid: str
+    keys: KeyPlace
 
     @classmethod
     def of(cls, database: sqlite3.Connection, keys: KeyPlace) -> "Writer":
@@ -55,7 +56,21 @@ class Writer:
         if row is None:
             raise NotEnrolled(enrolled.NOBODY)
         tenant, device, keyid = row
-        return cls(database, tenant, device, keys.find(keyid))
+        return cls(database, tenant, device, keyid, keys)
+
+    @property
+    def key(self) -> SigningKey:
+        """The current key. It is read late, because events that are signed already do not need it."""
+        return self.keys.find(self.keyid)
+
+    def is_damaged(self, number: int) -> bool:
+        """Whether an event no longer matches its signature. False if its key is gone, so that nobody can tell."""
+        payload, keyid, signature = self.row("SELECT payload, keyid, signature FROM events WHERE id = ?", number)
+        try:
+            secret = self.keys.find(keyid).secret
+        except HomeUnusable:
+            return False
+        return ed25519.sign_with(secret, dsse.pae(dsse.PAYLOAD_TYPE, payload)) != signature
 
     def row(self, statement: str, *values: object) -> Any:
         """The first row of a statement, None if there is none."""
@@ -117,7 +132,7 @@ class Writer:
     def settle(self, event: Waiting, refused: Refused | None, now_ms: int) -> Fate | None:
         """Do what one answer asks for; nothing if another process did it before."""
         row = self.row(
-            "SELECT e.payload, e.signature, e.fills, e.sequence < s.overtaken_below FROM events e"
+            "SELECT e.payload, e.fills, e.sequence < s.overtaken_below FROM events e"
             " JOIN streams s USING (project)"
             " WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)",
             event.number,
@@ -129,10 +144,10 @@ class Writer:
         if refused is None:
             self._end(event, "acknowledged", None, now_ms)
             return None
-        payload, signature, fills, overtaken = row
-        is_current = event.keyid == self.key.keyid
+        payload, fills, overtaken = row
+        is_current = event.keyid == self.keyid
         chosen = fate(refused.reason, key_is_current=is_current, overtaken=bool(overtaken), fills=bool(fills))
-        if chosen is Fate.BLOCK and is_current and self.sign(payload) != signature:
+        if chosen in (Fate.BLOCK, Fate.SIGN_AGAIN, Fate.RENUMBER) and self.is_damaged(event.number):
             chosen = Fate.PARK  # the disk has changed it: that says nothing of the others
         match chosen:
             case Fate.SIGN_AGAIN:
@@ -190,4 +205,9 @@ def readdress(database: sqlite3.Connection, keys: KeyPlace) -> None:
         [MOVED_AT_ONCE],
     ).fetchall():
         for number, project, payload in waiting:
-            writer.move(number, project, payload)
+            if writer.is_damaged(number):
+                database.execute(
+                    "UPDATE events SET state = 'parked', reason = 'signature_invalid' WHERE id = ?", [number]
+                )
+            else:
+                writer.move(number, project, payload)
