@@ -184,3 +184,27 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
     lead(device, "http://127.0.0.1:1")
     with pytest.raises(Unreachable):
         connecting.sending(device._syncer, device._sent)(connecting.Ending())
+
+
+def test_json_of_a_gateway_is_no_verdict(plane: Plane, device: Device) -> None:
+    """The answer counted as a refusal by the service, and blocked the project."""
+    device.send("heartbeat", beat(1))
+    with (
+        through(device, plane, lambda _: answer("200 OK", b'{"reason":"maintenance"}')),
+        pytest.raises(Unreachable) as raised,
+    ):
+        device.sync(patience_s=0)
+    assert raised.value.code == "not_the_service"
+
+
+@pytest.mark.parametrize("stuck", ["abc", "d" * 110], ids=["three projects", "110 events"])
+def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, opened: Opened, stuck: str) -> None:
+    """The device gave up before it came to the small event."""
+    plane = plane.with_tenant(*"abcd")
+    plane.enrol(tmp_path / "home", "sensor", *"abcd")
+    device = opened(tmp_path / "home")
+    device.send_all([Event("acme.note", {"text": "x" * 2000}, project=project) for project in stuck])
+    small = device.send("heartbeat", beat(1), project="d")
+    with through(device, plane, refusing(2000, answer("413 Too Large", PAGE))), pytest.raises(Unreachable):
+        device.sync(patience_s=0)
+    assert list(plane.retained("sensor", "d")) == [small.sequence]

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from plane import Opened, Plane, beat
@@ -109,13 +110,15 @@ def test_a_full_outbox_is_a_condition_until_there_is_room(home: Path, opened: Op
     assert problems(device) == {}
 
 
-def test_events_that_nobody_sends_are_a_condition(device: Device) -> None:
+def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """The application that stays connected may have ended."""
     device.sync()
     long_ago_s = time.time() - 7_300
     os.utime(device._home.root / "syncing", (long_ago_s, long_ago_s))
     assert problems(device) == {}
     device.send("heartbeat", beat(1))
+    assert problems(device) == {}, "the event is new"
+    monkeypatch.setattr("postseal.device.outbox.time", SimpleNamespace(time=lambda: time.time() + 7_300))
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
     device.sync()
@@ -232,3 +235,36 @@ def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, devi
     device.receive(lambda _event: seen.append(problems(device)))
     assert seen == [{"handling": "handler_died"}]
     assert (device.receive(print).handled, problems(device)) == (2, {})
+
+
+def test_an_empty_sync_does_not_hide_a_revoked_key(plane: Plane, device: Device) -> None:
+    """The sync succeeds without using the key."""
+    plane.revoke_key(device.status().me.keyid)
+    failing = "import sys; from postseal.device import Device; Device(sys.argv[1]).receive(print)"
+    subprocess.run([sys.executable, "-c", failing, device._home.root], check=False, stderr=subprocess.DEVNULL)
+    device.sync()
+    assert problems(device) == {"receiving": "key_revoked"}
+
+
+def test_another_project_does_not_hide_a_full_one(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+    """Any event that was stored cleared the condition."""
+    plane.with_tenant("apollo", "zeus").enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device = opened(tmp_path / "home", max_pending=1)
+    device.send("heartbeat", beat(1), project="apollo")
+    with pytest.raises(OutboxFull):
+        device.send("heartbeat", beat(2), project="apollo")
+    device.send("heartbeat", beat(1), project="zeus")
+    assert problems(device) == {"outbox": "outbox_full"}
+
+
+def test_the_end_of_a_block_makes_a_last_attempt(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The network came back during a long pause."""
+    paused = threading.Event()
+    monkeypatch.setattr("postseal.device.connecting._trouble", lambda *_: paused.set() or 600.0)
+    monkeypatch.setattr("postseal.device.connecting.END_S", 60.0)
+    lead(device, "http://127.0.0.1:1")
+    device.send("heartbeat", beat(1))
+    with device.connected():
+        assert paused.wait(30)
+        lead(device, plane.url)
+    assert plane.cursor("sensor") == (1, 1)

@@ -17,6 +17,8 @@ from postseal.device.writing import Waiting
 from postseal.errors import NotCarried, Unreachable
 
 BATCH_EVENTS: Final = 100
+PROBED_EVENTS: Final = 1_000
+"""After a failure the smallest of so many events is tried. The service takes none much further above a gap."""
 FIRST_BYTES: Final = 16_384
 """A slow link carries these within the 15 s that the service gives a request."""
 MAX_BYTES: Final = 1_048_576
@@ -80,7 +82,8 @@ class Batches:
 
     def next(self, project: str, after: int = 0) -> list[Waiting]:
         """The events above sequence `after` that go together now, in order."""
-        waiting = self._outbox.due(project, BATCH_EVENTS + len(self._events) + len(self._lost), after)
+        most = PROBED_EVENTS if self._lost else BATCH_EVENTS + len(self._events)
+        waiting = self._outbox.due(project, most, after)
         numbers = {event.number for event in waiting}
         for number in [number for number, held in self._events.items() if held.project == project]:
             if number not in numbers:

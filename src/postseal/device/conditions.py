@@ -19,12 +19,15 @@ import msgspec
 from msgspec import Struct
 
 from postseal.errors import Busy, DeviceError, HomeUnusable
+from postseal.private_files import open_private
 
 PREFIX: Final = "condition."
 CLOCK_SET_MS: Final = 1_767_225_600_000
 """2026 began. A clock that says less was not set yet, and its times are not shown."""
 
 WATCHED: Final = ("sending", "receiving")
+OF_THE_KEY: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
+"""Codes that a successful call does not disprove, because the call may not have used the key."""
 LOGGER: Final = "postseal.device.conditions"
 """Whoever prints conditions itself can silence it."""
 
@@ -79,11 +82,18 @@ class Conditions:
         is_same = before is not None and before.code == code
         since_ms = before.since_ms if before and is_same else now_ms
         condition = Condition(subject, code, text, advice, since_ms, os.getpid())
-        if self._logged.get(subject) != str(condition):
-            self._logged[subject] = str(condition)
-            _log.warning("%s", condition)
+        self._log_once(subject, str(condition))
         if condition != before:
             self._write(condition)
+
+    def _log_once(self, subject: str, line: str) -> None:
+        if self._logged.get(subject) != line:
+            self._logged[subject] = line
+            _log.warning("%s", line)
+
+    def has(self, subject: str) -> bool:
+        """Whether `subject` has a condition."""
+        return self._read(subject) is not None
 
     def clear(self, subject: str) -> None:
         """Say that nothing is wrong with `subject` any more."""
@@ -102,7 +112,9 @@ class Conditions:
         try:
             yield
         except Exception as error:
-            if not (stop.is_set() or isinstance(error, Busy)):
+            if isinstance(error, Busy):
+                self._log_once(subject, str(error))
+            elif not stop.is_set():
                 found = error if isinstance(error, DeviceError) else _fault(error)
                 self.report(subject, found.code, f"{subject}: {found.problem}", found.advice)
             raise
@@ -110,7 +122,7 @@ class Conditions:
             self.clear(subject)
             for other in WATCHED:
                 # Nobody else would clear it, and the service can be reached.
-                if (found := self._read(other)) and not _is_running(found.pid):
+                if (found := self._read(other)) and found.code not in OF_THE_KEY and not _is_running(found.pid):
                     self.clear(other)
 
     def clear_all(self) -> None:
@@ -143,6 +155,7 @@ class Conditions:
         file = self._file(condition.subject)
         unfinished = file.with_name(f".{file.name}.{os.getpid()}")
         try:
+            os.close(open_private(unfinished))  # The home's owner must be able to read it after a command of root.
             unfinished.write_bytes(msgspec.json.encode(condition))
             unfinished.replace(file)
         except OSError as error:

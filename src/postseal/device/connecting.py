@@ -85,7 +85,7 @@ class Connected:
             except BaseException as error:  # noqa: BLE001 - a thread that ended would be missed by nobody
                 if self._ending.is_near.is_set():
                     return
-                more = False
+                more = isinstance(error, Unreachable) and not error.retry_after_s  # one last attempt at the end
                 self._ending.is_near.wait(_trouble(error, backoff))
 
 
@@ -128,6 +128,8 @@ def receiving(receiver: Receiver, handler: Handler) -> Work:
             raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
     def work(ending: Ending) -> bool:
+        if ending.is_near.is_set():
+            return False
         began_s = time.monotonic()
         if not receiver.receive(handle, wait_s=MAX_WAIT_S, stop=ending.is_near).claimed:
             # The service may have too many that wait, and answer at once.

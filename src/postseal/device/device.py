@@ -111,7 +111,9 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             self._home.conditions.report("outbox", error.code, f"events are not kept: {error.problem}", error.advice)
             raise
-        self._home.conditions.clear("outbox")
+        with suppress(DeviceError):  # The events are stored.
+            if self._home.conditions.has("outbox") and not self.outbox.is_full():
+                self._home.conditions.clear("outbox")
         self._sent.set()
         return sent
 
@@ -144,14 +146,14 @@ class Device:
     def status(self) -> Status:
         """How it stands here. Raises NotEnrolled."""
         try:
-            me, streams = enrolled.read(self._store), self.outbox.streams()
+            me, streams, waiting_s = enrolled.read(self._store), self.outbox.streams(), self.outbox.waiting_s()
         except (HomeUnusable, OutboxFull) as error:
             return _by_copy(self._home, error)
         try:
             self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, me, streams, error)
-        return _status(self._home, me, streams)
+        return _status(self._home, me, streams, waiting_s=waiting_s)
 
     @classmethod
     def look(cls, home: Path | str | None = None) -> Status:
@@ -197,7 +199,13 @@ def _by_copy(home: Home, trouble: DeviceError) -> Status:
     return _status(home, me, streams, trouble)
 
 
-def _status(home: Home, me: Enrolled | None, streams: Sequence[Stream], trouble: DeviceError | None = None) -> Status:
+def _status(
+    home: Home,
+    me: Enrolled | None,
+    streams: Sequence[Stream],
+    trouble: DeviceError | None = None,
+    waiting_s: float = 0.0,
+) -> Status:
     """The status with all conditions. `trouble` is the reason for which the database cannot be used."""
     parked = sum(stream.parked for stream in streams)
     found = home.conditions.current()
@@ -209,7 +217,7 @@ def _status(home: Home, me: Enrolled | None, streams: Sequence[Stream], trouble:
             key_place(home).find(me.keyid)  # not from memory: the next process of this device needs it as well
         except HomeUnusable as error:
             found.append(Condition("key", error.code, error.problem, error.advice))
-    if any(stream.pending for stream in streams) and (idle_s := home.idle_s("syncing")) > UNATTENDED_S:
+    if (idle_s := min(waiting_s, home.idle_s("syncing"))) > UNATTENDED_S:
         found.append(advice.unattended(idle_s))
     found += [repair.condition for repair in repairs(home.database)]
     return Status(me, streams, parked, found)

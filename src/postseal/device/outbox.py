@@ -11,6 +11,7 @@ make room for new ones.
 """
 
 import sqlite3
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -212,7 +213,23 @@ class Outbox:
                 [project, AT_ONCE, now_ms - KEPT_S * 1_000, KEPT_EVENTS],
             ).rowcount
 
+    def is_full(self) -> bool:
+        """Whether a project has reached its limit of events."""
+        return any(stream.pending + stream.parked >= self._max_pending for stream in self.streams())
+
     # For people.
+
+    @retry_repaired
+    def waiting_s(self) -> float:
+        """The age of the first pending event by this machine's clock; 0 if there is none or it is damaged."""
+        with self._store.reading() as database:
+            row = database.execute(
+                "SELECT payload FROM events WHERE state = 'pending' ORDER BY project, sequence LIMIT 1"
+            ).fetchone()
+        try:
+            return time.time() - events.decode(row[0])["issuedAtMs"] / 1_000 if row else 0.0
+        except (ValueError, KeyError):
+            return 0.0
 
     @retry_repaired
     def streams(self) -> list[Stream]:

@@ -95,6 +95,11 @@ class _Told(Struct, frozen=True, rename="camel"):
     detail: str = ""
     contiguous_through: Cursor = 0
     highest: Cursor = 0
+    type: str = ""
+
+    def __post_init__(self) -> None:
+        if not (self.event_identity if self.outcome else self.type == f"/problems/{self.reason}"):
+            raise ValueError("neither an acknowledgement nor a problem of the service")
 
     def refused(self) -> Refused | None:
         """Why it was refused, None if it was not. A word that is not known here says at least `retryable`."""
@@ -157,7 +162,7 @@ class Syncer:
                 self._send_unrecorded(stop)
             raise
         self._unrecorded.clear()
-        if report.settled:
+        if report.settled and not self._outbox.is_full():
             self._home.conditions.clear("outbox")  # the database can be written, and has room
         streams = self._outbox.streams()
         for stream in streams:
@@ -215,7 +220,7 @@ class Syncer:
                     steps[project] = self._take_turn(project, new.pop(project, None), report)
                 except Unreachable as error:
                     failed[project] = error
-                    if len(failed) > 1 and not self.batches.is_carried:
+                    if len(failed) > 1 and not (self.batches.is_carried or isinstance(error, NotCarried)):
                         raise  # it is not the project
             turns = [project for project, step in steps.items() if step in _GOES_ON]
             failed |= {project: _later() for project, step in steps.items() if step is _Next.LATER}
