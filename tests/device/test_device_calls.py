@@ -153,7 +153,7 @@ FOREIGN = "Content-Type: application/json"
     [
         (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "come later: unavailable", 7),
         (answer("429 X", problem("sync_rate_limited", retryable=True)), "come later: sync_rate_limited", None),
-        (answer("403 X", problem("stream_retired")), "does not do it: stream_retired", None),
+        (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
         (answer("403 X", problem("all\nis well")), r"not the service \(status 403\)", None),
         (answer("413 X", problem("body_too_large")), "does not take a request of this size", None),
         (answer("413 X", LOGIN), "a proxy on the way refuses a request of this size", None),

@@ -64,7 +64,7 @@ class Impostor:
 
 def refused(reason: str, **members: Any) -> dict[str, Any]:
     """A problem of one line."""
-    return {"reason": reason, "retryable": False, "status": 400} | members
+    return {"type": f"/problems/{reason}", "reason": reason, "retryable": False, "status": 400} | members
 
 
 def against(device: Device, impostor: Impostor) -> None:

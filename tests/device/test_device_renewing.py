@@ -140,7 +140,6 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old credential keeps its time, and the next sync gets the one that the service made already."""
-    monkeypatch.setattr(renewing, "AGAIN_S", 0.0)
     before, [expires_at] = make_due(device), expiries(plane)
     cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
     device.send("heartbeat", beat(1))
@@ -148,6 +147,7 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(
     assert device.status().me.credential == before
     there = expiries(plane)
     assert (there[0], len(there)) == (expires_at, 2)
+    device._renewing._again_s = 0.0
     device.sync()
     assert device.status().me.credential != before
     assert expiries(plane) == there
@@ -182,7 +182,6 @@ def test_a_next_credential_that_was_revoked_is_replaced(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An operator revoked it while its answer was lost: the device makes another one."""
-    monkeypatch.setattr(renewing, "AGAIN_S", 0.0)
     make_due(device)
     cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
     device.sync()
@@ -192,6 +191,7 @@ def test_a_next_credential_that_was_revoked_is_replaced(
         )
     before = device.status().me.credential
     for _ in range(2):
+        device._renewing._again_s = 0.0
         device.sync()
     assert device.status().me.credential != before
 

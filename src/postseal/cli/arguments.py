@@ -34,7 +34,7 @@ def one_of(
 ) -> tuple[str, str, UUID] | None:
     """The one delivery that a command names, or None where it says --all. Both, or neither, is wrong usage."""
     if (delivery is None) is not everything or (delivery is not None and is_filtered):
-        raise BadParameter("name one delivery, or add --all; options that choose some go with --all")
+        raise BadParameter("name one delivery, or add --all; filters require --all")
     return None if tenant is None or project is None or delivery is None else (tenant, project, delivery)
 
 

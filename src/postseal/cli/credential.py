@@ -73,7 +73,7 @@ def revoke(
 ) -> None:
     """Revoke credentials; a running service notices within seconds."""
     if (credential_id is None) is not everything or (credential_id and (role, project, device) != (None, None, None)):
-        raise BadParameter("name one credential, or add --all; options that choose some go with --all")
+        raise BadParameter("name one credential, or add --all; filters require --all")
     if credential_id is not None:
         session.transact(lambda connection: credentials.revoke(connection, session.actor, tenant, credential_id))
         if session.as_json:
@@ -82,7 +82,7 @@ def revoke(
             echo("credential revoked")
         return
     if not yes:
-        confirm(f"Revoke the credentials of tenant {tenant} that are chosen?")
+        confirm(f"Revoke all matching credentials of tenant {tenant}?")
     number = session.run(
         Part.ADMIN,
         lambda database: credentials.revoke_all(

@@ -23,7 +23,7 @@ STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest
 
 WENT_BACK = (
     "The database went back: a failover or a restore may have lost its last changes (noticed at {}).\n"
-    "Destinations skip the sequences that receivers may know. Have lost deliveries sent again."
+    "Destinations skip the sequences that receivers may know. Enqueue the lost deliveries again."
 )
 
 app = Typer()

@@ -118,10 +118,10 @@ class Answer:
 
     def _refused(self, problem: _Problem) -> Unreachable:
         if problem.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
-            setting = "receive_deadline_s" if problem.reason == Reason.REQUEST_TIMEOUT else "max_body_bytes"
+            setting = "receive_deadline_s" if problem.reason == Reason.REQUEST_TIMEOUT else "max_envelope_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
             return NotCarried(f"the service does not take a request of this size: {problem.reason}", advice=advice)
-        asked = "asks to come later" if problem.retryable else "does not do it"
+        asked = "asks the device to retry later" if problem.retryable else "refused the request"
         advice = f"{RETRIES} ask the service's operator."
         return Unreachable(f"the service {asked}: {problem.reason}", self.retry_after_s, advice, code="refused")
 

@@ -177,7 +177,7 @@ def unusable(path: Path, done: str, error: OSError) -> HomeUnusable:
 
 
 def _fault(error: Exception) -> DeviceError:
-    return DeviceError(f"a fault of postseal's ({type(error).__name__})", "Report it with the log.", code="fault")
+    return DeviceError(f"internal error in postseal ({type(error).__name__})", "Report it with the log.", code="fault")
 
 
 def _is_running(pid: int) -> bool:

@@ -94,7 +94,7 @@ def _trouble(error: BaseException, backoff: Backoff) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_s(error.retry_after_s)
     if not isinstance(error, DeviceError):
-        _log.error("this is a fault of postseal's", exc_info=error)
+        _log.error("internal error in postseal", exc_info=error)
     return TROUBLE_S
 
 

@@ -110,7 +110,7 @@ class Outbox:
         [waiting] = writer.row("SELECT pending + parked FROM streams WHERE project = ?", project)
         if waiting >= self._max_pending:
             advice = "Let the device sync. `postseal device outbox list` shows those that were refused for good."
-            raise OutboxFull(f"{waiting} events of {project} wait here, which is the most: nothing was kept", advice)
+            raise OutboxFull(f"the outbox of {project} is full ({waiting} events): nothing was kept", advice)
         sequence = writer.take_sequence(project)
         payload = events.new_payload(
             event, tenant=writer.tenant, project=project, device=writer.device, sequence=sequence

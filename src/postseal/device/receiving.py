@@ -237,7 +237,8 @@ class Receiver:
             if refused.reason is Reason.KEY_UNKNOWN:  # perhaps a new one, which nobody has spoken for yet
                 problem = "a delivery is signed by a key that this device does not trust"
                 advice = "If the key was revoked, ask an operator to cancel the delivery and enqueue it again."
-                self._home.conditions.report("delivery", "delivery_untrusted", problem, advice)
+                if not self._home.conditions.has("signing keys"):  # That condition has the better advice.
+                    self._home.conditions.report("delivery", "delivery_untrusted", problem, advice)
                 report.deferred += 1
                 return UNTRUSTED
             report.rejected += 1

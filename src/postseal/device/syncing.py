@@ -125,7 +125,7 @@ class _Next(Enum):
 
 
 def _later() -> Unreachable:
-    return Unreachable("the service takes some events later", advice="The device sends them again by itself.")
+    return Unreachable("the service deferred some events", advice="The device sends them again by itself.")
 
 
 _GOES_ON: Final = (_Next.MORE, _Next.SMALLER, _Next.AGAIN)
@@ -305,7 +305,8 @@ class Syncer:
             return None
         for event, each in zip(events, told, strict=True):
             if each.outcome and each.event_identity != dsse.unwrap(event.envelope).identity.hex():
-                raise Unreachable("the answer is to other events than were sent", code="not_the_service")
+                problem = "the answer does not match the events that were sent"
+                raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
         self.batches.on_carried(events, time.monotonic() - began_s)
         return told, answer.now_ms or 0
 

@@ -66,7 +66,7 @@ _STATUS_AND_TITLE_OF_REASON = {
     Reason.SEQUENCE_BEYOND_WINDOW: (409, "The sequence is too far ahead"),
     Reason.UNAVAILABLE: (503, "Nothing is known to be committed"),
     Reason.ENROLMENT_REFUSED: (403, "The enrolment is refused"),
-    Reason.CLAIM_REPEATED: (409, "The claim came before"),
+    Reason.CLAIM_REPEATED: (409, "The claim number is not greater than the previous one"),
     Reason.NOT_FOUND: (404, "There is no such thing"),
     Reason.METHOD_NOT_ALLOWED: (405, "The method is not allowed here"),
     Reason.REQUEST_INVALID: (400, "The request is not valid"),
