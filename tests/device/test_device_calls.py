@@ -151,8 +151,8 @@ FOREIGN = "Content-Type: application/json"
 @pytest.mark.parametrize(
     ("said", "told", "after_s"),
     [
-        (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "come later: unavailable", 7),
-        (answer("429 X", problem("sync_rate_limited", retryable=True)), "come later: sync_rate_limited", None),
+        (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "retry later: unavailable", 7),
+        (answer("429 X", problem("sync_rate_limited", retryable=True)), "retry later: sync_rate_limited", None),
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
         (answer("403 X", problem("all\nis well")), r"not the service \(status 403\)", None),
         (answer("413 X", problem("body_too_large")), "does not take a request of this size", None),

@@ -167,7 +167,7 @@ def test_a_full_outbox_says_so(home: Path, opened: Opened) -> None:
     device = opened(home, max_pending=2)
     device.send(OWN_KIND, {"x": 1})
     device.send("heartbeat", beat(1))
-    with pytest.raises(OutboxFull, match="2 events of apollo"):
+    with pytest.raises(OutboxFull, match=r"apollo is full \(2 events\)"):
         device.send("heartbeat", beat(2))
     device.sync()
     device.send("heartbeat", beat(2))
@@ -203,7 +203,7 @@ def test_one_stream_stops_no_other(plane: Plane, tmp_path: Path, opened: Opened)
         owner.execute(streams.format("retired = true"), [plane.tenant, "hermes"])
     for project in ("apollo", "hermes", "zeus"):
         send(device, 1, 2, project=project)
-    with pytest.raises(Unreachable, match="later"):
+    with pytest.raises(Unreachable, match="deferred"):
         device.sync(patience_s=0)
     assert len(plane.retained("sensor", "zeus")) == 2
     device.sync()  # which has looked at what apollo lacks, and filled it

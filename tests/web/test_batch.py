@@ -1,6 +1,7 @@
 """`POST /v1/envelopes/batch`: lines split on LF alone, one result a line in order, whole refusals audited once."""
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +13,7 @@ from fleet import Device, as_owner, enrol
 from postseal.envelope import dsse
 from postseal.postgres.access import Access
 from postseal.settings import Settings
+from postseal.web.connection import MAX_HEAD_BYTES
 from until import until
 
 BURST = 200
@@ -153,7 +155,7 @@ def test_every_line_is_a_json_object_of_its_own(site: Site) -> None:
     assert all(isinstance(json.loads(line), dict) for line in answer.body.split(b"\n")[:-1])
 
 
-def test_over_the_limit_an_adapters_refusal_is_neither_audited_nor_counted(site: Site) -> None:
+def test_over_the_limit_an_adapters_refusal_is_audited_with_its_own_reason(site: Site) -> None:
     """Its caller is told the adapter's reason; the first `sync_rate_limited` in the trail is one that was answered."""
     device = enrol(site.access, "overdrawn")
     for _ in range(BURST // 100):
@@ -163,15 +165,15 @@ def test_over_the_limit_an_adapters_refusal_is_neither_audited_nor_counted(site:
     limited = send(site, device, b"{}").document
     assert limited["reason"] == "sync_rate_limited"
     until(lambda: site.audits(limited["correlationId"]) == [("refused", "sync_rate_limited", None, None, False)])
-    assert site.audits(heavy.document["correlationId"]) == []
+    assert site.audits(heavy.document["correlationId"]) == [("refused", "body_too_large", None, None, False)]
 
 
-def test_a_body_may_come_in_the_smallest_chunks(site: Site) -> None:
-    """What a chunk needs to be one is not counted against it, were there more of that than of data."""
+def test_a_body_may_come_in_small_chunks(site: Site) -> None:
+    """The frames of its chunks do not count against the limit of the head."""
     device = enrol(site.access, "crumbs")
     lines = b"\n".join(device.envelope(sequence) for sequence in range(1, 81))
-    chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in lines)
-    assert len(chunks) > 256 * 1024  # more than one read of a socket brings
+    chunks = b"".join(b"%08x\r\n%b\r\n" % (len(part), part) for part in re.findall(b"(?s).{1,32}", lines))
+    assert len(chunks) - len(lines) > MAX_HEAD_BYTES
     fields = {"content_type": NDJSON, "transfer_encoding": "chunked"}
     head = request("POST", "/v1/envelopes/batch", credential=device.token.reveal(), **fields)
     answer = site.ask(head + chunks + b"0\r\n\r\n")
