@@ -258,7 +258,9 @@ def test_failing_lasts_from_the_first_failure(access: Access):
 def fail_for_days(access: Access) -> None:
     """Let all destinations have been failing for three days."""
     with as_owner(access) as owner:
-        owner.execute("UPDATE destination_health SET failing_since = clock_timestamp() - interval '3 days'")
+        owner.execute(
+            "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
+        )
 
 
 @pytest.mark.parametrize(("verdict", "code"), [(Verdict.RETRY, Code.GONE), (Verdict.DEAD, Code.GONE)])

@@ -612,7 +612,9 @@ async def test_one_answer_that_it_is_gone_disables_no_destination(access: Access
 def fail_for_days(access: Access) -> None:
     """Let all destinations have been failing for three days."""
     with as_owner(access) as owner:
-        owner.execute("UPDATE destination_health SET failing_since = clock_timestamp() - interval '3 days'")
+        owner.execute(
+            "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
+        )
 
 
 @pytest.mark.parametrize("raises", [True, False])
@@ -722,3 +724,21 @@ async def test_what_is_cut_off_while_the_database_is_away_ends_in_bounded_time(
     assert one.totals == Counts(claimed=4, left=4)
     assert stages(access, box) == {"leased": 4}
     assert one.out == 0
+
+
+@pytest.mark.parametrize(("code", "limit"), [(Code.GONE, 3), (Code.RATE_LIMITED, 1)])
+async def test_days_without_attempts_are_not_days_of_failure(
+    access: Access, database: Database, code: Code, limit: int
+):
+    """After one old failure, a 410 disabled the destination and a 429 cost an attempt."""
+    box = make_box(access)
+    fill(access, box, 1, limit=limit)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destination_health SET failing_since = now() - interval '5 days'")
+        owner.execute("UPDATE destination_health SET last_failure_at = failing_since")
+    for sender in (answering(Attempted(code)), answering(Attempted(code)), at_once()):
+        await make_worker(database, sender).run_once()
+        make_all_due(access)
+        with as_owner(access) as owner:
+            owner.execute("UPDATE destination_health SET paused_until = NULL")
+    assert stages(access, box) == {"delivered": 1}

@@ -39,6 +39,7 @@ from psycopg.rows import TupleRow
 from postseal.envelope import dsse
 from postseal.postgres import arrays
 from postseal.postgres.exchange import Statement
+from postseal.postgres.settles import ONGOING_SINCE
 from postseal.postgres.transaction import SET_PLANS, Connection, in_one_exchange
 
 MAX_CLAIMED = 100
@@ -142,7 +143,7 @@ WITH wanted AS MATERIALIZED (
         ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL (
-        SELECT h.failing_since <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long
+        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long
         FROM destination_health h
         WHERE h.tenant = w.tenant AND h.stream BETWEEN w.stream AND w.stream
           AND h.paused_until > statement_timestamp() IS NOT TRUE
@@ -218,7 +219,7 @@ SELECT p.stage, p.due_at, p.stream, p.sequence, NULL, NULL, NULL, NULL, p.projec
 FROM picked p WHERE p.ends
 UNION ALL
 SELECT 'now', statement_timestamp(), NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
-"""
+""".replace("{ongoing_since}", ONGOING_SINCE)
 CLAIM: dict[WorkLane, LiteralString] = {
     "push": _CLAIM.replace("{lane}", "push").replace("{free}", "true"),
     "pull": _CLAIM.replace("{lane}", "pull").replace("{free}", "false"),

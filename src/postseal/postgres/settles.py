@@ -54,6 +54,13 @@ class Settled(Struct, frozen=True, gc=False):
     changes: list[Change]
 
 
+# A pending delivery is tried at least every two hours: the longest backoff plus the longest pause. After a longer gap
+# the destination was idle or no worker ran, so the earlier failures say nothing about the time since.
+ONGOING_SINCE: LiteralString = (
+    "CASE WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' THEN h.failing_since END"
+)
+"""Since when a destination (h is its health) has been failing without a gap, or NULL."""
+
 # A receiver that asks for fewer requests is not failing, unless it has taken nothing for ten minutes.
 _SETTLE: LiteralString = """
 WITH shown AS MATERIALIZED (
@@ -75,6 +82,7 @@ WITH shown AS MATERIALIZED (
     SELECT m.tenant, m.stream, m.sequence, m.attempt, m.code FROM mine m WHERE m.verdict IN ('retry', 'dead')
 ), fared AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
+           {ongoing_since} AS ongoing_since,
            m.failed OR coalesce(h.last_success_at < clock_timestamp() - interval '10 minutes', true) AS failing
     FROM (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
@@ -90,7 +98,7 @@ WITH shown AS MATERIALIZED (
     SET settled = h.settled + f.ended,
         failing_since = CASE
             WHEN f.delivered THEN NULL
-            WHEN f.failing THEN coalesce(h.failing_since, clock_timestamp())
+            WHEN f.failing THEN coalesce(f.ongoing_since, clock_timestamp())
             ELSE h.failing_since
         END,
         last_success_at = CASE WHEN f.delivered THEN clock_timestamp() ELSE h.last_success_at END,
@@ -103,8 +111,10 @@ SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM mine
 UNION ALL
 SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END,
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
-FROM fared f WHERE f.delivered = (f.was_failing_since IS NOT NULL) AND (f.delivered OR f.failing){disabled}
-"""
+FROM fared f
+WHERE CASE WHEN f.delivered THEN f.was_failing_since IS NOT NULL ELSE f.failing AND f.ongoing_since IS NULL END
+{disabled}
+""".replace("{ongoing_since}", ONGOING_SINCE)
 # All are locked in order before anything is done to them: deletes and updates of one statement take turns.
 _MINE: LiteralString = """mine AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
@@ -136,7 +146,7 @@ _DISABLED: LiteralString = """gone AS MATERIALIZED (
     SELECT d.ctid AS place
     FROM (SELECT DISTINCT tenant, stream FROM mine WHERE gone) AS m
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
-                             AND h.failing_since <= clock_timestamp() - interval '3 days'
+                             AND {ongoing_since} <= clock_timestamp() - interval '3 days'
     CROSS JOIN LATERAL (
         SELECT d.ctid FROM destinations d
         WHERE d.tenant = m.tenant AND d.stream BETWEEN m.stream AND m.stream AND d.disabled_at IS NULL
@@ -151,9 +161,9 @@ _DISABLED: LiteralString = """gone AS MATERIALIZED (
     SELECT tenant, project, 'controlplane', 'destination.disable', 'done',
            jsonb_build_object('destination', destination, 'reason', 'gone'), %(correlation_id)s::uuid
     FROM disabled
-)"""
+)""".replace("{ongoing_since}", ONGOING_SINCE)
 SETTLE_GONE: LiteralString = _SETTLE.replace("{mine}", f"{_MINE}, {_DISABLED}").replace(
-    "{disabled}", "\nUNION ALL\nSELECT stream, NULL, 'disabled', NULL FROM disabled"
+    "{disabled}", "UNION ALL\nSELECT stream, NULL, 'disabled', NULL FROM disabled"
 )
 
 # Queue rows come after destinations, so which leases are good is read without a lock here. One that is not good any
