@@ -1,5 +1,8 @@
 """How fast one destination is sent to (rules.flow)."""
 
+from collections.abc import Container
+from random import Random
+
 import pytest
 
 from postseal.rules.delivery import Attempted, Code
@@ -107,3 +110,47 @@ def test_other_failures_pause_nothing():
     for code in (Code.STATUS_4XX, Code.STATUS_5XX, Code.GONE):
         flow.record(Attempted(code), began_s=0.0, now_s=1.0)
     assert flow.room(1.0, 0) == 16
+
+
+class FlakyReceiver(Receiver):
+    """Has no limit, but refuses the requests with the given numbers."""
+
+    def __init__(self, numbers: Container[int], refusal: Attempted) -> None:
+        super().__init__(10**9, refusal)
+        self._numbers = numbers
+
+    def answer(self, now_s: float) -> Attempted:
+        """The answer to a request that arrives now."""
+        if self.taken + self.refused in self._numbers:
+            self.refused += 1
+            return self.refusal
+        return super().answer(now_s)
+
+
+@pytest.mark.parametrize("pause_s", [1.0, 30.0])
+def test_one_refusal_slows_a_destination_for_seconds_only(pause_s: float):
+    """A quiet destination stayed at one request a second for minutes."""
+    receiver = FlakyReceiver({1}, Attempted(Code.RATE_LIMITED, pause_s))
+    assert send(Flow(16, 0.0), receiver, 600) < pause_s + 6
+
+
+@pytest.mark.parametrize(("pause_s", "least_rate"), [(None, 50), (1.0, 4)])
+def test_random_refusals_are_not_a_limit(pause_s: float | None, least_rate: int):
+    """Each refusal lowered the rate further."""
+    receiver = FlakyReceiver(set(Random(1).sample(range(3000), 150)), Attempted(Code.RATE_LIMITED, pause_s))
+    assert 2800 / send(Flow(16, 0.0), receiver, 2800) > least_rate
+
+
+def test_a_limit_that_answers_503_slows_the_destination():
+    """As `limit_req` of nginx does."""
+    receiver = Receiver(10, Attempted(Code.STATUS_5XX, status=503))
+    assert send(Flow(16, 0.0), receiver, 600) < 90
+    assert receiver.refused < 100
+
+
+def test_one_delivery_that_always_gets_503_slows_nothing():
+    """Even if no other request succeeds between its attempts."""
+    flow = Flow(16, 0.0)
+    for now_s in (0.0, 4.0, 12.0, 28.0):
+        flow.record(Attempted(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
+        assert flow.room(now_s, 0) == 16

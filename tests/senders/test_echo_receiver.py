@@ -394,7 +394,7 @@ def test_a_sender_and_an_echo_that_fails_first() -> None:
             HttpSender(allowed=LOOPBACK, allow_http=True) as sender,
         ):
             mail = replace(MAIL, url=url, body=delivery(), secrets=(PAIR,))
-            assert await sender.send(mail) == Attempted(Code.STATUS_5XX)
+            assert await sender.send(mail) == Attempted(Code.STATUS_5XX, status=500)
             assert await sender.send(replace(mail, attempt=2)) == Attempted()
         assert receiver.events == 1
 

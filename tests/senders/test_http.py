@@ -131,7 +131,7 @@ def test_the_status_decides(status: int) -> None:
     body = b"" if status in (204, 304) else b"hi"
     raw = b"HTTP/1.1 %d Whatever\r\nContent-Length: %d\r\n\r\n%b" % (status, len(body), body)
     attempted, receiver = attempt(answer(raw))
-    assert attempted == Attempted(STATUSES[status])
+    assert attempted == Attempted(STATUSES[status], status=status if STATUSES[status] else None)
     assert len(receiver.requests) == 1
 
 
@@ -141,7 +141,7 @@ def test_redirects_are_not_followed(status: int) -> None:
     for place in (b"http://169.254.169.254/latest/meta-data/", b"/elsewhere"):
         head = b"HTTP/1.1 %d Moved\r\nLocation: %b\r\nContent-Length: 0\r\n\r\n" % (status, place)
         attempted, receiver = attempt(answer(head))
-        assert attempted == Attempted(Code.STATUS_3XX)
+        assert attempted == Attempted(Code.STATUS_3XX, status=status)
         assert (len(receiver.requests), receiver.connections) == (1, 1)
 
 
@@ -160,7 +160,7 @@ RETRY_AFTER = [
     ),
     (b"Retry-After: %b\r\nDate: yesterday" % formatdate(NOW_S + 90, usegmt=True).encode(), 90.0),
     (b"Retry-After: -5", None),
-    (b"Retry-After: 1.5", None),
+    (b"Retry-After: 1.5", 1.5),
     (b"Retry-After: \xb2", None),
     (b"Retry-After: soon", None),
     (b"Retry-After: Wed, 99 Foo 2026 00:00:00 GMT", None),
@@ -172,14 +172,15 @@ RETRY_AFTER = [
 
 @pytest.mark.parametrize(("header", "expected_s"), RETRY_AFTER)
 def test_how_long_a_receiver_wants_to_be_left_alone(header: bytes, expected_s: float | None) -> None:
-    """429 and 503 may say so in seconds or as a date, read on the receiver's clock; other answers may not."""
-    for status, code in ((429, Code.RATE_LIMITED), (503, Code.STATUS_5XX)):
+    """403, 429 and 503 may say so in seconds or as a date, read on the receiver's clock; other answers may not."""
+    for status, code in ((403, Code.STATUS_4XX), (429, Code.RATE_LIMITED), (503, Code.STATUS_5XX)):
         raw = b"HTTP/1.1 %d Later\r\n%b\r\nContent-Length: 0\r\n\r\n" % (status, header)
         attempted, _ = attempt(answer(raw), now=lambda: NOW_S)
-        assert attempted == Attempted(code, expected_s)
+        assert attempted == Attempted(code, expected_s, status=status)
+        assert attempted.throttled == (status == 429 or expected_s is not None)
     for status, code in ((500, Code.STATUS_5XX), (404, Code.STATUS_4XX)):
         raw = b"HTTP/1.1 %d No\r\n%b\r\nContent-Length: 0\r\n\r\n" % (status, header)
-        assert attempt(answer(raw))[0] == Attempted(code)
+        assert attempt(answer(raw))[0] == Attempted(code, status=status)
 
 
 GARBAGE = [
@@ -251,9 +252,9 @@ def test_a_body_that_drips_or_breaks_does_not_hold_up_what_the_status_says(statu
         writer.close()
 
     started_s = time.monotonic()
-    assert attempt(slow, timeout_s=30.0)[0] == Attempted(code)
+    assert attempt(slow, timeout_s=30.0)[0].code is code
     assert time.monotonic() - started_s < 25
-    assert attempt(broken)[0] == Attempted(code)
+    assert attempt(broken)[0].code is code
 
 
 @pytest.mark.parametrize(("status", "code"), [(200, None), (500, Code.STATUS_5XX)])
@@ -269,7 +270,7 @@ def test_a_body_that_is_too_long_is_not_read(status: int, code: Code | None) -> 
             await writer.drain()
             written += MIB
 
-    assert attempt(pour)[0] == Attempted(code)
+    assert attempt(pour)[0].code is code
     assert written < 32 * MIB
 
 
@@ -307,7 +308,7 @@ def test_interim_answers_are_passed_over() -> None:
     """What counts is the answer behind them, with its own headers; without an end they are too much."""
     hint = b"HTTP/1.1 103 Early Hints\r\nRetry-After: 5\r\n\r\n"
     last = b"HTTP/1.1 429 Later\r\nContent-Length: 0\r\n\r\n"
-    assert attempt(answer(hint + hint + last))[0] == Attempted(Code.RATE_LIMITED)
+    assert attempt(answer(hint + hint + last))[0] == Attempted(Code.RATE_LIMITED, status=429)
     assert attempt(answer(hint * 1000))[0] == Attempted(Code.ANSWER_TOO_LARGE)
 
 
@@ -321,7 +322,7 @@ def test_an_answer_too_many_is_nobodys(first: bytes) -> None:
     async def flow() -> None:
         async with receiving(twice) as receiver, sender() as pushing:
             assert await pushing.send(to(receiver.url)) == Attempted()
-            assert await pushing.send(to(receiver.url)) == Attempted(Code.STATUS_5XX)
+            assert (await pushing.send(to(receiver.url))).code is Code.STATUS_5XX
             assert receiver.connections == 2
 
     asyncio.run(flow())
@@ -837,3 +838,18 @@ def test_a_body_that_does_not_come_leaves_nothing_behind(monkeypatch: pytest.Mon
             await asyncio.wait_for(receiver.left.wait(), 5)
 
     asyncio.run(flow())
+
+
+@pytest.mark.parametrize(
+    ("header", "expected_s"),
+    [
+        (b"RateLimit-Reset: 60", 60.0),
+        (b"X-RateLimit-Reset: %d" % (NOW_S + 90), 90.0),
+        (b"X-RateLimit-Reset: %d" % (NOW_S * 1000), None),
+        (b"RateLimit-Reset: 60\r\nRetry-After: 2", 2.0),
+    ],
+)
+def test_ratelimit_reset_replaces_a_missing_retry_after(header: bytes, expected_s: float | None) -> None:
+    """As seconds to wait, or as a timestamp."""
+    raw = b"HTTP/1.1 429 Later\r\n%b\r\nContent-Length: 0\r\n\r\n" % header
+    assert attempt(answer(raw), now=lambda: NOW_S)[0].retry_after_s == expected_s

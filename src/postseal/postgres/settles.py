@@ -88,7 +88,7 @@ WITH shown AS MATERIALIZED (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
                nullif(max(pause_ms), 0) AS pause_ms,
-               bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_5xx')) AS failed
+               bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_4xx', 'status_5xx')) AS failed
         FROM mine WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
     ) AS m
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)

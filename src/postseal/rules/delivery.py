@@ -97,6 +97,8 @@ class Attempted(Struct, frozen=True):
     """The fault is on our side: such an attempt does not count."""
     advice: str | None = None
     """The cause and the setting that helps, where they are known. It may name addresses: not for tenants."""
+    status: int | None = None
+    """The HTTP status of an answer that is not a success."""
 
     @property
     def delivered(self) -> bool:
@@ -106,7 +108,9 @@ class Attempted(Struct, frozen=True):
     @property
     def throttled(self) -> bool:
         """Whether the receiver asked for fewer requests: such an attempt does not count either."""
-        return self.code is Code.RATE_LIMITED or (self.code is Code.STATUS_5XX and self.retry_after_s is not None)
+        if self.code in {Code.STATUS_4XX, Code.STATUS_5XX}:
+            return self.retry_after_s is not None
+        return self.code is Code.RATE_LIMITED
 
 
 MAX_EXPONENT = 100

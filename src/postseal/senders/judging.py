@@ -1,6 +1,7 @@
 """What becomes of an attempt, by the answer or by the error that it ended with: one of a closed set of codes."""
 
 import errno
+import re
 import socket
 import ssl
 from collections.abc import Mapping
@@ -31,37 +32,50 @@ SETTINGS: dict[Code, str] = {
 
 NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 
+_SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
+_EARLIEST_TIMESTAMP_S = 1e9
+_CODE_OF_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_OF_CLASS: dict[int, Code | None] = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.senders")
 
 
 def judge_answer(status: int, headers: Mapping[str, str], now_s: float) -> Attempted:
-    """What an answer with that status makes of the attempt: 2xx is success; 429 and 503 may ask for time.
+    """What an answer with that status makes of the attempt: 2xx is success; 403, 429 and 503 may ask for time.
 
     The names of `headers` are in small letters; `now_s` is the time here, in seconds since 1970.
     """
-    match status:
-        case 429:
-            return Attempted(Code.RATE_LIMITED, _retry_after_s(headers, now_s))
-        case 503:
-            return Attempted(Code.STATUS_5XX, _retry_after_s(headers, now_s))
-        case 410:
-            return Attempted(Code.GONE)
-        case 400 | 401 | 403 | 422:
-            return Attempted(Code.STATUS_4XX, advice=_clock_advice(headers, now_s))
-        case _:
-            return Attempted(_CODE_OF_CLASS.get(status // 100, Code.ANSWER_INVALID))
+    code = _CODE_OF_STATUS.get(status) or _CODE_OF_CLASS.get(status // 100, Code.ANSWER_INVALID)
+    if code is None:
+        return Attempted()
+    wait_s = _retry_after_s(headers, now_s) if status in {403, 429, 503} else None
+    if wait_s is None and code is Code.RATE_LIMITED:
+        wait_s = _reset_s(headers, now_s)
+    advice = _clock_advice(headers, now_s) if status in {400, 401, 403, 422} and wait_s is None else None
+    return Attempted(code, wait_s, advice=advice, status=status)
 
 
 def _retry_after_s(headers: Mapping[str, str], now_s: float) -> float | None:
     """Seconds, or a date on the receiver's own clock where it tells that; None for what cannot be read."""
     text = headers.get("retry-after", "").strip()
-    if text.isascii() and text.isdigit():
+    if _SECONDS.fullmatch(text):
         return min(float(text), MAX_RETRY_AFTER_S)
     until_s = _timestamp_of(text)
-    if until_s is None:
+    return None if until_s is None else _seconds_until(until_s, headers, now_s)
+
+
+def _reset_s(headers: Mapping[str, str], now_s: float) -> float | None:
+    """Read `RateLimit-Reset`. Some receivers send seconds to wait, others seconds since 1970."""
+    text = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
+    if not _SECONDS.fullmatch(text):
         return None
+    seconds = float(text)
+    if seconds >= _EARLIEST_TIMESTAMP_S:
+        seconds = _seconds_until(seconds, headers, now_s)
+    return seconds if seconds < MAX_RETRY_AFTER_S else None  # A larger number is probably in another unit.
+
+
+def _seconds_until(until_s: float, headers: Mapping[str, str], now_s: float) -> float:
     their_now_s = _timestamp_of(headers.get("date", ""))
     return min(max(0.0, until_s - (now_s if their_now_s is None else their_now_s)), MAX_RETRY_AFTER_S)
 
