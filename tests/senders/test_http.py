@@ -853,3 +853,43 @@ def test_ratelimit_reset_replaces_a_missing_retry_after(header: bytes, expected_
     """As seconds to wait, or as a timestamp."""
     raw = b"HTTP/1.1 429 Later\r\n%b\r\nContent-Length: 0\r\n\r\n" % header
     assert attempt(answer(raw), now=lambda: NOW_S)[0].retry_after_s == expected_s
+
+
+def attempt_by_proxy(script: Script, scheme: str = "http", **options: Any) -> Attempted:
+    """One attempt through a proxy that runs the script."""
+
+    async def flow() -> Attempted:
+        async with receiving(script) as proxy:
+            return await push(f"{scheme}://127.0.0.1:9/", proxy=proxy.url, **options)
+
+    return asyncio.run(flow())
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_a_hanging_proxy_is_our_fault(scheme: str) -> None:
+    """A receiver that hangs behind a working proxy is not."""
+
+    async def working(proxy: Receiver, writer: asyncio.StreamWriter) -> None:
+        await (answer(NO_CONTENT) if proxy.requests[-1].line.startswith("OPTIONS") else hang)(proxy, writer)
+
+    assert attempt_by_proxy(hang, scheme, timeout_s=0.3, connect_timeout_s=0.2).ours
+    assert not attempt_by_proxy(working, scheme, timeout_s=0.3).ours
+
+
+@pytest.mark.parametrize(
+    ("head", "advice"),
+    [
+        (b"407 No", "password in egress_proxy"),
+        (b"403 No\r\nX-Squid-Error: ERR_ACCESS_DENIED 0", "egress_proxy_resolves"),
+        (b"403 No\r\nProxy-Status: egress; error=http_request_denied", "egress_proxy_resolves"),
+        (b"403 No\r\nProxy-Status: egress; received-status=403", ""),
+        (b"503 No\r\nX-Squid-Error: ERR_CONNECT_FAIL 111", ""),
+    ],
+)
+def test_a_proxy_that_refuses_plain_http_is_our_fault(head: bytes, advice: str) -> None:
+    """Without a proxy the same answer is the receiver's."""
+    script = answer(b"HTTP/1.1 %b\r\nContent-Length: 0\r\n\r\n" % head)
+    attempted = attempt_by_proxy(script)
+    assert attempted.ours == bool(advice)
+    assert advice in (attempted.advice or "")
+    assert not attempt(script)[0].ours

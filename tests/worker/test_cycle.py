@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
+import msgspec
 import pytest
 from mailing import (
     KEY,
@@ -34,6 +35,7 @@ from postseal.postgres.database import Connection, Database, Part
 from postseal.postgres.destinations import resume
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders import Mail
+from postseal.senders.http import HttpSender
 from postseal.senders.secrets import DeploymentKey
 from until import until_async
 
@@ -742,3 +744,21 @@ async def test_days_without_attempts_are_not_days_of_failure(
         with as_owner(access) as owner:
             owner.execute("UPDATE destination_health SET paused_until = NULL")
     assert stages(access, box) == {"delivered": 1}
+
+
+@pytest.mark.parametrize("url", ["https://127.0.0.1:9/", "http://127.0.0.1:9/"])
+async def test_a_refused_address_is_our_fault_for_three_days(access: Access, database: Database, url: str):
+    """A missing `allowed_cidrs` or `allow_http` made dead letters at once."""
+
+    class Redirected(HttpSender):
+        async def send(self, mail: Mail) -> Attempted:
+            return await super().send(msgspec.structs.replace(mail, url=url))
+
+    fill(access, make_box(access), 1, limit=1)
+    async with Redirected() as sender:
+        for expected in (Counts(claimed=1, released=1), Counts(claimed=1, dead=1)):
+            report = await make_worker(database, sender).run_once()
+            assert report is not None
+            assert report.counts == expected
+            fail_for_days(access)
+            make_all_due(access)

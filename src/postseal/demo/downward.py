@@ -219,7 +219,7 @@ def _tell_arrived(stage: _Stage, shown: Record, attempt: int) -> None:
 
 def _ours(shown: Record) -> Record:
     """How a delivery stands that no other worker on the same database has taken: it would not send to this machine."""
-    if any(failed["code"] == Code.ADDRESS_REFUSED for failed in shown["attempts"]):
+    if shown["code"] == Code.ADDRESS_REFUSED:
         raise PostsealError(
             "another worker took the demo's mail and may not send it to this machine: "
             "stop the `postseal serve` or `postseal worker` on this database, or give the demo a --data-dir of its own"

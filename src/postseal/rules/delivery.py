@@ -49,8 +49,8 @@ class Code(StrEnum):
     """A fault of ours."""
 
 
-UNREACHABLE = {Code.DNS_FAILED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED, Code.SEND_TIMEOUT}
-"""Nobody can tell for certain whether the receiver has such a fault, or our network."""
+UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED, Code.SEND_TIMEOUT}
+"""Nobody can tell for certain whether the receiver has such a fault, or our network and settings."""
 
 
 class SealCode(StrEnum):

@@ -20,7 +20,9 @@ MAX_ANSWER_BYTES = 65_536
 DRAIN_S = 1.0
 """How long the rest of an answer may take once its head is there; after that its connection is closed."""
 
-_TOLD_HEADERS = frozenset({b"date", b"retry-after", b"ratelimit-reset", b"x-ratelimit-reset"})
+_TOLD_HEADERS = frozenset(
+    {b"date", b"retry-after", b"ratelimit-reset", b"x-ratelimit-reset", b"proxy-status", b"x-squid-error"}
+)
 
 
 class Phase(Enum):

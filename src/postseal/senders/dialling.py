@@ -9,19 +9,22 @@
 import asyncio
 import base64
 import ssl
+from http import HTTPStatus
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import aiohappyeyeballs
 
 from postseal.errors import StartupError
-from postseal.senders.connection import Connection
+from postseal.senders.connection import AnswerInvalid, AnswerTooLarge, Connection
 from postseal.senders.resolving import VettedResolver
 
 NEXT_ADDRESS_S = 0.25
 """How long an address may take until the next one is tried beside it (RFC 8305)."""
 PORTS = {"http": 80, "https": 443}
 OK = 200
+PROXY_CHECK_S = 2.0
+PROXY_SILENT = "The proxy does not answer. Check the proxy and the setting egress_proxy."
 PROXY_REFUSES = {401, 403, 407}
 """With these a proxy answers for itself. Others can say that the receiver cannot be reached."""
 
@@ -89,6 +92,22 @@ class Dialler:
             connection.close()
             raise
 
+    async def is_proxy_hanging(self) -> bool:
+        """Whether the proxy also times out on a request that involves no receiver."""
+        if self._proxy is None:
+            return False
+        connection = Connection(lambda _: None)
+        head = f"OPTIONS * HTTP/1.1\r\nHost: {authority(self._proxy.host, self._proxy.port)}\r\nMax-Forwards: 0\r\n\r\n"
+        try:
+            async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_S)):
+                await self._connect_to_proxy(connection, self._proxy)
+                await connection.ask(head.encode())
+        except (OSError, AnswerInvalid, AnswerTooLarge) as error:
+            return isinstance(error, TimeoutError | ProxyFailed)
+        finally:
+            connection.close()
+        return False
+
     async def _connect(self, way: Way, connection: Connection, attempt: int) -> None:
         loop = asyncio.get_running_loop()
         infos = await self._resolver.resolve(way.host, way.port)
@@ -118,12 +137,12 @@ class Dialler:
             return  # each request says where it is to go
         place = authority(way.address or way.host, way.port)
         head = f"CONNECT {place} HTTP/1.1\r\nHost: {place}\r\n{proxy.authorization}\r\n"
-        status = (await connection.ask(head.encode(), connects=True)).status
+        try:
+            status = (await connection.ask(head.encode(), connects=True)).status
+        except (OSError, AnswerInvalid, AnswerTooLarge):
+            raise ProxyFailed(PROXY_SILENT) from None
         if status in PROXY_REFUSES:
-            raise ProxyFailed(
-                f"The proxy refuses to connect to {place} (status {status}). If it allows names only, set "
-                "egress_proxy_resolves."
-            )
+            raise ProxyFailed(describe_refusal(place, status))
         if status != OK:
             raise ConnectionRefusedError("the proxy does not connect")
         tunnel = await asyncio.get_running_loop().start_tls(transport, connection, self._tls, server_hostname=way.host)
@@ -132,6 +151,14 @@ class Dialler:
 
     def _verifying(self, tls: bool, name: str) -> dict[str, Any]:
         return {"ssl": self._tls, "server_hostname": name.rstrip(".")} if tls else {}
+
+
+def describe_refusal(place: str, status: int) -> str:
+    """Say that the proxy refuses a request, and which setting helps."""
+    problem = f"The proxy refuses to connect to {place} (status {status})."
+    if status == HTTPStatus.FORBIDDEN:
+        return f"{problem} If it allows names only, set egress_proxy_resolves."
+    return f"{problem} Check the user and password in egress_proxy."
 
 
 def authority(host: str, port: int, *, default: int = 0) -> str:

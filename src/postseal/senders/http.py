@@ -34,8 +34,8 @@ from postseal.rules.delivery import Attempted, Code
 from postseal.senders import Mail, webhook
 from postseal.senders.addresses import Network, check_url
 from postseal.senders.connection import Answer, Unanswered
-from postseal.senders.dialling import PORTS, Dialler, Way, authority, read_proxy
-from postseal.senders.judging import advised, judge_answer, judge_failure
+from postseal.senders.dialling import PORTS, PROXY_SILENT, Dialler, Way, authority, read_proxy
+from postseal.senders.judging import advised, judge_answer, judge_failure, judge_proxy_answer
 from postseal.senders.pool import Pool
 from postseal.senders.resolving import LookUp, SystemLookUp, VettedResolver, asking_tenant, written_address
 
@@ -113,7 +113,8 @@ class HttpSender:
         look_up = self._own_look_up or self._look_up
         assert look_up is not None  # noqa: S101 - it is one or the other
         self._resolver = VettedResolver(self._allowed, look_up, self._denied)
-        self._pool = Pool(Dialler(self._resolver, tls, self._proxy, self._connect_timeout_s), self._connections)
+        self._dialler = Dialler(self._resolver, tls, self._proxy, self._connect_timeout_s)
+        self._pool = Pool(self._dialler, self._connections)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -128,18 +129,26 @@ class HttpSender:
         try:
             url = _read_url(mail.url, self._allow_http)
         except ValueError as error:
-            return advised(Code.ADDRESS_REFUSED, f"{error}.")
+            return advised(Code.ADDRESS_REFUSED, f"{error}.", ours=True)
         progress = _Progress()
         asking_tenant.set(mail.tenant)
         try:
             async with asyncio.timeout(self._timeout_s):
                 answer = await self._post(mail, url, progress)
         except Exception as error:  # noqa: BLE001 - whatever a receiver can cause has a code
-            attempted = judge_failure(error, connected=progress.connected, sent=progress.sent)
-            if attempted.code is Code.DNS_FAILED and self._proxy is not None:
-                return advised(Code.DNS_FAILED, UNRESOLVED, ours=attempted.ours)
+            return await self._judge_failure(error, progress)
+        is_relayed = self._proxy is not None and not url.way.tls
+        if is_relayed and (attempted := judge_proxy_answer(answer.status, answer.headers, url.host)):
             return attempted
         return judge_answer(answer.status, answer.headers, self._now())
+
+    async def _judge_failure(self, error: Exception, progress: _Progress) -> Attempted:
+        if isinstance(error, TimeoutError) and await self._dialler.is_proxy_hanging():
+            return advised(Code.CONNECT_FAILED, PROXY_SILENT, ours=True)
+        attempted = judge_failure(error, connected=progress.connected, sent=progress.sent)
+        if attempted.code is Code.DNS_FAILED and self._proxy is not None:
+            return advised(Code.DNS_FAILED, UNRESOLVED, ours=attempted.ours)
+        return attempted
 
     def _system_look_up(self) -> SystemLookUp:
         # Half of the time at most is for a thread: an attempt that never had one may not end as the receiver's failure.

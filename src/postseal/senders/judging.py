@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Mapping
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
+from http import HTTPStatus
 
 import structlog
 from structlog.typing import FilteringBoundLogger
@@ -14,7 +15,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.logs import where
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders.connection import AnswerInvalid, AnswerTooLarge
-from postseal.senders.dialling import ProxyFailed
+from postseal.senders.dialling import PROXY_REFUSES, ProxyFailed, describe_refusal
 from postseal.senders.resolving import AddressRefused, is_shortage
 
 MAX_RETRY_AFTER_S = 604_800.0
@@ -53,6 +54,17 @@ def judge_answer(status: int, headers: Mapping[str, str], now_s: float) -> Attem
         wait_s = _reset_s(headers, now_s)
     advice = _clock_advice(headers, now_s) if status in {400, 401, 403, 422} and wait_s is None else None
     return Attempted(code, wait_s, advice=advice, status=status)
+
+
+def judge_proxy_answer(status: int, headers: Mapping[str, str], place: str) -> Attempted | None:
+    """Judge the proxy's own answer to a plain HTTP request for `place`. None if the answer may be the receiver's."""
+    is_marked = "x-squid-error" in headers or re.search(r";\s*error=", headers.get("proxy-status", ""))
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED or (is_marked and status in PROXY_REFUSES):
+        return advised(Code.CONNECT_FAILED, describe_refusal(place, status), ours=True)
+    if is_marked and status >= HTTPStatus.INTERNAL_SERVER_ERROR and "retry-after" not in headers:
+        advice = f"The proxy gets no answer from {place} (status {status}). Check the URL and the receiver."
+        return Attempted(Code.CONNECT_FAILED, advice=advice)
+    return None
 
 
 def _retry_after_s(headers: Mapping[str, str], now_s: float) -> float | None:
@@ -113,8 +125,8 @@ def judge_failure(error: Exception, *, connected: bool, sent: bool) -> Attempted
 
     What is no receiver's doing is logged: the kind of error and where it arose, not its message, which may quote.
 
-    A fault on our side is `ours` if nothing was sent: a shortage, name resolution, the proxy, or no route. Nobody can
-    tell from one name whether its own name servers fail or ours.
+    A fault on our side is `ours` if nothing was sent: a shortage, name resolution, a refused address, the proxy, or no
+    route. Nobody can tell from one name whether its own name servers fail or ours.
     """
     if is_shortage(error):
         return Attempted(_fault_of_ours(error), ours=not sent)
@@ -122,7 +134,7 @@ def judge_failure(error: Exception, *, connected: bool, sent: bool) -> Attempted
         return advised(Code.CONNECT_FAILED, str(error), ours=not sent)
     match error:
         case AddressRefused():
-            return advised(Code.ADDRESS_REFUSED, str(error))
+            return advised(Code.ADDRESS_REFUSED, str(error), ours=not sent)
         case TimeoutError():
             code = Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT
         case ssl.SSLError():
