@@ -12,8 +12,10 @@ from ipaddress import ip_network
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from postseal.senders import resolving
+from postseal.senders.judging import judge_failure
 from postseal.senders.resolving import (
     MAX_LOOKUP_THREADS,
     MAX_THREADS_OF_A_TENANT,
@@ -244,3 +246,35 @@ def test_a_look_up_begins_as_soon_as_there_is_a_thread(names: Names) -> None:
 
     with looking_up() as look_up:
         asyncio.run(flow(look_up))
+
+
+def test_hanging_names_do_not_block_the_healthy_names_of_their_tenant(names: Names) -> None:
+    """At first the recent addresses are used. Once the names are known to hang, they leave threads free."""
+
+    async def hang(look_up: SystemLookUp) -> None:
+        await asyncio.gather(*(resolve(look_up, f"slow-{n}") for n in range(MAX_THREADS_OF_A_TENANT)))
+
+    async def flow(look_up: SystemLookUp) -> None:
+        await resolve(look_up, "known")
+        await resolve(look_up, "foreign", "globex")
+        await hang(look_up)
+        assert await resolve(look_up, "known") == ["1.1.1.1"]
+        assert isinstance(await resolve(look_up, "foreign"), LookUpNotBegun)
+        names.release.set()
+        await until_async(lambda: not look_up._asked)
+        names.release.clear()
+        await hang(look_up)
+        assert await resolve(look_up, "new") == ["1.1.1.1"]
+
+    with looking_up(begin_s=0.1, timeout_s=0.5) as look_up:
+        asyncio.run(flow(look_up))
+
+
+def test_hanging_names_do_not_flood_the_log() -> None:
+    """Each delayed push wrote an error without advice."""
+    asking = asking_tenant.set("flooding")
+    with capture_logs() as logs:
+        for _ in range(3):
+            assert judge_failure(LookUpNotBegun(), connected=False, sent=False).ours
+    asking_tenant.reset(asking)
+    assert [(line["event"], line["tenant"]) for line in logs] == [("look_ups_delayed", "flooding")]

@@ -4,6 +4,7 @@ import errno
 import re
 import socket
 import ssl
+import time
 from collections.abc import Mapping
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
@@ -16,7 +17,7 @@ from postseal.logs import where
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders.connection import AnswerInvalid, AnswerTooLarge
 from postseal.senders.dialling import PROXY_REFUSES, ProxyFailed, describe_refusal
-from postseal.senders.resolving import AddressRefused, is_shortage
+from postseal.senders.resolving import AddressRefused, LookUpNotBegun, asking_tenant, is_shortage
 
 MAX_RETRY_AFTER_S = 604_800.0
 """A week. What a receiver asks beyond it counts as this."""
@@ -163,6 +164,16 @@ def log_refused(code: Code) -> None:
     _log.warning("push_refused", code=code, settings=SETTINGS[code], advice="`postseal destination test` says more.")
 
 
+@lru_cache(maxsize=1000)
+def _log_look_ups_delayed(tenant: str, _hour: float) -> None:
+    """Log once an hour for each tenant."""
+    advice = "Name look-ups hang. Fix or disable the destinations with dns_failed in `postseal destination list`."
+    _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
+
+
 def _fault_of_ours(error: Exception) -> Code:
-    _log.error("push_failed", error=type(error).__name__, at=where(error))
+    if isinstance(error, LookUpNotBegun):
+        _log_look_ups_delayed(asking_tenant.get(), time.monotonic() // 3600)
+    else:
+        _log.error("push_failed", error=type(error).__name__, at=where(error))
     return Code.SENDER_FAILED

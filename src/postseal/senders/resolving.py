@@ -12,18 +12,25 @@ Nothing is looked up again between 2 and 3, and a failure on the way refuses.
 import asyncio
 import errno
 import socket
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
+from postseal.remembered import Remembered
 from postseal.senders.addresses import Network, ends_in_a_number, refused
 
 MAX_LOOKUP_THREADS = 64
 """How many names may be looked up at once. The system's look-up cannot be cut off; one that hangs keeps its thread."""
 MAX_THREADS_OF_A_TENANT = 8
 """So that seven tenants whose name servers hang leave threads to all others."""
+SLOW_S = 2.0
+"""A name is slow if its latest look-up took this long."""
+FALLBACK_AFTER_S = 0.25
+REMEMBERED_FOR_S = 600.0
+REMEMBERED_NAMES = 10_000
 OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 AddressInfo = tuple[int, int, int, str, Any]
@@ -51,6 +58,9 @@ class SystemLookUp:
 
     For one name of a tenant at most one of them works at a time, however often it is asked for. A look-up waits for its
     thread for `begin_s`, and from then on for `timeout_s`; one that hangs keeps its thread until the system gives up.
+
+    Slow names get only half of the threads. Names that have just begun to hang can still take all threads of their
+    tenant. Its other names then use their recent addresses, which the caller vets like new ones.
     """
 
     def __init__(self, *, begin_s: float = 5.0, timeout_s: float = 5.0) -> None:
@@ -58,15 +68,26 @@ class SystemLookUp:
         self._timeout_s = timeout_s
         self._threads = ThreadPoolExecutor(MAX_LOOKUP_THREADS, "postseal-lookup")
         self._asked: dict[_Asked, asyncio.Future[list[AddressInfo]]] = {}
+        self._is_slow: Remembered[_Asked, bool] = Remembered(
+            entries=REMEMBERED_NAMES, ttl_s=REMEMBERED_FOR_S, clock=time.monotonic
+        )
+        self._recent: Remembered[_Asked, list[AddressInfo]] = Remembered(
+            entries=REMEMBERED_NAMES, ttl_s=REMEMBERED_FOR_S, clock=time.monotonic
+        )
 
     async def __call__(self, host: str, port: int) -> Sequence[AddressInfo]:
         """See `LookUp`."""
         asked = (asking_tenant.get(), host, port)
+        recent = self._recent.peek(asked)
         try:
-            async with asyncio.timeout(self._begin_s):
-                while asked not in self._asked and not self._has_thread(asked[0]):
+            async with asyncio.timeout(min(self._begin_s, FALLBACK_AFTER_S) if recent else self._begin_s):
+                while asked not in self._asked and not self._has_thread(asked):
                     await asyncio.wait(self._asked.values(), return_when=asyncio.FIRST_COMPLETED)
         except TimeoutError:
+            if recent:
+                return recent
+            if self._is_slow.peek(asked):
+                raise
             raise LookUpNotBegun("no thread was free for the look-up") from None
         answer = self._asked.get(asked) or self._begin(asked)
         async with asyncio.timeout(self._timeout_s):
@@ -77,21 +98,28 @@ class SystemLookUp:
         """Ask no more. A look-up that hangs ends by itself."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _has_thread(self, tenant: str) -> bool:
-        of_tenant = sum(asked[0] == tenant for asked in self._asked)
-        return of_tenant < MAX_THREADS_OF_A_TENANT and len(self._asked) < MAX_LOOKUP_THREADS
+    def _has_thread(self, asked: _Asked) -> bool:
+        share = 0.5 if self._is_slow.peek(asked) else 1
+        of_tenant = sum(other[0] == asked[0] for other in self._asked)
+        # A tenant without any thread does not compete with the slow names of other tenants.
+        most = MAX_LOOKUP_THREADS * (share if of_tenant else 1)
+        return of_tenant < MAX_THREADS_OF_A_TENANT * share and len(self._asked) < most
 
     def _begin(self, asked: _Asked) -> "asyncio.Future[list[AddressInfo]]":
         _, host, port = asked
+        began_s = time.monotonic()
         answer = asyncio.get_running_loop().run_in_executor(self._threads, _ask, host, port)
         self._asked[asked] = answer
-        answer.add_done_callback(lambda done: self._forget(asked, done))
+        answer.add_done_callback(lambda done: self._forget(asked, done, began_s))
         return answer
 
-    def _forget(self, asked: _Asked, done: "asyncio.Future[list[AddressInfo]]") -> None:
+    def _forget(self, asked: _Asked, done: "asyncio.Future[list[AddressInfo]]", began_s: float) -> None:
         del self._asked[asked]
-        if not done.cancelled():
-            done.exception()  # asyncio would complain of one that nobody waits for any more
+        self._is_slow.remember(asked, time.monotonic() - began_s >= min(SLOW_S, self._timeout_s))
+        if done.cancelled() or done.exception() is not None:
+            self._recent.forget(asked)
+        else:
+            self._recent.remember(asked, done.result())
 
 
 class VettedResolver:
