@@ -20,6 +20,8 @@ from postseal.postgres import delivery_pages, pending
 from postseal.postgres.access import Access
 from postseal.postgres.backlog import OutboundBacklog, read_outbound_backlog
 from postseal.postgres.database import Database, Part
+from postseal.rules.delivery import Attempted
+from postseal.senders.judging import judge_answer
 from postseal.signing.pem_folder import PemFolder
 
 URL = "https://receiver.example.net/hook"
@@ -192,6 +194,17 @@ def test_a_test_of_a_destination(outbound: Cli) -> None:
     why = "the test of destination orders failed (address_refused): The address 127.0.0.1 is not allowed."
     assert ran.err.startswith(f"postseal: {why}")
     assert "allowed_cidrs" in ran.err
+
+
+def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The code alone does not tell 401 from 404."""
+
+    async def send(*_: object) -> Attempted:
+        return judge_answer(404, {}, 0.0)
+
+    monkeypatch.setattr("postseal.senders.http.HttpSender.send", send)
+    outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "https://127.0.0.1:9/")
+    assert "(status_4xx, HTTP 404)" in outbound("destination", "test", "acme", "apollo", "orders").err
 
 
 def enqueued(outbound: Cli, *options: object) -> dict[str, Any]:

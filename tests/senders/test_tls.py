@@ -1,7 +1,9 @@
 """TLS is verified for the name of the URL, whatever address it leads to and whatever carries the connection."""
 
 import asyncio
+import errno
 import socket
+import ssl
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +16,7 @@ from certificates import Authority, make_authority
 from postseal.errors import StartupError
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders.http import HttpSender
+from postseal.senders.judging import judge_failure
 from postseal.senders.resolving import AddressInfo, asking_tenant
 
 
@@ -68,7 +71,7 @@ def test_certificates_that_say_too_little(authority: Authority) -> None:
         ("DNS:hooks.example", "127.0.0.1", {"ca_file": authority.file}),
     ):
         result, receiver = asyncio.run(pushed(certificate, host, authority, **options))
-        assert result == Attempted(Code.TLS_FAILED)
+        assert result.code is Code.TLS_FAILED
         assert receiver.requests == []
 
 
@@ -82,7 +85,7 @@ def test_a_server_without_tls(authority: Authority) -> None:
     async def close(_receiver: Receiver, writer: asyncio.StreamWriter) -> None:
         writer.close()
 
-    assert asyncio.run(flow(answer(b"HTTP/1.1 400 Bad Request\r\n\r\n"))) == Attempted(Code.TLS_FAILED)
+    assert asyncio.run(flow(answer(b"HTTP/1.1 400 Bad Request\r\n\r\n"))).code is Code.TLS_FAILED
     assert asyncio.run(flow(hang, connect_timeout_s=0.2)) == Attempted(Code.CONNECT_TIMEOUT)
     assert asyncio.run(flow(close)) == Attempted(Code.CONNECT_FAILED)
 
@@ -220,7 +223,7 @@ def test_tls_through_a_proxy_is_verified_for_the_name(authority: Authority) -> N
     """A certificate for the address that the proxy was told is not one for the name."""
     for certificate in ("DNS:other.example", "IP:127.0.0.1"):
         result, _, receiver = asyncio.run(proxied(authority, "hooks.example", certificate))
-        assert result == Attempted(Code.TLS_FAILED)
+        assert result.code is Code.TLS_FAILED
         assert receiver.requests == []
 
 
@@ -317,3 +320,22 @@ def test_a_proxy_setting_that_is_no_url() -> None:
         with pytest.raises(StartupError, match=r"\Aegress_proxy is no URL[^\n]*\Z") as raised:
             asyncio.run(start(proxy))
         assert "word" not in str(raised.value)
+
+
+def test_a_failed_connection_names_its_cause(authority: Authority) -> None:
+    """All TLS failures had the same advice, and a missing route blamed the receiver."""
+
+    async def plain() -> Attempted:
+        async with receiving(answer(b"HTTP/1.1 400 Bad Request\r\n\r\n"), reads=False) as receiver:
+            return await push(f"https://127.0.0.1:{receiver.port}/")
+
+    expired = ssl.SSLCertVerificationError()
+    expired.verify_code, expired.verify_message = 10, ""
+    for cause, attempted in {
+        "authority is unknown": asyncio.run(pushed("DNS:a.example", "a.example", authority))[0],
+        "another host": asyncio.run(pushed("DNS:b.example", "a.example", authority, ca_file=authority.file))[0],
+        "does not use TLS": asyncio.run(plain()),
+        "has expired": judge_failure(expired, connected=False, sent=False),
+        "no route": judge_failure(OSError(errno.ENETUNREACH, ""), connected=False, sent=False),
+    }.items():
+        assert cause in (attempted.advice or "")

@@ -24,7 +24,7 @@ from postseal.outbound.holding import move_mail
 from postseal.outbound.probing import probe
 from postseal.postgres.database import Connection, Database, Part
 from postseal.postgres.destinations import FIRST, Destination, Scope, Standing, scope_of
-from postseal.rules.delivery import Attempted
+from postseal.rules.delivery import Attempted, Code
 from postseal.settings import SECONDS_AN_HOUR
 from postseal.worker_service import deployment_key, http_sender
 
@@ -200,8 +200,10 @@ def test(session: Session, tenant: TenantName, project: ProjectName, destination
     elif attempted.delivered:
         echo(f"destination {destination} took the test")
     if attempted.code is not None:
-        advice = attempted.advice or destinations.ADVICE.get(attempted.code, "see the log of this machine")
-        fail(f"the test of destination {destination} failed ({attempted.code}): {advice}")
+        cause = Code.RATE_LIMITED if attempted.throttled else attempted.code
+        advice = attempted.advice or destinations.ADVICE.get(cause, "see the log of this machine")
+        status = "" if attempted.status is None else f", HTTP {attempted.status}"
+        fail(f"the test of destination {destination} failed ({attempted.code}{status}): {advice}")
 
 
 @command(app, "rotate-secret")

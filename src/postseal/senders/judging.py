@@ -34,6 +34,16 @@ SETTINGS: dict[Code, str] = {
 
 NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 
+# The keys are OpenSSL's X509_V_ERR numbers.
+_CERTIFICATE_ADVICE = {
+    9: "The certificate is not valid yet. Check the clock of this machine.",
+    10: "The certificate has expired. Renew it, or check the clock of this machine.",
+    **dict.fromkeys(
+        (2, 18, 19, 20, 21),
+        "The certificate's authority is unknown. Add it with ca_file, or let the receiver send its whole chain.",
+    ),
+    **dict.fromkeys((62, 64), "The certificate is for another host. Check the host name in the URL."),
+}
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _EARLIEST_TIMESTAMP_S = 1e9
 _CODE_OF_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
@@ -149,7 +159,23 @@ def judge_failure(error: Exception, *, connected: bool, sent: bool) -> Attempted
         case _:
             code = _fault_of_ours(error)
     unreachable = code is Code.DNS_FAILED or (isinstance(error, OSError) and error.errno in NO_ROUTE)
-    return Attempted(code, ours=unreachable and not sent)
+    return Attempted(code, ours=unreachable and not sent, advice=_explain(error))
+
+
+def _explain(error: Exception) -> str | None:
+    """Name the cause where the code of the attempt has several."""
+    match error:
+        case ssl.SSLCertVerificationError():
+            other = f"The certificate is not valid ({error.verify_message}). Replace it."
+            return _CERTIFICATE_ADVICE.get(error.verify_code, other)
+        case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
+            return "The port does not use TLS. Check the scheme and the port of the URL."
+        case ssl.SSLError(reason=str(reason)):
+            return f"TLS failed ({reason}). Check the receiver's TLS settings."
+        case OSError() if error.errno in NO_ROUTE:
+            return "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
+        case _:
+            return None
 
 
 def advised(code: Code, advice: str, *, ours: bool = False) -> Attempted:
