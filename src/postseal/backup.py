@@ -36,17 +36,25 @@ def back_up(access: Access, archive: Path) -> Manifest:
     """
     if os.path.lexists(archive):
         raise ArchiveError(f"{archive} exists already. Name another folder.")
-    with _unfinished(archive) as folder, open_snapshot(access.owner, access.prefix) as snapshot:
-        rows = {table: _write_rows(snapshot, table, folder / f"{table}{ROWS_SUFFIX}") for table in snapshot.tables}
+    with _unfinished(archive) as folder:
+        with open_snapshot(access.owner, access.prefix) as snapshot:
+            rows = {table: _write_rows(snapshot, table, folder / f"{table}{ROWS_SUFFIX}") for table in snapshot.tables}
+            sequences = snapshot.sequences()
+            audit_head = snapshot.audit_head("audit_events")
+            platform_audit_head = snapshot.audit_head("platform_audit_events")
+        # Syncing and hashing can take minutes. Inside the transaction, the backup would count as frozen.
+        for file in folder.iterdir():
+            with file.open("rb") as opened:
+                os.fsync(opened.fileno())
         manifest = Manifest(
             postseal_version=metadata.version("postseal"),
             schema_version=snapshot.schema_version,
             server_version=snapshot.server_version,
             taken_at_ms=round(snapshot.taken_at.timestamp() * MS_A_SECOND),
             rows=rows,
-            sequences=snapshot.sequences(),
-            audit_head=snapshot.audit_head("audit_events"),
-            platform_audit_head=snapshot.audit_head("platform_audit_events"),
+            sequences=sequences,
+            audit_head=audit_head,
+            platform_audit_head=platform_audit_head,
             files=stored_files(folder),
         )
         write_manifest(folder, manifest)
@@ -57,12 +65,8 @@ def back_up(access: Access, archive: Path) -> Manifest:
 
 def _write_rows(snapshot: Snapshot, table: str, file: Path) -> int:
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as opened:
-        with gzip.GzipFile("", "wb", COMPRESSION, opened, mtime=0) as compressed:
-            rows = snapshot.read(table, compressed.write)
-        opened.flush()
-        os.fsync(descriptor)
-    return rows
+    with os.fdopen(descriptor, "wb") as opened, gzip.GzipFile("", "wb", COMPRESSION, opened, mtime=0) as compressed:
+        return snapshot.read(table, compressed.write)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -17,6 +18,7 @@ from postseal.postgres.durability import check_durability
 from postseal.postgres.embedded import start_or_join
 from postseal.postgres.home import Home, home_of
 from postseal.postgres.migrate import Migration, migrate, read_passwords, require_current_schema
+from postseal.postgres.reaper import Reaper
 from postseal.postgres.session import SET_UP, Session
 from postseal.postgres.watchdog import watching
 from postseal.settings import Settings
@@ -54,6 +56,12 @@ class Access:
                 ours_alone=self.disk is not None,
             )
 
+    def reaper(self, log: FilteringBoundLogger, *, as_owner: bool) -> Reaper:
+        """A reaper for the sessions of the service's roles. With `as_owner` it watches the owner's sessions too."""
+        parts = (part for part in Part if part is not Part.ENQUEUE)
+        roles = {f"{self.prefix}_{part}": partial(connect_at_startup, self.of(part)) for part in parts}
+        return Reaper(partial(connect_at_startup, self.owner if as_owner else self.of(Part.ADMIN)), roles, log)
+
     def check(self) -> None:
         """Raise StartupError unless the roles, the schema and the server's durability are as they must be.
 
@@ -77,7 +85,10 @@ def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool
     home = home_of(settings)
     if settings.database_url is not None:
         passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
-        yield Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
+        access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
+        # Only the commands that take the schema as it is are sure to have the owner's login.
+        with access.reaper(log, as_owner=not migrates).running():
+            yield access
         return
     server = start_or_join(home, log=log)
     try:
@@ -90,7 +101,7 @@ def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool
         access = Access(conninfo_for(server.dsn), home / "roles.pgpass", settings.role_prefix, disk)
         if migrates:
             access.migrate()
-        with watching(server, disk, log=log):
+        with watching(server, disk, log=log), access.reaper(log, as_owner=True).running():
             yield access
     finally:
         server.release()

@@ -10,6 +10,8 @@ SWEEP_CONNECTIONS = 2
 """One for each of its two roles."""
 HINT_CONNECTIONS = 2
 """One tells, one hears."""
+REAPER_CONNECTIONS = 2
+"""The second one is open only while the reaper inspects another role."""
 MAX_WORKER_CONNECTIONS = 10
 
 
@@ -19,7 +21,8 @@ def worker_connections(settings: Settings) -> int:
 
 
 def connections_a_process(settings: Settings) -> int:
-    """Of all its lanes, pools, worker, sweep and hints."""
+    """Of all its lanes, pools, worker, sweep, hints and reaper."""
     worker = worker_connections(settings) if settings.worker else 0
     sweep = SWEEP_CONNECTIONS if settings.sweep else 0
-    return settings.commit_lanes + 3 * POOL_SIZE + READ_POOL_SIZE + HINT_CONNECTIONS + worker + sweep
+    pools = 3 * POOL_SIZE + READ_POOL_SIZE
+    return settings.commit_lanes + pools + HINT_CONNECTIONS + REAPER_CONNECTIONS + worker + sweep

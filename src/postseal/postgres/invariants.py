@@ -128,10 +128,11 @@ async def read_version(connection: Connection) -> int:
 
 
 async def find_breaches(connection: Connection, proof: Proof) -> AsyncGenerator[Breach]:
-    """What a proof finds, row by row as the server sends it, however much that is."""
-    async for row in connection.cursor().stream(proof.statement):
-        invariant, *columns = row
-        yield Breach(Invariant(invariant), *columns)
+    """What a proof finds, however much that is. Each fetch shows the reaper that this client is not frozen."""
+    async with connection.cursor("violations") as cursor:
+        await cursor.execute(proof.statement)
+        async for invariant, *columns in cursor:
+            yield Breach(Invariant(invariant), *columns)
 
 
 COUNT_ROWS: LiteralString = """

@@ -1,0 +1,67 @@
+"""Sessions that no timeout of PostgreSQL ends are terminated, and working sessions are not."""
+
+from contextlib import closing
+from typing import Any
+
+import psycopg
+import pytest
+import structlog
+from structlog.testing import capture_logs
+
+from fleet import as_owner
+from postseal.postgres import reaper
+from postseal.postgres.access import Access, open_access
+from postseal.postgres.database import Part
+from postseal.settings import Settings
+from until import until
+
+LOG = structlog.get_logger()
+
+
+def wait_event(access: Access, client: psycopg.Connection[Any]) -> str | None:
+    """The state and wait event of the client's session; None once it has ended."""
+    query = "SELECT concat(state, '/', wait_event) FROM pg_stat_activity WHERE pid = %s"
+    with as_owner(access) as owner:
+        row = owner.execute(query, [client.info.backend_pid]).fetchone()
+    return row and row[0]
+
+
+@pytest.mark.parametrize(("size", "event"), [(1, "active/ClientRead"), (5_000_000, "active/ClientWrite")])
+def test_a_client_frozen_in_a_pipeline_is_terminated(
+    access: Access, monkeypatch: pytest.MonkeyPatch, size: int, event: str
+):
+    """Any other process does it, without the owner's login."""
+    monkeypatch.setattr(reaper, "CHECK_EVERY_S", 0.02)
+    monkeypatch.setattr(reaper, "FROZEN_AFTER_S", 0.1)
+    settings = Settings(database_url=f"{access.owner} user=nobody", roles_file=str(access.passfile))
+    with closing(psycopg.connect(access.of(Part.DELIVERY))) as client:
+        client.pgconn.enter_pipeline_mode()
+        client.pgconn.send_query_params(b"SELECT repeat('x', %d)" % size, None)
+        client.pgconn.flush()
+        until(lambda: wait_event(access, client) == event)
+        with open_access(settings, log=LOG):
+            until(lambda: wait_event(access, client) is None)
+
+
+def test_a_copy_is_terminated_only_when_it_stops(access: Access):
+    """An idle connection and another program's transaction are left alone."""
+    watching = access.reaper(LOG, as_owner=True)
+    with (
+        closing(psycopg.connect(access.owner)) as client,
+        psycopg.connect(access.of(Part.DELIVERY)),
+        psycopg.connect(access.owner, application_name="psql") as person,
+        as_owner(access) as owner,
+        capture_logs() as logs,
+    ):
+        person.execute("SELECT 1")
+        client.pgconn.exec_(b"CREATE TABLE lines (line text); COPY lines FROM STDIN")
+        progress = "SELECT FROM pg_stat_progress_copy WHERE datname = current_database() AND bytes_processed = %s"
+        for minute in (1, 2, 3):
+            client.pgconn.put_copy_data(b"x\n")
+            client.pgconn.flush()
+            until(lambda size=2 * minute: owner.execute(progress, [size]).rowcount == 1)
+            until(lambda: wait_event(access, client) == "active/ClientRead")
+            watching.check(owner, 60 * minute)
+        assert logs == []
+        watching.check(owner, 180 + reaper.FROZEN_AFTER_S)
+        assert [event["backend"] for event in logs] == [client.info.backend_pid]
