@@ -395,7 +395,7 @@ def test_a_migration_has_its_lock_though_another_ends_meanwhile(access: Access):
 
 def test_a_migration_that_freezes_lets_its_locks_go(empty: Access, monkeypatch: pytest.MonkeyPatch):
     """It would keep every request waiting for as long as its process is stopped."""
-    monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "50ms")
+    monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "1s")
 
     class Freezing(psycopg.Connection[tuple[Any, ...]]):
         def execute(self, query: Any, *args: Any, **options: Any) -> psycopg.Cursor[tuple[Any, ...]]:
@@ -409,6 +409,23 @@ def test_a_migration_that_freezes_lets_its_locks_go(empty: Access, monkeypatch: 
         ).encode()
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
             migrate(freezing, prefix=empty.prefix, passfile=empty.passfile)
+
+
+@pytest.mark.parametrize("last", ["SELECT 1", "BEGIN"])
+def test_a_frozen_command_releases_the_advisory_lock(access: Access, monkeypatch: pytest.MonkeyPatch, last: str):
+    """Every command takes this lock on an embedded database, also when there is nothing to migrate."""
+    monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "300ms")
+
+    def freeze(connection: psycopg.Connection[Any]) -> None:
+        connection.execute(last.encode())
+        monkeypatch.undo()
+        monkeypatch.setattr(module, "TURN_TIMEOUT_S", 8)
+        assert access.migrate() == []
+        connection.execute("SELECT 1")
+
+    monkeypatch.setattr(module, "pending", freeze)
+    with pytest.raises(psycopg.Error):
+        access.migrate()
 
 
 def test_an_application_cannot_stop_migrations(access: Access, monkeypatch: pytest.MonkeyPatch):

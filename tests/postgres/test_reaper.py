@@ -9,7 +9,7 @@ import structlog
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.postgres import reaper
+from postseal.postgres import invariants, reaper, tables
 from postseal.postgres.access import Access, open_access
 from postseal.postgres.database import Part
 from postseal.settings import Settings
@@ -65,3 +65,11 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
         assert logs == []
         watching.check(owner, 180 + reaper.FROZEN_AFTER_S)
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
+
+
+def test_the_server_ends_idle_snapshots_by_itself(access: Access):
+    """A frozen backup, restore, verify or recover has the same idle timeout as the service."""
+    for bounds, parameters in ((tables.BOUNDS, ["0"]), (invariants.SET_BOUNDS, None)):
+        with psycopg.connect(access.owner) as connection:
+            connection.execute(bounds, parameters)
+            assert connection.execute("SHOW idle_in_transaction_session_timeout").fetchone() == ("10s",)

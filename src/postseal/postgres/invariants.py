@@ -15,7 +15,7 @@ from typing import LiteralString
 
 from psycopg.rows import TupleRow
 
-from postseal.postgres.transaction import Connection
+from postseal.postgres.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 
 
 class Invariant(StrEnum):
@@ -87,10 +87,10 @@ class Proof:
 # The snapshot is taken by the first statement after these. A login for which row level security would leave rows out
 # gets an error instead. Its reads wait for nobody but a migration, and stop nobody but one.
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
-SET_BOUNDS: LiteralString = """
+SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true), set_config('row_security', 'off', true),
        set_config('lock_timeout', '5s', true), set_config('statement_timeout', '0', true),
-       set_config('idle_in_transaction_session_timeout', '5min', true),
+       set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
        set_config('work_mem', '64MB', true), set_config('cursor_tuple_fraction', '1', true),
        set_config('jit', 'off', true)
 """

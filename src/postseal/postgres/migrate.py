@@ -32,6 +32,7 @@ ADVISORY_LOCK = 0x706F7374  # "post": one migration of a database at a time
 TURN_TIMEOUT_S = 60.0
 """How long a migration waits for another one of the same database."""
 TURN_POLL_S = 0.1
+IDLE_TIMEOUTS = ("idle_session_timeout", "idle_in_transaction_session_timeout")
 INDEX_TIMEOUT_MS = 3_600_000
 """How long an index waits for a transaction that is older, such as a backup's. Nobody waits behind it meanwhile."""
 
@@ -104,6 +105,9 @@ def migrate(
     has no password in the file may be in use elsewhere, and is left alone (StartupError), unless the cluster is
     `ours_alone`. Where nothing is to be done nothing is written, neither to the database nor to the file.
     """
+    # A frozen process would keep the advisory lock, which stops every command, or a table's, which stops every request.
+    for timeout in IDLE_TIMEOUTS:
+        connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])
     is_locked = _lock(connection)
     try:
         todo = pending(connection)
@@ -117,6 +121,8 @@ def migrate(
     finally:
         if is_locked and not connection.broken:
             connection.execute("SELECT pg_advisory_unlock(%s)", [ADVISORY_LOCK])
+    for timeout in IDLE_TIMEOUTS:
+        connection.execute(f"RESET {timeout}")
     return todo
 
 
@@ -174,8 +180,6 @@ def _apply(connection: psycopg.Connection[Any], migration: Migration, prefix: st
         _build(connection, indexes, owner)
     with connection.transaction():
         connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
-        # Frozen in the middle, this process would keep its locks, and stop every request.
-        connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
         connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS postseal AUTHORIZATION {}").format(owner))
         connection.execute(sql.SQL("SET LOCAL ROLE {}").format(owner))
         connection.execute("SET LOCAL search_path = postseal")

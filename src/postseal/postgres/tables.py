@@ -17,9 +17,10 @@ from postseal.archive import Head
 from postseal.ending import end_if_asked
 from postseal.errors import ArchiveError
 from postseal.postgres.access import connect_at_startup
+from postseal.postgres.database import connect
 from postseal.postgres.invariants import bound_reads
 from postseal.postgres.migrate import pending, schema_version
-from postseal.postgres.transaction import CommitWitness, Connection
+from postseal.postgres.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 
 LOCK_WAIT_MS = 60_000
 """How long a backup waits for a table that a migration has locked, and a restore for a service that still writes."""
@@ -103,8 +104,9 @@ def open_snapshot(conninfo: str, prefix: str) -> Generator[Snapshot]:
 
 
 # Without row_security a login that may not see all rows gets an error, and not some of them.
-BOUNDS: LiteralString = """
-SELECT set_config(name, CASE name WHEN 'lock_timeout' THEN %s WHEN 'row_security' THEN 'off' ELSE '0' END, true)
+BOUNDS: LiteralString = f"""
+SELECT set_config(name, CASE name WHEN 'lock_timeout' THEN %s WHEN 'row_security' THEN 'off'
+    WHEN 'idle_in_transaction_session_timeout' THEN '{IDLE_IN_TRANSACTION_TIMEOUT}' ELSE '0' END, true)
 FROM pg_settings WHERE name IN
     ('lock_timeout', 'row_security', 'statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')
 """
@@ -146,7 +148,7 @@ async def replacing_all_rows(conninfo: str, prefix: str) -> AsyncGenerator[Conne
     Its commit is the end of the block. Until then nothing of it is seen, and a failure or a killed process leaves the
     database as it was. Raises ArchiveError if the database is in use, and Unavailable if the commit is not certain.
     """
-    async with await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=None) as connection:
+    async with await connect(conninfo, prepare=False) as connection:
         with CommitWitness(connection) as witness:
             await connection.execute("BEGIN")
             await bound_reads(connection)
