@@ -5,6 +5,7 @@ import gzip
 import os
 import stat
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from postseal.postgres import tables
 from postseal.postgres.access import Access
 from postseal.postgres.home import try_lock
 from postseal.postgres.migrate import migrations, read_passwords
+from until import until, waits_for_lock
 
 
 def test_what_an_archive_says(access: Access, archive: Path):
@@ -126,6 +128,17 @@ def test_a_table_that_a_migration_holds(access: Access, archive: Path, monkeypat
         with pytest.raises(ArchiveError, match="queue is locked"):
             back_up(access, archive)
     assert list(archive.parent.iterdir()) == []
+
+
+@pytest.mark.parametrize("also", [b"", b"CREATE TABLE added (); ALTER TABLE added OWNER TO postseal_owner"])
+def test_a_backup_sees_all_of_a_migration_that_it_waited_for(access: Access, archive: Path, also: bytes):
+    """A rewritten table looks empty to a snapshot that was taken before the table was locked."""
+    enrol(access)
+    with ThreadPoolExecutor(1) as thread, as_owner(access) as owner, owner.transaction():
+        owner.execute(b"ALTER TABLE streams ADD COLUMN added float DEFAULT random();" + also)
+        running = thread.submit(back_up, access, archive)
+        until(lambda: waits_for_lock(access))
+    assert running.result().rows == {table: len(rows) for table, rows in contents(access).items()}
 
 
 @contextmanager

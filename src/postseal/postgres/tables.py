@@ -55,10 +55,6 @@ class Snapshot:
 
     def read(self, table: str, write: Callable[[bytes], object]) -> int:
         """Pass all rows of a table to `write`; returns how many there are. SystemExit if a signal came."""
-        try:
-            self._connection.execute(sql.SQL("LOCK TABLE {} IN ACCESS SHARE MODE").format(_qualified(table)))
-        except errors.LockNotAvailable:
-            raise ArchiveError(f"The table {table} is locked, probably by a migration. Try again after it.") from None
         statement = sql.SQL("COPY {} TO STDOUT (HEADER)").format(_qualified(table))
         with self._connection.cursor() as cursor:
             with cursor.copy(statement) as copy:
@@ -94,13 +90,22 @@ def open_snapshot(conninfo: str, prefix: str) -> Generator[Snapshot]:
     with connect_at_startup(conninfo) as connection:
         connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         connection.read_only = True
-        with connection.transaction():
-            connection.execute(BOUNDS, [str(LOCK_WAIT_MS)])
-            _act_as_owner(connection, prefix)
-            if schema_version(connection) == 0:
+        # A login that may only read everything reads as itself.
+        may_act = connection.execute(MAY_ACT, [f"{prefix}_owner"]).fetchone()
+        while True:
+            tables = connection.execute(TABLES).fetchall()
+            if not tables:
                 raise ArchiveError("The database has no schema of postseal, so there is nothing to back up.")
-            pending(connection)
-            yield Snapshot(connection)
+            with connection.transaction():
+                if may_act:
+                    connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
+                _lock_tables(connection, [name for (name,) in tables])
+                connection.execute(BOUNDS, [str(LOCK_WAIT_MS)])  # The first SELECT takes the snapshot.
+                if connection.execute(TABLES).fetchall() != tables:
+                    continue  # A migration added a table, which is not locked.
+                pending(connection)
+                yield Snapshot(connection)
+                return
 
 
 # Without row_security a login that may not see all rows gets an error, and not some of them.
@@ -112,10 +117,18 @@ FROM pg_settings WHERE name IN
 """
 
 
-def _act_as_owner(connection: psycopg.Connection[Any], prefix: str) -> None:
-    # A login that may only read everything reads as itself.
-    if connection.execute(MAY_ACT, [f"{prefix}_owner"]).fetchone():
-        connection.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
+def _lock_tables(connection: psycopg.Connection[Any], tables: list[str]) -> None:
+    """Keep migrations from changing the tables. Uses only SET and LOCK, which take no snapshot.
+
+    COPY sees a table's current columns whatever the snapshot, and a table rewritten after the snapshot looks empty.
+    """
+    connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(LOCK_WAIT_MS))
+    connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
+    for table in tables:
+        try:
+            connection.execute(sql.SQL("LOCK TABLE {} IN ACCESS SHARE MODE").format(_qualified(table)))
+        except (errors.LockNotAvailable, errors.DeadlockDetected, errors.UndefinedTable):
+            raise ArchiveError(f"The table {table} is locked, probably by a migration. Try again after it.") from None
 
 
 IN_USE: LiteralString = """
