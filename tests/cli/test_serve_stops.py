@@ -68,7 +68,7 @@ def in_flight(access: Access, device: Device, port: int) -> Iterator[InFlight]:
     """An envelope that has come as far as its stream's lock."""
     with as_owner(access) as locker:
         locker.execute("BEGIN")
-        locker.execute("SELECT 1 FROM streams FOR UPDATE")
+        locker.execute("LOCK TABLE streams IN EXCLUSIVE MODE")
         envelope = InFlight(device, port, lambda: locker.execute("COMMIT"))
         envelope.start()
         try:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from fleet import Device, enrol
+from postseal.postgres import ingest
 from postseal.postgres.access import Access
 from postseal.service import Service, running_service
 from postseal.settings import Settings
@@ -27,3 +28,9 @@ async def service(access: Access) -> AsyncIterator[Service]:
     """A running service of one process."""
     async with running_service(Settings(), access) as service:
         yield service
+
+
+@pytest.fixture
+def long_lock_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a group wait for a locked stream long enough for the test to see it wait."""
+    monkeypatch.setattr(ingest, "GROUP_BEGINNING", ingest.BEGINNING)

@@ -26,7 +26,7 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres import ingest
 from postseal.postgres.access import Access
 from postseal.postgres.exchange import Statement
-from postseal.postgres.transaction import BEGINNING, LOCK_TIMEOUT, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
+from postseal.postgres.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.service import Service, running_service
 from postseal.settings import Settings
 from postseal.verdicts import Receipt, Verdict
@@ -162,18 +162,42 @@ def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
     changed = SET_BOUNDS_AND_PLANS.replace(f"'{bound}', '{from_}'", f"'{bound}', '150ms'")
     assert changed != SET_BOUNDS_AND_PLANS
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(ingest, "BEGINNING", (BEGINNING[0], Statement(changed)()))
+        patched.setattr(ingest, "GROUP_BEGINNING", (BEGINNING[0], Statement(changed)()))
         yield
 
 
-async def test_a_lock_that_is_not_had_in_time(access: Access, service: Service, device: Device):
+async def test_a_lock_that_is_not_had_in_time(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+):
     """Someone sits on the stream: `unavailable` after the lock time-out, and the lane goes on."""
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0.1)
     bodies = batch(device)
-    with as_owner(access) as owner, owner.transaction(), shorter("lock_timeout", LOCK_TIMEOUT), capture_logs() as log:
+    with as_owner(access) as owner, owner.transaction(), capture_logs() as log:
         owner.execute("SELECT FROM streams FOR NO KEY UPDATE")
         require_unavailable(await send(service, device, bodies))
     assert [event["sqlstate"] for event in log] == ["55P03"]
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
+
+
+@pytest.mark.usefixtures("one_pass")
+async def test_a_locked_stream_fails_no_other_stream(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The others of its group commit. Its own envelopes wait, and commit once after the lock is released."""
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 60.0)
+    others = [enrol(access, tenant="other"), enrol(access, "device-02")]
+    for each in (device, *others):
+        await send(service, each, [each.envelope(1)])  # With cached keys, the next requests share a group.
+    with locked_stream(access, device):
+        waiting = asyncio.create_task(send(service, device, [device.envelope(2), b"{}", device.envelope(3)]))
+        for sequence in (2, 3):
+            answers = await asyncio.gather(*(send(service, each, [each.envelope(sequence)]) for each in others))
+            assert [words(verdicts) for verdicts in answers] == [[Outcome.ACCEPTED]] * 2
+        assert not waiting.done()
+    assert words(await waiting) == [Outcome.ACCEPTED, Reason.ENVELOPE_MALFORMED, Outcome.ACCEPTED]
+    kept = stored(access, device)
+    assert kept.cursor == (0, 3, 3)
+    assert sorted(outcome for outcome, _ in kept.audits) == [*["accepted"] * 6, "refused"]
 
 
 async def test_a_statement_that_takes_too_long(access: Access, service: Service, device: Device):
@@ -308,8 +332,11 @@ async def test_the_wire_alone_spoils_nothing(access: Access, wire: tuple[Service
     assert words(await send(service, device, batch(device))) == [Outcome.ACCEPTED] * ENVELOPES
 
 
-async def test_a_fault_of_our_own_does_not_end_a_lane(access: Access, service: Service, device: Device):
+async def test_a_fault_of_our_own_does_not_end_a_lane(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+):
     """A stream that vanished, which no part of the service can do, fails its own envelopes and no others, ever."""
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0.0)
     other = enrol(access, "device-02")
     first, second = device.envelope(1), device.envelope(2)
     assert words(await send(service, device, [first])) == [Outcome.ACCEPTED]
@@ -323,6 +350,7 @@ async def test_a_fault_of_our_own_does_not_end_a_lane(access: Access, service: S
         assert words(kept) == [Outcome.ACCEPTED]
 
 
+@pytest.mark.usefixtures("long_lock_wait")
 async def test_a_caller_that_goes_away_takes_nothing_back(access: Access, service: Service, device: Device):
     """Its envelope is committed or not at all, and the next one gets its answer."""
     body = device.envelope(1)

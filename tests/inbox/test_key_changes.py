@@ -20,6 +20,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.usefixtures("long_lock_wait")
 @pytest.mark.parametrize(("answer", "change"), CHANGES.items(), ids=map(str, CHANGES))
 async def test_the_state_under_the_lock_decides(
     access: Access, service: Service, device: Device, answer: Outcome | Reason, change: str

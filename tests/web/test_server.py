@@ -96,7 +96,7 @@ def test_what_is_in_flight_at_the_end_is_answered(access: Access, monkeypatch: p
     with as_owner(access) as owner:
         with running_site(access, Settings(), device=device) as site:
             owner.execute("BEGIN")
-            owner.execute("SELECT 1 FROM streams FOR UPDATE")
+            owner.execute("LOCK TABLE streams IN EXCLUSIVE MODE")
             requests = [
                 post(device.token.reveal(), device.envelope(1)),
                 get(f"/v1/projects/apollo/streams/{device.name}/envelopes?wait=30", consumer),

@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -29,12 +30,15 @@ QUEUE_ENTRIES = 20_000
 told `unavailable` at once, unless nothing else of that tenant waits."""
 MAX_WAIT_S = 10.0
 """What has waited longer is told so and not begun: its sender has given up, and will send it again."""
+LOCKED_WAIT_S = 2.0
+"""How long envelopes of a locked stream are retried before they are `unavailable`."""
+LOCKED_RETRY_S = 0.05
 
 
 @dataclass(slots=True)
 class _Submission:
     entries: Sequence[Entry]
-    verdicts: asyncio.Future[list[Verdict]]
+    verdicts: asyncio.Future[list[Verdict | None]]
     submitted_s: float = field(default_factory=time.monotonic)
 
 
@@ -74,11 +78,21 @@ class Committer:
         """One verdict an entry, in order, when all of them are committed with their audit, or `unavailable`.
 
         Entries of one call are judged in their order. A caller that goes away does not take back what it submitted.
+        Envelopes of a locked stream are submitted again while the caller waits.
         """
-        try:
-            return await self._submit(entries)
-        except Unavailable:
-            return [unavailable(entry.correlation_id, entry.event_identity) for entry in entries]
+        verdicts: list[Verdict | None] = [None] * len(entries)
+        with suppress(Unavailable):
+            verdicts = await self._submit(entries)
+            give_up_s = time.monotonic() + LOCKED_WAIT_S
+            while not all(verdicts) and time.monotonic() < give_up_s:
+                await asyncio.sleep(LOCKED_RETRY_S)
+                skipped = [entry for entry, verdict in zip(entries, verdicts, strict=True) if verdict is None]
+                retried = iter(await self._submit(skipped))
+                verdicts = [verdict or next(retried) for verdict in verdicts]
+        return [
+            verdict or unavailable(entry.correlation_id, entry.event_identity)
+            for entry, verdict in zip(entries, verdicts, strict=True)
+        ]
 
     async def audit(self, entry: AuditOnly) -> Refusal:
         """The refusal that `entry` stands for, once its audit event is committed, or `unavailable`."""
@@ -90,7 +104,7 @@ class Committer:
         """Raise Unavailable unless a group commits now: an empty one goes the way of all others."""
         await self._submit(())
 
-    async def _submit(self, entries: Sequence[Entry]) -> list[Verdict]:
+    async def _submit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         # All entries of a call have the same caller; the empty group of a probe has a turn of its own.
         tenant = entries[0].caller.tenant if entries else ""
         queue = self._queues.get(tenant) or _Queue()
@@ -156,12 +170,12 @@ class Committer:
             self._queues[tenant] = queue
         return submission
 
-    def _count(self, verdicts: list[Verdict]) -> None:
+    def _count(self, verdicts: list[Verdict | None]) -> None:
         for outcome, count in Counter(v.outcome for v in verdicts if isinstance(v, Receipt)).items():
             self._metrics.envelopes[outcome].inc(count)
 
 
-def _answer(group: list[_Submission], verdicts: list[Verdict]) -> None:
+def _answer(group: list[_Submission], verdicts: list[Verdict | None]) -> None:
     remaining = iter(verdicts)
     for submission in group:
         submission.verdicts.set_result([next(remaining) for _ in submission.entries])

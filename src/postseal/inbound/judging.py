@@ -67,7 +67,8 @@ class Ledger:
         # What the next envelopes of this group find retained, beside what the database does.
         self._identity_of_event: dict[tuple[StreamKey, bytes], bytes] = dict(group.identity_of_event)
         self._event_of_hash: dict[tuple[StreamKey, bytes], bytes] = dict(group.event_of_idempotency_hash)
-        self.verdicts: list[Verdict] = []
+        self.verdicts: list[Verdict | None] = []
+        """None for an envelope whose stream the group did not lock. Nothing is written for it."""
         self.retained: list[RetainedRow] = []
         self.audits: list[AuditRow] = []
         self.cursors: dict[StreamKey, Cursor] = {}
@@ -80,6 +81,8 @@ class Ledger:
         ledger = cls(group, window=window, default_retention_s=default_retention_s, salts=salts)
         for entry in entries:
             match entry:
+                case Arrival() if entry.names.stream not in group.streams:
+                    ledger.verdicts.append(None)
                 case Arrival():
                     ledger._judge(entry)
                 case AuditOnly():

@@ -8,9 +8,13 @@
 When a group fails: SQLSTATE class 22 or 23, or an exception of our own, is a bug of ours, and the group runs again one
 by one, so that one envelope never fails another. Class 40, and a connection that was lost before the group changed
 anything, run it once more. Whatever else happens, nothing is known.
+
+After a lock timeout the group also runs once more, and for a while groups skip locked streams. Groups do not always
+skip, because PostgreSQL's lock queue is faster and fairer for a stream that several processes write to.
 """
 
 import os
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Self
@@ -40,6 +44,8 @@ from postseal.verdicts import Verdict, unavailable
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 
+SKIP_LOCKED_FOR_S = 10.0
+
 
 class Lane:
     """Commits groups on a connection of its own; `moved` hears of the cursors that are committed for certain.
@@ -62,6 +68,8 @@ class Lane:
         self._metrics = metrics
         self._moved = moved
         self._uses = NotedUses()
+        self._skip_locked_until_s = 0.0
+        self._skips_locked = False
         self._connection: Connection | None = None
 
     async def __aenter__(self) -> Self:
@@ -71,8 +79,12 @@ class Lane:
         if self._connection is not None:
             await self._connection.close()
 
-    async def commit(self, entries: Sequence[Entry]) -> list[Verdict]:
-        """One verdict an entry, in order, committed for certain. Raises Unavailable, and nothing else."""
+    async def commit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
+        """One verdict an entry, in order, committed for certain; None where its stream is locked elsewhere.
+
+        Raises Unavailable, and nothing else.
+        """
+        self._skips_locked = time.monotonic() < self._skip_locked_until_s
         try:
             return await self._transact(entries)
         except Exception as fault:  # noqa: BLE001 - every fault has an answer, and a lane outlives them all
@@ -80,7 +92,10 @@ class Lane:
             if _is_ours(fault) and len(entries) > 1:
                 self._metrics.commits[CommitResult.RERUN].inc()
                 return await self._one_by_one(entries)
-            if not _can_run_again(fault):
+            if isinstance(fault, psycopg.errors.LockNotAvailable) and not self._skips_locked:
+                self._skips_locked = True
+                self._skip_locked_until_s = time.monotonic() + SKIP_LOCKED_FOR_S
+            elif not _can_run_again(fault):
                 raise self._unavailable() from None
         self._metrics.commits[CommitResult.RETRIED].inc()
         try:
@@ -89,9 +104,9 @@ class Lane:
             self._report(fault, len(entries))
             raise self._unavailable() from None
 
-    async def _one_by_one(self, entries: Sequence[Entry]) -> list[Verdict]:
+    async def _one_by_one(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Each entry in a transaction of its own; after a fault that is not ours the rest is not tried."""
-        verdicts: list[Verdict] = []
+        verdicts: list[Verdict | None] = []
         for number, entry in enumerate(entries):
             try:
                 verdicts += await self._transact([entry])
@@ -104,7 +119,7 @@ class Lane:
                     break
         return verdicts
 
-    async def _transact(self, entries: Sequence[Entry]) -> list[Verdict]:
+    async def _transact(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         async with self._borrowed() as connection:
             with self._metrics.commit_seconds.time():
                 exchange = self._exchange(connection, entries)
@@ -123,7 +138,8 @@ class Lane:
     async def _exchange(self, connection: Connection, entries: Sequence[Entry]) -> tuple[Ledger, list[KeyUse]]:
         with CommitWitness(connection) as witness:
             async with beginning(connection):
-                group = await open_group(connection, [entry.names for entry in entries if isinstance(entry, Arrival)])
+                names = [entry.names for entry in entries if isinstance(entry, Arrival)]
+                group = await open_group(connection, names, skip_locked=self._skips_locked)
             ledger = Ledger.of(
                 entries,
                 group,

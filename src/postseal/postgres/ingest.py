@@ -21,7 +21,14 @@ from postseal.postgres import arrays
 from postseal.postgres.exchange import Statement, exchange
 from postseal.postgres.key_states import STATE_NOW
 from postseal.postgres.key_uses import KeyUse, note
-from postseal.postgres.transaction import BEGINNING, COMMIT, CommitWitness, Connection
+from postseal.postgres.transaction import (
+    BEGINNING,
+    COMMIT,
+    LOCK_TIMEOUT,
+    SET_BOUNDS_AND_PLANS,
+    CommitWitness,
+    Connection,
+)
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor
 
@@ -167,21 +174,34 @@ WITH retained AS (
 SELECT 1 / (count(*) = cardinality(%(s_stream)s::bigint[]))::int FROM moved
 """
 
+GROUP_LOCK_TIMEOUT: LiteralString = "200ms"
+"""Long enough for another process's group to commit. All tenants wait meanwhile."""
+GROUP_BOUNDS: LiteralString = SET_BOUNDS_AND_PLANS.replace(
+    f"'lock_timeout', '{LOCK_TIMEOUT}'", f"'lock_timeout', '{GROUP_LOCK_TIMEOUT}'"
+)
+GROUP_BEGINNING = (BEGINNING[0], Statement(GROUP_BOUNDS)())
+
 _LOCK_STREAMS = Statement(LOCK_STREAMS)
+_LOCK_FREE_STREAMS = Statement(f"{LOCK_STREAMS} SKIP LOCKED")
 _READ_KEYS = Statement(READ_KEYS)
 _LOOK_UP = Statement(LOOK_UP)
 _WRITE = Statement(WRITE)
 
 
-async def open_group(connection: Connection, names: Sequence[LookupNames]) -> OpenGroup:
-    """Begin a transaction and lock the streams of `names`; a group that names none is only begun."""
+async def open_group(connection: Connection, names: Sequence[LookupNames], *, skip_locked: bool) -> OpenGroup:
+    """Begin a transaction and lock the streams of `names`; a group that names none is only begun.
+
+    With `skip_locked`, streams that another transaction has locked are missing from the result, and other locks have
+    the usual timeout.
+    """
     group = OpenGroup({}, {}, {}, {})
     if not names:
         await exchange(connection, BEGINNING)
         return group
     streams = list({name.stream for name in names})
     keys = list({(name.stream.tenant, name.keyid) for name in names})
-    lock = _LOCK_STREAMS(
+    begin, lock_streams = (BEGINNING, _LOCK_FREE_STREAMS) if skip_locked else (GROUP_BEGINNING, _LOCK_STREAMS)
+    lock = lock_streams(
         tenants=arrays.texts([key.tenant for key in streams]),
         streams=arrays.int8s([key.stream for key in streams]),
     )
@@ -195,7 +215,7 @@ async def open_group(connection: Connection, names: Sequence[LookupNames]) -> Op
         event_ids=arrays.uuids([name.event_id for name in names]),
         hashes=arrays.uuids([name.idempotency_hash for name in names]),
     )
-    *_, locked, states, found = await exchange(connection, [*BEGINNING, lock, read, look_up])
+    *_, locked, states, found = await exchange(connection, [*begin, lock, read, look_up])
     for tenant, stream, floor, contiguous, highest, above, retired, retention_s in locked.rows:
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
         group.streams[StreamKey(tenant, stream)] = LockedStream(cursor, retired, retention_s)
