@@ -73,3 +73,38 @@ def test_the_server_ends_idle_snapshots_by_itself(access: Access):
         with psycopg.connect(access.owner) as connection:
             connection.execute(bounds, parameters)
             assert connection.execute("SHOW idle_in_transaction_session_timeout").fetchone() == ("10s",)
+
+
+@pytest.mark.parametrize(
+    ("why", "statement", "event"),
+    [
+        ("table_lock", b"CREATE RULE r AS ON INSERT TO postseal.audit_events DO NOTHING", "active/relation"),
+        (
+            "too_many_locks",
+            b"BEGIN;" + b"SAVEPOINT s;" * 200 + b"INSERT INTO own VALUES (1)",
+            "idle in transaction/ClientRead",
+        ),
+    ],
+    ids=["rule", "savepoints"],
+)
+def test_an_application_that_abuses_locks_is_terminated(
+    access: Access, monkeypatch: pytest.MonkeyPatch, why: str, statement: bytes, event: str
+):
+    """Its other session, which locks a table of its own, is left alone, and so is a migration."""
+    monkeypatch.setattr(reaper, "MAX_LOCKS_PER_LOGIN", 100)
+    watching = reaper.Reaper(lambda: as_owner(access), {}, LOG, embedded_prefix=access.prefix)
+    with (
+        closing(psycopg.connect(access.of(Part.ENQUEUE))) as abusive,
+        psycopg.connect(access.of(Part.ENQUEUE)) as other,
+        psycopg.connect(access.owner) as migration,
+        as_owner(access) as owner,
+        capture_logs() as logs,
+    ):
+        owner.execute("CREATE TABLE public.own (n int); GRANT ALL ON public.own TO PUBLIC")
+        migration.execute("LOCK postseal.queue")
+        other.execute("LOCK own IN SHARE UPDATE EXCLUSIVE MODE; PREPARE p AS DELETE FROM postseal.audit_events")
+        abusive.pgconn.send_query(statement)
+        until(lambda: wait_event(access, abusive) == event)
+        watching.check(owner, 0)
+        assert [(line["backend"], line["why"]) for line in logs] == [(abusive.info.backend_pid, why)]
+        until(lambda: wait_event(access, abusive) is None)

@@ -60,7 +60,8 @@ class Access:
         """A reaper for the sessions of the service's roles. With `as_owner` it watches the owner's sessions too."""
         parts = (part for part in Part if part is not Part.ENQUEUE)
         roles = {f"{self.prefix}_{part}": partial(connect_at_startup, self.of(part)) for part in parts}
-        return Reaper(partial(connect_at_startup, self.owner if as_owner else self.of(Part.ADMIN)), roles, log)
+        connect = partial(connect_at_startup, self.owner if as_owner else self.of(Part.ADMIN))
+        return Reaper(connect, roles, log, embedded_prefix=None if self.disk is None else self.prefix)
 
     def check(self) -> None:
         """Raise StartupError unless the roles, the schema and the server's durability are as they must be.

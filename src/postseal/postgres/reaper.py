@@ -5,6 +5,8 @@ PostgreSQL's timeouts leave gaps. `idle_in_transaction_session_timeout` does not
 
 Every role may inspect and terminate its own sessions, so the reaper needs no privilege. A terminated session rolls
 back, and its client sees a lost connection.
+
+On the embedded database the reaper is a superuser, and also terminates applications' sessions that abuse locks.
 """
 
 import threading
@@ -21,6 +23,8 @@ from postseal.errors import StartupError
 CHECK_EVERY_S = 1.0
 FROZEN_AFTER_S = 10.0
 STOP_WAIT_S = 0.2
+MAX_LOCKS_PER_LOGIN = 10_000
+"""About a third of the embedded database's lock table."""
 
 Connect = Callable[[], AbstractContextManager[psycopg.Connection[Any]]]
 
@@ -47,14 +51,38 @@ WHERE a.datname = current_database() AND a.usename = session_user
   AND (%(is_service)s OR a.application_name = current_setting('application_name'))
 """
 
+# PostgreSQL queues the lock of a statement such as CREATE RULE before it checks privileges, and all writers wait behind
+# that request. An intent needs no lock stronger than RowExclusiveLock. Each nested savepoint that writes takes an entry
+# of the shared lock table.
+TERMINATE_APPLICATIONS: LiteralString = """
+WITH sessions AS MATERIALIZED (
+    SELECT a.pid, a.usename, count(*) AS locks, sum(count(*)) OVER (PARTITION BY a.usename) AS login_locks,
+           bool_or(c.relnamespace = to_regnamespace('postseal')
+                   AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')) AS is_blocking
+    FROM pg_stat_activity a JOIN pg_locks l USING (pid) LEFT JOIN pg_class c ON c.oid = l.relation
+    WHERE a.datname = current_database() AND pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_enqueue'), 'MEMBER')
+      AND NOT pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_owner'), 'MEMBER')
+    GROUP BY a.pid, a.usename
+)
+SELECT pid, usename, CASE WHEN is_blocking THEN 'table_lock' ELSE 'too_many_locks' END, pg_terminate_backend(pid)
+FROM sessions
+WHERE is_blocking OR login_locks > %(max_locks)s AND locks > current_setting('max_locks_per_transaction')::int
+"""
+
 
 class Reaper:
-    """Watches the sessions of the service's `roles`, and of the login that `connect` uses."""
+    """Watches the sessions of the service's `roles`, and of the login that `connect` uses.
 
-    def __init__(self, connect: Connect, roles: Mapping[str, Connect], log: FilteringBoundLogger) -> None:
+    `embedded_prefix` is the role prefix on an embedded database, and None on any other.
+    """
+
+    def __init__(
+        self, connect: Connect, roles: Mapping[str, Connect], log: FilteringBoundLogger, *, embedded_prefix: str | None
+    ) -> None:
         self._connect = connect
         self._roles = roles
         self._log = log
+        self._embedded_prefix = embedded_prefix
         self._transactions: set[tuple[str, str]] | None = None
         self._waiting_since_s: dict[str, float] = {}
 
@@ -81,6 +109,10 @@ class Reaper:
 
     def check(self, connection: psycopg.Connection[Any], now_s: float) -> None:
         """Terminate frozen sessions. Connects as another role only if one of its transactions outlasts a check."""
+        if self._embedded_prefix is not None:
+            parameters = {"prefix": self._embedded_prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
+            for pid, role, why, _ in connection.execute(TERMINATE_APPLICATIONS, parameters):
+                self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
         transactions = set(connection.execute(TRANSACTIONS))
         lasting = transactions if self._transactions is None else transactions & self._transactions
         self._transactions = transactions
