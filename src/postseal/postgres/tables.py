@@ -114,7 +114,7 @@ SELECT set_config(name, CASE name WHEN 'lock_timeout' THEN %s WHEN 'row_security
     WHEN 'idle_in_transaction_session_timeout' THEN '{IDLE_IN_TRANSACTION_TIMEOUT}' ELSE '0' END, true)
 FROM pg_settings WHERE name IN
     ('lock_timeout', 'row_security', 'statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')
-"""
+"""  # noqa: S608 - a constant
 
 
 def _lock_tables(connection: psycopg.Connection[Any], tables: list[str]) -> None:
