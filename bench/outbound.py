@@ -174,7 +174,7 @@ class Outbound:
                 [tenant, PROJECT, name, self._receiver.url],
             ).fetchone()
             assert row is not None
-            secret = deployment_key(self._settings).encrypt(tenant, row[0], Secret(Scheme.V1, os.urandom(32)))
+            secret = deployment_key(self._settings, None).encrypt(tenant, row[0], Secret(Scheme.V1, os.urandom(32)))
             owner.execute("INSERT INTO destination_health (tenant, stream) VALUES (%s, %s)", [tenant, row[0]])
             owner.execute(
                 "INSERT INTO destination_secrets (tenant, stream, scheme, encrypted) VALUES (%s, %s, 'v1', %s)",

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from postseal.errors import Unavailable
 from postseal.kinds_folder import kinds_of
 from postseal.limits import Rate
 from postseal.outbound.cycle import CycleReport
@@ -24,6 +25,7 @@ from postseal.outbound.worker import SLOTS_A_CYCLE, Worker
 from postseal.postgres.access import Access
 from postseal.postgres.connections import worker_connections
 from postseal.postgres.database import Database, Part
+from postseal.postgres.deployment_key import read_fingerprint
 from postseal.postgres.home import home_of
 from postseal.senders import Sender
 from postseal.senders.addresses import read_networks
@@ -77,17 +79,21 @@ async def composed_worker(
 ) -> AsyncGenerator[Delivery]:
     """Everything that seals and delivers, ready and idle, until the block ends. Raises StartupError."""
     clock = time.monotonic
-    key = deployment_key(settings)
     async with AsyncExitStack() as held:
         database = await held.enter_async_context(
             Database(access.of(Part.DELIVERY), prepare=settings.prepared_statements, size=worker_connections(settings))
         )
         outbox = outbox_of(settings, database, signing_keys)
+        key_file = deployment_key_file(settings)
+        try:
+            key = deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
+        except Unavailable:  # A process must be able to start during a database outage.
+            key = load_deployment_key(key_file, make=False)
         worker = Worker(
             database,
             scheduler(database) if scheduler else RoundRobin(database, clock),
             sender or await held.enter_async_context(http_sender(settings)),
-            Targets(database, key, clock),
+            Targets(database, key, clock, key_file),
             pace_of(settings),
             clock=clock,
         )
@@ -148,12 +154,15 @@ def outbox_of(
     )
 
 
-def deployment_key(settings: Settings) -> DeploymentKey:
+def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentKey:
     """The key under which destinations' secrets lie in the database. Raises StartupError.
 
-    It is made where the database is an embedded one; for any other, `postseal migrate` makes it.
+    The key must match the database's `fingerprint`. An embedded database without a fingerprint gets a new key if the
+    file is missing. For any other database, `postseal migrate` creates the key.
     """
-    return load_deployment_key(deployment_key_file(settings), make=settings.database_url is None)
+    return load_deployment_key(
+        deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
+    )
 
 
 def deployment_key_file(settings: Settings) -> Path:

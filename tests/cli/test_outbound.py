@@ -75,6 +75,24 @@ def test_a_signing_key(outbound: Cli, access: Access, tmp_path: Path) -> None:
     ]
 
 
+def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, tmp_path: Path) -> None:
+    """A key that was replaced silently left the database with secrets under two keys."""
+    file, create = (
+        tmp_path / "deployment.key",
+        ("destination", "create", "--mode", "push", "--url", URL, "acme", "apollo"),
+    )
+    assert outbound(*create, "first", "--json").document
+    original = file.read_bytes()
+    file.unlink()
+    assert "--new-deployment-key" in outbound("migrate").why
+    assert not file.exists()
+    assert "rotate-secret" in outbound("migrate", "--new-deployment-key").text
+    assert outbound("destination", "rotate-secret", "acme", "apollo", "first", "--json").document
+    file.write_bytes(original)
+    for words in (["migrate"], [*create, "second"], ["worker", "--once"]):
+        assert f"{file} does not match" in outbound(*words).why
+
+
 def test_a_signing_key_that_may_be_registered_is_kept(outbound: Cli, access: Access, tmp_path: Path) -> None:
     """Where nothing is known of the commit the file stays, and a crash between file and row leaves nothing unusable."""
     with as_owner(access) as owner, owner.transaction():

@@ -1,11 +1,15 @@
 """Where deliveries are pushed to and what signs them, as a worker remembers it."""
 
+from pathlib import Path
+
 import pytest
 from mailing import KEY, NOWHERE, SHARED, Box, delivering, make_box
+from structlog.testing import capture_logs
 
 from fleet import as_owner
 from postseal.outbound.targets import REMEMBERED_FOR_S, Target, Targets
 from postseal.postgres.access import Access
+from postseal.private_files import write_private
 from postseal.rules.delivery import Code
 from postseal.senders.secrets import DeploymentKey
 
@@ -50,3 +54,17 @@ async def test_a_secret_from_before_the_key_was_lost(access: Access):
     with as_owner(access) as owner:
         owner.execute("DELETE FROM destination_secrets WHERE sign_until IS NULL")
     assert (await target_of(box)).fault is Code.SECRET_UNUSABLE
+
+
+async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Path):
+    """Until the file is restored, the log names the file and the remedy."""
+    box, now_s, file = make_box(access), 0.0, tmp_path / "deployment.key"
+    async with delivering(access) as database:
+        targets = Targets(database, DeploymentKey(bytes(32)), lambda: now_s, file)
+        with capture_logs() as logged:
+            await targets.of(box.tenant, [box.stream])
+        assert logged[0]["file"] == str(file)
+        assert "Restore" in logged[0]["advice"]
+        write_private(file, bytes(range(32)))
+        now_s = REMEMBERED_FOR_S + 0.1
+        assert (await targets.of(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]

@@ -38,7 +38,7 @@ ADVICE: Final[dict[Code, str]] = {
     Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
     Code.ANSWER_INVALID: "what listens there does not speak HTTP: check the URL and its port",
     Code.ANSWER_TOO_LARGE: "the answer is too large: check that the URL is the receiver's",
-    Code.SECRET_UNUSABLE: "its secret does not open with the deployment key of this machine: use the right key file",
+    Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
 }
 """What to do after a test that failed with a code."""
 

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 from uuid import UUID, uuid4
 
-from postseal.errors import AdminError
+from postseal.errors import AdminError, Unavailable
 from postseal.outcomes import Reason
 from postseal.postgres import destinations
+from postseal.postgres.deployment_key import record_fingerprint
 from postseal.postgres.transaction import Connection
 from postseal.senders import Scheme
 from postseal.senders.secrets import DeploymentKey
@@ -50,7 +51,9 @@ def told(secrets: Sequence[ShownSecret]) -> list[dict[str, str]]:
 async def add_secret(
     connection: Connection, tenant: str, stream: int, scheme: Scheme, key: DeploymentKey
 ) -> ShownSecret:
-    """Make a secret of a destination, which signs from now on."""
+    """Make a secret of a destination, which signs from now on. Unavailable: `key` is not the database's key."""
+    if not await record_fingerprint(connection, key.fingerprint):
+        raise Unavailable("the deployment key does not match the database")
     secret, made = uuid4(), make_secret(scheme)
     encrypted = key.encrypt(tenant, stream, made)
     await destinations.insert_secret(

@@ -23,6 +23,7 @@ from postseal.cli.output import print_json, print_record, print_table, record
 from postseal.outbound.holding import move_mail
 from postseal.outbound.probing import probe
 from postseal.postgres.database import Connection, Database, Part
+from postseal.postgres.deployment_key import read_fingerprint
 from postseal.postgres.destinations import FIRST, Destination, Scope, Standing, scope_of
 from postseal.rules.delivery import Attempted, Code
 from postseal.settings import SECONDS_AN_HOUR
@@ -71,12 +72,12 @@ def create(
         raise BadParameter("a destination in mode pull has neither --url nor --scheme: leave them out")
     if mode == "push" and url is None:
         raise BadParameter("a destination in mode push needs --url")
-    secrets = None if url is None else Secrets(deployment_key(settings), settings.allow_http)
 
     async def act(connection: Connection) -> CreatedDestination:
         names = (connection, actor, tenant, project, destination)
-        if url is None or secrets is None:
+        if url is None:
             return await destinations.create_pull(*names, max_pending=room)
+        secrets = Secrets(deployment_key(settings, await read_fingerprint(connection)), settings.allow_http)
         return await destinations.create_push(
             *names, url=url, schemes=schemes_of(scheme), max_pending=room, secrets=secrets
         )
@@ -185,12 +186,12 @@ def delete(
 @command(app, "test")
 def test(session: Session, tenant: TenantName, project: ProjectName, destination: DestinationName) -> None:
     """Send one signed request that is no delivery. The command fails where the request does."""
-    key = deployment_key(session.settings)
     found = session.transact(
         lambda connection: destinations.note_test(connection, session.actor, tenant, project, destination)
     )
 
     async def flow(database: Database) -> Attempted:
+        key = deployment_key(session.settings, await database.transact(read_fingerprint, tenant=None))
         async with http_sender(session.settings) as sender:
             return await probe(database, sender, key, tenant, found.stream)
 
@@ -220,7 +221,6 @@ def rotate_secret(
     ] = DEFAULT_OVERLAP_HOURS,
 ) -> None:
     """Make new secrets, shown this once. The older ones go on signing for a while."""
-    key = deployment_key(session.settings)
 
     async def act(connection: Connection) -> list[ShownSecret]:
         return await destinations.rotate_secret(
@@ -231,7 +231,7 @@ def rotate_secret(
             destination,
             schemes=schemes_of(scheme),
             overlap_s=overlap_hours * SECONDS_AN_HOUR,
-            key=key,
+            key=deployment_key(session.settings, await read_fingerprint(connection)),
         )
 
     rows = [record(secret) for secret in session.transact(act)]

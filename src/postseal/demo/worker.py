@@ -12,6 +12,7 @@ from postseal.outbound.targets import Targets
 from postseal.outbound.worker import Pace, Worker
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
+from postseal.postgres.deployment_key import read_fingerprint
 from postseal.rules.delivery import Backoff
 from postseal.settings import Settings
 from postseal.worker_service import deployment_key, http_sender
@@ -31,12 +32,11 @@ def with_receivers_here(settings: Settings) -> Settings:
 async def delivering(settings: Settings, access: Access) -> AsyncGenerator[Worker]:
     """Deliver the mail of the demo's tenant until the block ends. Raises StartupError."""
     clock = time.monotonic
-    key = deployment_key(settings)
     async with (
         Database(access.of(Part.DELIVERY), prepare=settings.prepared_statements, size=CONNECTIONS) as database,
         http_sender(settings) as sender,
-        Worker(
-            database, FixedTenants(database, [TENANT], clock), sender, Targets(database, key, clock), PACE, clock=clock
-        ) as worker,
     ):
-        yield worker
+        key = deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
+        scheduler, targets = FixedTenants(database, [TENANT], clock), Targets(database, key, clock)
+        async with Worker(database, scheduler, sender, targets, PACE, clock=clock) as worker:
+            yield worker

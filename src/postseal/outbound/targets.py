@@ -3,18 +3,22 @@
 A changed address, a new secret and a disabled destination count after REMEMBERED_FOR_S at the latest.
 """
 
+import asyncio
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal.errors import StartupError
 from postseal.postgres import destinations
 from postseal.postgres.database import Connection, Database
 from postseal.remembered import Remembered
 from postseal.rules.delivery import Code
 from postseal.senders import Secret
-from postseal.senders.secrets import DeploymentKey, SecretUnusable
+from postseal.senders.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
 
 REMEMBERED_FOR_S = 5.0
 REMEMBERED_TARGETS = 10_000
@@ -35,9 +39,14 @@ class Target:
 class Targets:
     """The targets of one worker."""
 
-    def __init__(self, database: Database, key: DeploymentKey, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
+    ) -> None:
         self._database = database
         self._key = key
+        self._key_file = key_file
+        self._clock = clock
+        self._key_read_s = clock()
         self._remembered: Remembered[tuple[str, int], Target] = Remembered(
             entries=REMEMBERED_TARGETS, ttl_s=REMEMBERED_FOR_S, clock=clock
         )
@@ -55,14 +64,24 @@ class Targets:
         async def read(connection: Connection) -> dict[int, destinations.TargetRow]:
             return await destinations.read_targets(connection, tenant, streams)
 
+        await self._reload_key()
         rows = await self._database.transact(read, tenant=tenant)
         targets = {stream: self._opened(rows.get(stream)) for stream in streams}
         for stream, target in targets.items():
             if not target.taken_away:
                 self._remembered.remember((tenant, stream), target)
         if unusable := sum(target.fault is not None for target in targets.values()):
-            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable)
+            _log.error(
+                "secrets_not_opened", tenant=tenant, destinations=unusable, file=str(self._key_file), advice=RESTORE_KEY
+            )
         return targets
+
+    async def _reload_key(self) -> None:
+        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable."""
+        if self._key_file is not None and self._clock() - self._key_read_s >= REMEMBERED_FOR_S:
+            self._key_read_s = self._clock()
+            with suppress(StartupError):
+                self._key = await asyncio.to_thread(load_deployment_key, self._key_file, make=False)
 
     def _opened(self, row: destinations.TargetRow | None) -> Target:
         if row is None or row.disabled or row.url is None:

@@ -4,6 +4,7 @@ What is encrypted (XChaCha20-Poly1305, a random nonce) is bound to its tenant, s
 it does not open.
 """
 
+import hmac
 import os
 import secrets
 from collections.abc import Iterable
@@ -20,6 +21,10 @@ from postseal.senders import Scheme, Secret
 KEY_BYTES: Final = 32
 _VERSION: Final = b"\x01"
 """Stands in front of what is encrypted; a later form has another one."""
+RESTORE_KEY: Final = (
+    "Restore the original file. If it is lost, run `postseal migrate --new-deployment-key`, "
+    "then `postseal destination rotate-secret` for each push destination."
+)
 
 
 class SecretUnusable(PostsealError):
@@ -31,6 +36,7 @@ class DeploymentKey:
 
     def __init__(self, key: bytes) -> None:
         self._aead = Aead(key)
+        self.fingerprint = hmac.digest(key, b"postseal deployment key fingerprint", "sha256")
 
     def __repr__(self) -> str:
         return "DeploymentKey(…)"
@@ -68,30 +74,33 @@ class DeploymentKey:
         return opened
 
 
-def load_deployment_key(file: Path, *, make: bool) -> DeploymentKey:
+def load_deployment_key(file: Path, *, make: bool, fingerprint: bytes | None = None) -> DeploymentKey:
     """Read the deployment's key: 32 bytes in a regular file that is this account's alone.
 
     With `make`, a file that is missing is made, once whoever else makes it at the same time. Raises StartupError with
-    one line that says what to do.
+    one line that says what to do. With the database's `fingerprint`, only that key is accepted and no file is made.
     """
     try:
-        if make and not file.exists():
+        if make and fingerprint is None and not file.exists():
             if not file.parent.is_dir():
                 raise StartupError(f"there is no folder {file.parent} for the deployment key file: make it")
             _make(file)
         key = read_private(file, KEY_BYTES + 1)
     except FileNotFoundError:
-        raise StartupError(
-            f"there is no deployment key file {file}: put back the one under which destinations' secrets were made, "
-            "or, before there are any, run `postseal migrate`"
-        ) from None
+        advice = RESTORE_KEY if fingerprint else "Copy it from another machine, or create it with `postseal migrate`."
+        raise StartupError(f"there is no deployment key file {file}. {advice}") from None
     except OSError as error:
         raise StartupError(f"cannot use the deployment key file {file}: {error.strerror}") from None
     except NotPrivate as error:
         raise StartupError(f"the deployment key file {file} is not used: {error}") from None
     if len(key) != KEY_BYTES:
         raise StartupError(f"the deployment key file {file} does not hold exactly {KEY_BYTES} bytes")
-    return DeploymentKey(key)
+    loaded = DeploymentKey(key)
+    if fingerprint not in (None, loaded.fingerprint):
+        raise StartupError(
+            f"the deployment key file {file} does not match the key that encrypts the database's secrets. {RESTORE_KEY}"
+        )
+    return loaded
 
 
 def _bound_to(tenant: str, stream: int, scheme: Scheme) -> bytes:

@@ -68,6 +68,14 @@ CREATE TABLE destination_secrets (
     FOREIGN KEY (tenant, stream) REFERENCES destinations
 );
 
+-- The fingerprint of the key that encrypts those secrets. The only row is written with the first secret.
+CREATE TABLE deployment_key (
+    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row),
+    fingerprint bytea NOT NULL
+);
+GRANT SELECT ON deployment_key TO {prefix}_delivery;
+GRANT SELECT, INSERT ON deployment_key TO {prefix}_admin;
+
 -- How a destination fares. `settled` counts the deliveries that left the queue: highest - settled is what is pending.
 -- It is written last in each transaction, in stream order, and never locked by what gives out sequences. Workers claim
 -- nothing for a destination before `paused_until`; operators can end the pause.

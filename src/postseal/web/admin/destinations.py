@@ -22,6 +22,7 @@ from postseal.outbound.probing import probe
 from postseal.outcomes import Reason
 from postseal.postgres import destinations as rows
 from postseal.postgres.database import Connection, Database
+from postseal.postgres.deployment_key import read_fingerprint
 from postseal.senders import Scheme, Sender
 from postseal.senders.addresses import MAX_URL_CHARACTERS
 from postseal.senders.secrets import DeploymentKey
@@ -154,10 +155,10 @@ class Outbound:
     sender: Sender
     """One for all tests, whose threads and connections are bounded once for the process."""
 
-    def key(self) -> DeploymentKey:
+    async def key(self, tenant: str) -> DeploymentKey:
         """The deployment's key. Raises Unavailable where it cannot be used; the log says why."""
         try:
-            return deployment_key(self.settings)
+            return deployment_key(self.settings, await self.database.transact(read_fingerprint, tenant=tenant))
         except StartupError as error:
             _log.error("deployment_key_not_used", why=str(error))
             raise Unavailable("the deployment key cannot be used") from None
@@ -241,7 +242,11 @@ class DestinationCalls:
         project, wanted = asked.path["project"], asked.body
         settings = self._outbound.settings
         max_pending = settings.max_pending if wanted.max_pending is UNSET else wanted.max_pending
-        secrets = None if wanted.mode == "pull" else Secrets(self._outbound.key(), settings.allow_http)
+        secrets = (
+            None
+            if wanted.mode == "pull"
+            else Secrets(await self._outbound.key(asked.caller.tenant), settings.allow_http)
+        )
 
         async def work(connection: Connection, operator: Operator) -> CreatedDestination:
             operator.require_projects([project])
@@ -321,7 +326,7 @@ class DestinationCalls:
     async def test(self, asked: Asked[Nothing, Nothing]) -> TestResult:
         """Send one signed request that is no delivery, and say how that went."""
         project, destination = asked.path["project"], asked.path["destination"]
-        key = self._outbound.key()
+        key = await self._outbound.key(asked.caller.tenant)
 
         async def work(connection: Connection, operator: Operator) -> rows.Destination:
             operator.require_projects([project])
@@ -335,7 +340,7 @@ class DestinationCalls:
     async def rotate_secret(self, asked: Asked[Nothing, Rotation]) -> NewSecrets:
         """Make new secrets, shown this once; the older ones go on signing for a while."""
         project, destination, wanted = asked.path["project"], asked.path["destination"], asked.body
-        key = self._outbound.key()
+        key = await self._outbound.key(asked.caller.tenant)
 
         async def work(connection: Connection, operator: Operator) -> list[ShownSecret]:
             operator.require_projects([project])
