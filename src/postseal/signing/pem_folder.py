@@ -7,7 +7,7 @@ than that.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import structlog
@@ -54,6 +54,20 @@ class PemFolder:
             key = await asyncio.to_thread(self._read, tenant, keyid)
             self._keys.remember((tenant, keyid), key)
         return ed25519.sign_with(key, message)
+
+    def is_usable(self, keys: Iterable[tuple[str, str]]) -> bool:
+        """Whether the folder works for at least one (tenant, key id).
+
+        A file that is missing from its tenant's folder is no fault: operators remove it to stop that tenant's signing.
+        """
+        for tenant, keyid in keys:
+            try:
+                self._read(tenant, keyid)
+            except SigningFailed as failed:
+                if failed.code is not SealCode.SIGNING_KEY_MISSING or not (self._folder / tenant).is_dir():
+                    continue
+            return True
+        return False
 
     def _read(self, tenant: str, keyid: str) -> bytes:
         path = path_of(self._folder, tenant, keyid)

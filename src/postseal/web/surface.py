@@ -3,7 +3,7 @@
 import time
 
 from postseal.outbound.keyset import Keysets
-from postseal.readiness import Readiness
+from postseal.readiness import Readiness, check_key_files
 from postseal.service import Service
 from postseal.web import admin
 from postseal.web.admin.destinations import Outbound
@@ -58,7 +58,9 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
     lifetimes_s = (settings.invitation_lifetime_s, credential_lifetime_s, settings.key_window_s)
     office = Office(reception, service.admin, *lifetimes_s)
     pools = (service.ingest, service.admin, service.reads, service.delivery)
-    health = HealthCalls(Readiness(pools, service.committer, service.accepting, time.monotonic))
+    health = HealthCalls(
+        Readiness(pools, service.committer, service.accepting, time.monotonic, lambda: check_key_files(service))
+    )
     published = PublishedCalls(service.kinds)
     calls = [
         *enrolments.calls(),

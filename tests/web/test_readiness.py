@@ -1,0 +1,80 @@
+"""`/readyz` fails for faults that affect all tenants, and recovers without a restart."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from served import Site, running_site
+from wire import get
+
+from fleet import as_owner
+from outgoing import signing_key
+from postseal import readiness
+from postseal.postgres.access import Access
+from postseal.senders.secrets import load_deployment_key
+from postseal.settings import Settings
+from until import until
+
+
+@pytest.fixture
+def site(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    """A server with its own data folder that probes on every request."""
+    monkeypatch.setattr(readiness, "REMEMBERED_FOR_S", 0.0)
+    monkeypatch.setattr(readiness, "PROBE_DEADLINE_S", 30.0)
+    with running_site(access, Settings(data_dir=str(tmp_path))) as site:
+        yield site
+
+
+def fault(site: Site) -> str:
+    """Why the server is not ready; empty if it is ready."""
+    return site.ask(get("/readyz")).document.get("detail", "")
+
+
+def test_a_table_that_is_locked_against_writes(site: Site) -> None:
+    """CREATE INDEX takes this lock. The locks that requests take do not count."""
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute("LOCK queue, intents IN ROW EXCLUSIVE MODE")
+        assert not fault(site)
+        owner.execute("LOCK queue IN SHARE MODE")
+        assert "locked" in fault(site)
+    assert not fault(site)
+
+
+def test_a_missing_signing_folder(site: Site, tmp_path: Path) -> None:
+    """An empty mount point counts too. One tenant's missing file does not."""
+    folder = tmp_path / "signing"
+    signing_key(site.access, folder)
+    assert not fault(site)
+    folder.rename(tmp_path / "moved")
+    assert "signing_keys_dir" in fault(site)
+    folder.mkdir()
+    assert "signing_keys_dir" in fault(site)
+    (folder / "acme").mkdir()
+    assert not fault(site)
+
+
+def test_a_missing_or_wrong_deployment_key(site: Site, tmp_path: Path) -> None:
+    """The embedded database gets no new key once a fingerprint is recorded."""
+    file, right = tmp_path / "deployment.key", tmp_path / "right.key"
+    with as_owner(site.access) as owner:
+        owner.execute(
+            "INSERT INTO deployment_key VALUES (true, %s)", [load_deployment_key(right, make=True).fingerprint]
+        )
+    assert "deployment_key_file" in fault(site)
+    assert not file.exists()
+    load_deployment_key(file, make=True)
+    assert "deployment_key_file" in fault(site)
+    right.replace(file)
+    assert not fault(site)
+
+
+def test_durability_that_is_turned_off_after_the_start(site: Site) -> None:
+    """The check at the start does not see later changes."""
+    with as_owner(site.access) as owner:
+        owner.execute("RESET ROLE")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET synchronous_commit = off'.encode())
+        owner.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+    until(lambda: "synchronous_commit off" in fault(site))
