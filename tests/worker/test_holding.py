@@ -77,3 +77,23 @@ async def test_a_destination_that_cannot_be_mended_holds_up_no_other(
     monkeypatch.setattr(worker, "move_mail", move)
     async with make_worker(database, at_once()):
         await until_async(lambda: lanes(access, other) == [("held",)], within_s=10)
+
+
+async def test_expiry_frees_room_without_a_claim(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
+    """Expired deliveries kept an offline device and a disabled destination full. A delivery in flight stays."""
+    monkeypatch.setattr(worker, "EXPIRE_EVERY_S", 0.05, raising=False)
+    offline, disabled = make_box(access, "device-01", mode="pull"), make_box(access, tenant="other")
+    for box in (offline, disabled):
+        fill(access, box, 602)
+    switch(access, disabled, disabled=True)
+    await move_mail(database, disabled.tenant, disabled.stream)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE queue SET expires_at = now() + (sequence = 1)::int * interval '1 hour'")
+        owner.execute(
+            "UPDATE queue SET stage = 'leased', token = gen_random_uuid(), due_at = now() + interval '1 hour'"
+            " WHERE sequence = 2"
+        )
+    async with make_worker(database, at_once()):
+        await until_async(lambda: stages(access, offline, disabled) == {"expired": 1200, "fresh": 2, "leased": 2})
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT settled FROM destination_health").fetchall() == [(600,), (600,)]

@@ -34,6 +34,7 @@ from postseal.outbound.slots import Slots
 from postseal.outbound.targets import Targets
 from postseal.postgres.database import Database
 from postseal.postgres.lanes import misplaced
+from postseal.postgres.pending import expire, find_expired
 from postseal.postgres.turns import Due
 from postseal.senders import Sender
 
@@ -45,6 +46,9 @@ AGAIN_S = 1.0
 """How long nothing is begun after the database was away."""
 MEND_EVERY_S = 60.0
 MENDED_STREAMS = 100
+EXPIRE_EVERY_S = 5.0
+EXPIRE_PAUSE_S = 0.1
+"""Between batches while expired deliveries remain."""
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
 
@@ -120,7 +124,7 @@ class Worker:
         return self._slots.taken
 
     async def __aenter__(self) -> Self:
-        self._tasks = {asyncio.create_task(self._take_turns()), asyncio.create_task(self._mend())}
+        self._tasks = {asyncio.create_task(loop()) for loop in (self._take_turns, self._mend, self._expire)}
         return self
 
     async def __aexit__(
@@ -251,6 +255,18 @@ class Worker:
             self._used.discard(cycle)
             self._ended.add(cycle.counts)
         return CycleReport(tenant=turn.tenant, seconds=self._clock() - began_s, counts=cycle.counts)
+
+    async def _expire(self) -> None:
+        """Settle expired deliveries that no claim reaches: the device is offline, or the destination is disabled."""
+        database, settled = self._database, 0
+        while not self._stopping.is_set():
+            await asyncio.sleep(EXPIRE_PAUSE_S if settled else EXPIRE_EVERY_S)
+            settled = 0
+            with _reporting("expiry_failed"):
+                for found in await database.transact(find_expired, tenant=None):
+                    with _reporting("expiry_failed"):
+                        step = await database.transact(lambda c, found=found: expire(c, *found), tenant=None)
+                        settled += step.changed
 
     async def _mend(self) -> None:
         """Move what stayed held, or in its lane, because whoever switched its destination did not come to the end."""

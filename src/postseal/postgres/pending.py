@@ -1,4 +1,4 @@
-"""Pending deliveries of whole destinations: sent now, cancelled (role admin).
+"""Pending deliveries of whole destinations: sent now, cancelled (role admin), expired (role delivery).
 
 A bulk operation works through each destination in steps of at most 1,000 deliveries. Each step is a transaction of its
 own and begins behind the last sequence of the one before. So no lock is held for long, and an operation that was
@@ -106,7 +106,7 @@ async def send_now(
     return done
 
 
-CANCEL: LiteralString = """{found}, ended AS (
+_END: LiteralString = """{found}, ended AS (
     DELETE FROM queue q USING found f
     WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
 ), settled AS (
@@ -120,7 +120,8 @@ CANCEL: LiteralString = """{found}, ended AS (
     WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
 SELECT count(*), max(sequence) FROM found
-""".replace("{found}", _FOUND)
+"""
+CANCEL: LiteralString = _END.replace("{found}", _FOUND)
 
 
 async def cancel(
@@ -136,6 +137,41 @@ async def cancel(
     """Never send pending deliveries. With `in_flight` also those that are being sent now, which may still arrive."""
     bounds = {"after": after, "through": through, "code": code, "delayed": False, "in_flight": in_flight}
     return await _step(connection, CANCEL, {"tenant": tenant, "stream": stream} | bounds)
+
+
+FIND_EXPIRED: LiteralString = """
+SELECT tenant, stream, array_agg(sequence)
+FROM (
+    SELECT tenant, stream, sequence FROM queue
+    WHERE expires_at <= statement_timestamp() AND (stage <> 'leased' OR due_at <= statement_timestamp())
+    ORDER BY expires_at LIMIT %(rows)s
+) AS expired
+GROUP BY tenant, stream
+"""
+
+
+async def find_expired(connection: Connection) -> list[tuple[str, int, list[int]]]:
+    """Tenant, stream and sequences of the oldest expired deliveries that are queued and not in flight."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    return await (await connection.execute(FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
+
+
+# The lease is checked again under the row lock, because its holder may have renewed it.
+_EXPIRED: LiteralString = """
+WITH found AS MATERIALIZED (
+    SELECT q.* FROM unnest(%(sequences)s::bigint[]) AS e (sequence) CROSS JOIN LATERAL (
+        SELECT q.* FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.sequence = e.sequence
+          AND q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())
+        FOR UPDATE SKIP LOCKED
+    ) AS q
+)"""
+EXPIRE: LiteralString = _END.replace("{found}", _EXPIRED)
+
+
+async def expire(connection: Connection, tenant: str, stream: int, sequences: list[int]) -> Step:
+    """Settle deliveries that `find_expired` returned. Locked rows are left for the next call."""
+    return await _step(connection, EXPIRE, {"tenant": tenant, "stream": stream, "sequences": sequences})
 
 
 async def _step(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> Step:

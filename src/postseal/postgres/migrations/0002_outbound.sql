@@ -175,6 +175,7 @@ CREATE TABLE queue (
 CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'push';
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
 CREATE INDEX queue_held ON queue (tenant, stream, stage, due_at) WHERE lane = 'held';
+CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 
 -- Each attempt that failed. It stays through a redrive.
