@@ -491,7 +491,7 @@ def test_dead_letters_are_dismissed(outbound: Cli, access: Access, destination: 
 def test_pending_deliveries_are_cancelled_at_once(
     outbound: Cli, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of a disabled destination too; one that is being delivered goes on."""
+    """Those of a disabled destination too; a delivery in flight was skipped, and then retried."""
     monkeypatch.setattr(pending, "MAX_STEP_ROWS", 2)
     for _ in range(5):
         enqueued(outbound, "--data", data())
@@ -501,13 +501,13 @@ def test_pending_deliveries_are_cancelled_at_once(
     destination.disable()
     cancel = ("delivery", "cancel", "acme", "--all")
     asked = outbound(*cancel)
-    assert "Cancel 4 deliveries?" in asked.err
+    assert "Cancel 5 deliveries?" in asked.err
     assert "nothing was changed" in asked.err
-    assert outbound(*cancel, "--yes").text == "4 cancelled\n"
+    assert outbound(*cancel, "--yes").text.startswith("5 cancelled, including 1 in flight")
     assert outbound(*cancel, "--yes").text == "0 cancelled\n"
     [row] = outbound("destination", "list", "--state", "disabled", "--json").document["destinations"]
-    assert (row["destination"], row["pending"]) == ("orders", 1)
-    assert [detail["deliveries"] for action, detail in acts(access) if action == "delivery.cancel"] == [2, 2]
+    assert (row["destination"], row["pending"]) == ("orders", 0)
+    assert [detail["deliveries"] for action, detail in acts(access) if action == "delivery.cancel"] == [2, 2, 1]
 
 
 def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: Destination) -> None:

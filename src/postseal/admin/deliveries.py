@@ -197,7 +197,8 @@ async def send_all_now(database: Database, actor: Actor, scope: Scope, *, code: 
     Returns how many waited; those of disabled destinations are left alone. AdminError: no such tenant, project,
     destination or code. Unavailable: some may be due now.
     """
-    return await _change_all(database, actor, scope, code, "delivery.send-now", pending.send_now, disabled=False)
+    due, _ = await _change_all(database, actor, scope, code, "delivery.send-now", pending.send_now, disabled=False)
+    return due
 
 
 async def cancel(connection: Connection, actor: Actor, tenant: str, project: str, delivery: UUID) -> Cancelled:
@@ -237,11 +238,11 @@ async def count_pending(connection: Connection, scope: Scope, *, code: str | Non
     return await pending.count(connection, scope, code=code, at_most=MAX_COUNTED)
 
 
-async def cancel_all(database: Database, actor: Actor, scope: Scope, *, code: str | None = None) -> int:
-    """End all pending deliveries in `scope`, or those whose last attempt failed with `code`; returns how many.
+async def cancel_all(database: Database, actor: Actor, scope: Scope, *, code: str | None = None) -> tuple[int, int]:
+    """Cancel all queued deliveries in `scope`, or those whose last attempt failed with `code`.
 
-    Those that are being delivered go on. AdminError: no such tenant, project, destination or code. Unavailable: some
-    may be cancelled.
+    Returns how many were cancelled, and how many of them were in flight and may still arrive. AdminError: no such
+    tenant, project, destination or code. Unavailable: some may be cancelled.
     """
     return await _change_all(database, actor, scope, code, "delivery.cancel", pending.cancel, disabled=True)
 
@@ -255,10 +256,10 @@ async def _change_all(
     change: Callable[..., Awaitable[Step]],
     *,
     disabled: bool,
-) -> int:
+) -> tuple[int, int]:
     """Call `change` for each destination in steps of at most 1,000 deliveries, each a transaction with an audit event.
 
-    Deliveries that come meanwhile are left alone.
+    Deliveries that come meanwhile are left alone. Returns how many changed, and how many of them were in flight.
     """
     require_code(code, Code)
 
@@ -273,13 +274,14 @@ async def _change_all(
             await actor.acted(connection, action, tenant=at.tenant, project=at.project, **detail)
         return done
 
-    total = 0
+    total = in_flight = 0
     for each in await database.transact(find, tenant=scope.tenant):
         done = Step(0, 0)
         while done.last is not None:
             done = await database.transact(lambda c, at=each, after=done.last: step(c, at, after), tenant=each.tenant)
             total += done.changed
-    return total
+            in_flight += done.in_flight
+    return total, in_flight
 
 
 def why(found: ShownDelivery | ShownIntent, now: datetime | None = None) -> Why | None:

@@ -222,7 +222,7 @@ async def delete(database: Database, actor: Actor, tenant: str, project: str, de
         scope = Scope(tenant, [project], destination)
         intents = await mail.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
         found = await _lock(connection, tenant, project, destination)
-        ended = await pending.cancel(connection, tenant, found.stream, through=found.highest, in_flight=True)
+        ended = await pending.cancel(connection, tenant, found.stream, through=found.highest)
         dismissed = await dead_letters.dismiss_some(connection, tenant, project, DeadFilter(destination))
         names = {"tenant": tenant, "project": project, "destination": destination}
         if intents:

@@ -198,13 +198,15 @@ def cancel(
     if not yes:
         count = session.transact(lambda connection: deliveries.count_pending(connection, scope, code=code))
         yes = is_confirmed(count, f"Cancel {at_least(count, MAX_COUNTED)} deliveries?")
-    number = 0
+    number = in_flight = 0
     if yes:
-        number = session.run(
+        number, in_flight = session.run(
             Part.ADMIN, lambda database: deliveries.cancel_all(database, session.actor, scope, code=code)
         )
     if session.as_json:
-        print_json({"cancelled": number})
+        print_json({"cancelled": number, "inFlight": in_flight})
+    elif in_flight:
+        echo(f"{number} cancelled, including {in_flight} in flight that may still arrive but will not be retried")
     else:
         echo(f"{number} cancelled")
 

@@ -33,6 +33,8 @@ class Step:
     last: int | None
     has_resumed: bool = False
     """Whether the step ended a pause of the destination."""
+    in_flight: int = 0
+    """How many of the changed deliveries were being sent."""
 
 
 FIND: LiteralString = """
@@ -54,8 +56,7 @@ COUNT: LiteralString = """
 SELECT count(*) FROM (
     SELECT FROM destinations d
     JOIN queue q ON q.tenant = d.tenant AND q.stream = d.stream
-    WHERE {scope} AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())
-      AND (%(code)s::text IS NULL OR q.code = %(code)s)
+    WHERE {scope} AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
 ) AS counted
 """.replace("{scope}", IN_SCOPE)
@@ -68,15 +69,14 @@ async def count(connection: Connection, scope: Scope, *, code: str | None, at_mo
     return counted
 
 
-# A lease that has ended counts as pending, as everywhere. `delayed` leaves out what is due already.
+# `delayed` leaves out deliveries that are leased or already due.
 _FOUND: LiteralString = """
 WITH place AS (
     SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
 ), found AS MATERIALIZED (
     SELECT q.* FROM place p CROSS JOIN LATERAL (
-        SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at FROM queue q
+        SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
         WHERE q.tenant = p.tenant AND q.stream = p.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
-          AND (%(in_flight)s::boolean OR q.stage <> 'leased' OR q.due_at <= clock_timestamp())
           AND (NOT %(delayed)s::boolean OR (q.stage <> 'leased' AND q.due_at > clock_timestamp()))
           AND (%(code)s::text IS NULL OR q.code = %(code)s)
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
@@ -88,7 +88,7 @@ SEND_NOW: LiteralString = """{found}, changed AS (
     FROM found f
     WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
 )
-SELECT count(*), max(sequence) FROM found
+SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """.replace("{found}", _FOUND)
 
 
@@ -99,7 +99,7 @@ async def send_now(
 
     They have a sequence behind `after` up to `through`; with `code` only those whose last attempt failed so.
     """
-    bounds = {"after": after, "through": through, "code": code, "delayed": True, "in_flight": False}
+    bounds = {"after": after, "through": through, "code": code, "delayed": True}
     done = await _step(connection, SEND_NOW, {"tenant": tenant, "stream": stream} | bounds)
     if done.changed or code is None:  # A delivery can be due already and wait for the end of the pause alone.
         return Step(done.changed, done.last, await resume(connection, tenant, stream))
@@ -119,7 +119,7 @@ _END: LiteralString = """{found}, ended AS (
     FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
     WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT count(*), max(sequence) FROM found
+SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """
 CANCEL: LiteralString = _END.replace("{found}", _FOUND)
 
@@ -132,10 +132,9 @@ async def cancel(
     through: int,
     after: int = 0,
     code: str | None = None,
-    in_flight: bool = False,
 ) -> Step:
-    """Never send pending deliveries. With `in_flight` also those that are being sent now, which may still arrive."""
-    bounds = {"after": after, "through": through, "code": code, "delayed": False, "in_flight": in_flight}
+    """Cancel queued deliveries. An attempt in flight may still arrive, but it is fenced and never retried."""
+    bounds = {"after": after, "through": through, "code": code, "delayed": False}
     return await _step(connection, CANCEL, {"tenant": tenant, "stream": stream} | bounds)
 
 
@@ -178,5 +177,5 @@ async def _step(connection: Connection, statement: LiteralString, parameters: di
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
         cursor = await connection.execute(statement, parameters | {"rows": MAX_STEP_ROWS})
-    [[changed, last]] = await cursor.fetchall()
-    return Step(changed, last)
+    [[changed, last, in_flight]] = await cursor.fetchall()
+    return Step(changed, last, in_flight=in_flight)

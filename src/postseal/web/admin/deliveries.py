@@ -33,10 +33,11 @@ class DueNow(Struct, frozen=True, rename="camel"):
     due_now: int
 
 
-class CancelledDeliveries(Struct, frozen=True):
-    """How many deliveries are cancelled."""
+class CancelledDeliveries(Struct, frozen=True, rename="camel"):
+    """How many deliveries are cancelled. `inFlight` of them were being sent and may still arrive."""
 
     cancelled: int
+    in_flight: int
 
 
 class DeliveryCalls:
@@ -103,8 +104,8 @@ class DeliveryCalls:
         return DueNow(await deliveries.send_all_now(database, operator.actor, scope, code=code))
 
     async def cancel_all(self, asked: Asked[Nothing, PendingDeliveries]) -> CancelledDeliveries:
-        """Never send the pending deliveries of a filter. Those that are being delivered go on."""
+        """Cancel the deliveries of a filter. An attempt in flight may still arrive, but is not retried."""
         operator = Operator.of(asked.caller)
         scope = operator.scope(asked.path.get("project"), given(asked.body.destination))
         database, code = self._office.database, given(asked.body.code)
-        return CancelledDeliveries(await deliveries.cancel_all(database, operator.actor, scope, code=code))
+        return CancelledDeliveries(*await deliveries.cancel_all(database, operator.actor, scope, code=code))
