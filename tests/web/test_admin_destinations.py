@@ -355,15 +355,17 @@ def test_a_retired_devices_mail_is_held(mailer: Mailer, operator: str) -> None:
     """It gets nothing more, whoever sends; `why` says so, and nobody enables its destination again."""
     device = enrol(mailer.site.access, "d1", tenant=mailer.tenant)
     mailer.also("d1", mode="pull")
-    identity = mailer.send(delivery("d1")).document["delivery"]
+    first = delivery("d1")
+    identity = mailer.send(first, key="before-retirement").document["delivery"]
     assert mailer.order("/v1/admin/devices/d1/retire", credential=operator).status == 204
-    mailer.send(delivery("d1"))
+    assert refusal(mailer.send(delivery("d1"))) == (404, "not_found")
+    assert mailer.send(first, key="before-retirement").status == 200
     body = b'{"number":1}'
     signature = device.sign("/v1/deliveries/claim", body)
     claim = mailer.post("/v1/deliveries/claim", body, credential=device.token.reveal(), **signature)
     assert (claim.status, claim.document["items"]) == (200, [])
     item = listed(mailer, operator)["d1"]
-    assert (item["disabledReason"], item["pending"], item["nextDueAtMs"]) == ("retired", 2, None)
+    assert (item["disabledReason"], item["pending"], item["nextDueAtMs"]) == ("retired", 1, None)
     why = mailer.shown(identity)["why"]
     assert why["code"] == "destination_disabled"
     assert "its device was retired" in why["sentence"]

@@ -61,7 +61,7 @@ THROTTLED = {Code.RATE_LIMITED, Code.STATUS_5XX}
 """The codes with which a receiver asks for fewer requests. An attempt that ends so is given back."""
 
 _SEALING = {
-    SealCode.DESTINATION_UNKNOWN: "its project has no such destination",
+    SealCode.DESTINATION_UNKNOWN: "its project has no such destination, or the device is retired",
     SealCode.DESTINATION_FULL: "as much as may be is pending for its destination",
     SealCode.IDEMPOTENCY_CONFLICT: "its idempotency key was used for other content",
     SealCode.PAYLOAD_INVALID: "its data is not valid",

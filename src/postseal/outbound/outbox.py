@@ -139,6 +139,8 @@ class _Sealing:
             return _known(wish, before, content)
         if wish.delivery in self.found.by_delivery:
             return _unsealed(wish, SealCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
+        if destination.is_retired:
+            return _unsealed(wish, SealCode.DESTINATION_UNKNOWN, "the destination's device is retired")
         return await self._new(owned, destination, content)
 
     async def _new(self, owned: OwnedWish, destination: LockedDestination, content: bytes) -> Sealed | Unsealed:

@@ -133,6 +133,8 @@ async def _known(
 
 
 def _require_next(destination: LockedDestination, sequence: int) -> None:
+    if destination.is_retired:
+        raise Refused(Reason.NOT_FOUND, "the destination's device is retired")
     if sequence != destination.highest + 1:
         raise Refused(Reason.SEQUENCE_CONFLICT, f"the next sequence is {destination.highest + 1}")
     if destination.pending >= destination.max_pending:

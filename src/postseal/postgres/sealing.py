@@ -38,6 +38,7 @@ class LockedDestination(Struct, frozen=True, gc=False):
     highest: int
     pending: int
     max_pending: int
+    is_retired: bool = False
 
     @property
     def lane(self) -> Lane:
@@ -96,7 +97,7 @@ NAMED: LiteralString = """
 LOCK_DESTINATIONS: LiteralString = """
 WITH named AS MATERIALIZED ({named})
 SELECT d.project, d.destination, d.stream, d.mode, d.disabled_at IS NOT NULL, d.highest, d.max_pending,
-       d.timeline
+       d.disabled_reason IS NOT DISTINCT FROM 'retired', d.timeline
 FROM named n
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
@@ -146,9 +147,9 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
     skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
     destinations = {
         (project, name): LockedDestination(
-            stream, mode, disabled, skipped.get(stream) or highest, highest - settled[stream], max_pending
+            stream, mode, disabled, skipped.get(stream) or highest, highest - settled[stream], max_pending, is_retired
         )
-        for project, name, stream, mode, disabled, highest, max_pending, _ in rows
+        for project, name, stream, mode, disabled, highest, max_pending, is_retired, _ in rows
     }
     key = await active.fetchone()
     return Locked(destinations, now[0], SigningKey(*key) if key else None)
