@@ -28,7 +28,7 @@ from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()
-BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
+BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device|operator) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
 
 
 class Operator:
@@ -140,6 +140,19 @@ def test_a_devices_key(deployment: Access):
     assert "missing" not in printed[-1]
     bodies = device.envelope(5), device.envelope(5, seed=seed)
     assert send(deployment, device, *bodies) == ["key_revoked", "accepted"]
+
+
+def test_an_operators_credential(deployment: Access):
+    """The tenant's open invitations are listed and withdrawn. Another tenant's invitation stays."""
+    for tenant in ("acme", "other"):
+        enrol(deployment, tenant=tenant)
+        words = ["device", "invite", tenant, f"new-{tenant}", "--project", "apollo"]
+        assert CliRunner().invoke(program(words), words).exit_code == 0
+    _, listed, withdrawn, *_ = Operator({"TENANT": "acme"}).run("operator")
+    assert [line.split()[0] for line in listed.splitlines()] == ["device", "new-acme"]
+    assert withdrawn == "1 withdrawn\n"
+    with as_owner(deployment) as owner:
+        assert owner.execute("SELECT tenant FROM invitations WHERE expires_at > now()").fetchall() == [("other",)]
 
 
 def test_every_block_is_run():

@@ -77,16 +77,22 @@ async def invite(
     return Invitation(tenant, device, wanted, code, expires_at)
 
 
+async def list_invitations(connection: Connection, tenant: str) -> list[invitations.OpenInvitation]:
+    """A tenant's open invitations, without their codes. AdminError: no such tenant."""
+    await require_tenant(connection, tenant)
+    return await invitations.list_open(connection, tenant)
+
+
 async def withdraw(
-    connection: Connection, actor: Actor, tenant: str, device: str, *, projects: Collection[str] | None = None
+    connection: Connection, actor: Actor, tenant: str, device: str | None, *, projects: Collection[str] | None = None
 ) -> int:
-    """End all codes of a device that were not used yet; returns how many.
+    """End all codes of a device (None: of all devices) that were not used yet; returns how many.
 
     With `projects` only those that reach into no other project. AdminError: no such tenant, or no such code.
     """
     await require_tenant(connection, tenant)
     number = await invitations.withdraw(connection, tenant, device, projects=projects)
-    if not number:
+    if not number and device is not None:
         raise AdminError(
             Reason.NOT_FOUND,
             f"device {device!r} has no unused code: if the code was used, retire the device or revoke its key",

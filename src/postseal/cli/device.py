@@ -5,12 +5,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
-from typer import BadParameter, Option, Typer, echo
+from typer import Argument, BadParameter, Option, Typer, echo
 
 from postseal.admin import devices
 from postseal.admin.devices import Invitation
-from postseal.cli.arguments import DeviceName, ProjectNames, TenantName
+from postseal.cli.arguments import DeviceName, ProjectNames, TenantName, Yes
 from postseal.cli.command import Session, command
+from postseal.cli.failures import confirm
 from postseal.cli.output import print_json, print_record, print_table, record
 from postseal.enrolment import Enrolled, enrol
 from postseal.envelope import ed25519
@@ -50,14 +51,35 @@ def invite(
         print_record(invitation | {"onTheDevice": become})
 
 
+@command(app, "invitations")
+def list_invitations(session: Session, tenant: TenantName) -> None:
+    """Show the invitations that can still be used."""
+    rows = [record(row) for row in session.transact(lambda connection: devices.list_invitations(connection, tenant))]
+    if session.as_json:
+        print_json({"tenant": tenant, "invitations": rows})
+    else:
+        print_table(rows, ("device", "account", "projects", "addsKey", "expiresAtMs"))
+
+
 @command(app, "withdraw")
-def withdraw(session: Session, tenant: TenantName, device: DeviceName) -> None:
-    """Revoke the unused one-time codes of a device."""
+def withdraw(
+    session: Session,
+    tenant: TenantName,
+    device: Annotated[str | None, Argument(metavar="DEVICE", help="The device.", show_default=False)] = None,
+    *,
+    everything: Annotated[bool, Option("--all", help="The codes of all devices.")] = False,
+    yes: Yes = False,
+) -> None:
+    """Revoke unused one-time codes."""
+    if (device is None) is not everything:
+        raise BadParameter("name one device, or use --all")
+    if everything and not yes:
+        confirm(f"Withdraw all unused codes of tenant {tenant}?")
     number = session.transact(lambda connection: devices.withdraw(connection, session.actor, tenant, device))
     if session.as_json:
         print_json({"tenant": tenant, "device": device, "withdrawn": number})
     else:
-        echo(f"{number} codes of device {device} are withdrawn")
+        echo(f"{number} codes of device {device} are withdrawn" if device else f"{number} withdrawn")
 
 
 @command(app, "enroll")

@@ -96,15 +96,40 @@ async def spend(
 
 WITHDRAW: LiteralString = """
 UPDATE invitations SET expires_at = clock_timestamp()
-WHERE tenant = %(tenant)s AND device = %(device)s AND keyid IS NULL AND clock_timestamp() < expires_at
+WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
+  AND keyid IS NULL AND clock_timestamp() < expires_at
   AND (%(projects)s::text[] IS NULL OR reach <@ %(projects)s::text[])
 """
 
 
-async def withdraw(connection: Connection, tenant: str, device: str, *, projects: Collection[str] | None) -> int:
-    """End the codes of a device that were not used yet; returns how many.
+async def withdraw(connection: Connection, tenant: str, device: str | None, *, projects: Collection[str] | None) -> int:
+    """End the codes of a device (None: of all devices) that were not used yet; returns how many.
 
     With `projects` only those that reach into no other project.
     """
     parameters = {"tenant": tenant, "device": device, "projects": None if projects is None else sorted(projects)}
     return (await connection.execute(WITHDRAW, parameters)).rowcount
+
+
+@dataclass(frozen=True, slots=True)
+class OpenInvitation:
+    """An unused invitation that has not expired."""
+
+    device: str
+    account: str
+    projects: list[str]
+    adds_key: bool
+    expires_at: datetime
+
+
+LIST_OPEN: LiteralString = """
+SELECT device, account, projects, adds_key, expires_at FROM invitations
+WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
+ORDER BY device, expires_at
+"""
+
+
+async def list_open(connection: Connection, tenant: str) -> list[OpenInvitation]:
+    """A tenant's open invitations by device."""
+    cursor = await connection.execute(LIST_OPEN, {"tenant": tenant})
+    return [OpenInvitation(*row) for row in await cursor.fetchall()]
