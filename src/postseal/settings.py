@@ -63,7 +63,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         ),
     ] = "postseal"
     prepared_statements: Annotated[
-        bool, Meta(description="Keep statements prepared; turn it off behind PgBouncer in transaction mode")
+        bool, Meta(description="Keep statements prepared; turned off automatically behind PgBouncer")
     ] = True
     host: Annotated[str, Meta(description="Address to listen on")] = "127.0.0.1"
     port: Annotated[int, Meta(ge=0, le=MAX_PORT, description="Port to listen on; 0 takes a free one")] = 8080

@@ -1,15 +1,23 @@
 """`/readyz` fails for faults that affect all tenants, and recovers without a restart."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
 import pytest
 from served import Site, running_site
+from structlog.testing import capture_logs
 from wire import get
 
 from fleet import as_owner
 from outgoing import signing_key
+from own_server import own_server
 from postseal import readiness
+from postseal.errors import Unavailable
+from postseal.inbound.lane import Lane
+from postseal.metrics import Metrics
+from postseal.postgres import database, timelines
 from postseal.postgres.access import Access
 from postseal.senders.secrets import load_deployment_key
 from postseal.settings import Settings
@@ -78,3 +86,37 @@ def test_durability_that_is_turned_off_after_the_start(site: Site) -> None:
             " WHERE datname = current_database() AND pid <> pg_backend_pid()"
         )
     until(lambda: "synchronous_commit off" in fault(site))
+
+
+def test_the_log_names_a_read_only_database(access: Access) -> None:
+    """The line had only the class of the error."""
+    with as_owner(access) as owner:
+        owner.execute("RESET ROLE")
+        owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on'.encode())
+    lane = Lane(
+        lambda: database.connect(access.of(database.Part.INGEST), prepare=False),
+        window=1,
+        default_retention_s=1,
+        metrics=Metrics(),
+        moved=lambda _: None,
+    )
+    with capture_logs() as logged, pytest.raises(Unavailable):
+        asyncio.run(lane.commit([]))
+    assert "read-only" in logged[0]["why"]
+
+
+def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests only timed out."""
+    monkeypatch.setattr(timelines, "CHECK_EVERY_S", 0.1)
+    monkeypatch.setattr(database, "DATABASE_DEADLINE_S", 1.0)
+    with (
+        own_server() as server,
+        running_site(server.access, Settings()) as site,
+        psycopg.connect(server.access.owner, autocommit=True) as owner,
+        capture_logs() as logged,
+    ):
+        owner.execute("ALTER SYSTEM SET synchronous_standby_names = 'missing'")
+        owner.execute("SELECT pg_reload_conf()")
+        until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
+        owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
+        owner.execute("SELECT pg_reload_conf()")

@@ -30,7 +30,7 @@ from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
 from postseal.postgres.ingest import StreamKey, close_group, open_group
 from postseal.postgres.key_uses import KeyUse
-from postseal.postgres.session import Connection, has_ended
+from postseal.postgres.session import Connection, Session, has_ended
 from postseal.postgres.transaction import (
     DATABASE_DEADLINE_S,
     CommitWitness,
@@ -179,7 +179,8 @@ class Lane:
         # The message is left out: it may quote a row.
         sqlstate = fault.sqlstate if isinstance(fault, psycopg.Error) else None
         at = where(fault) if _is_ours(fault) else None
-        _log.warning("group_failed", error=type(fault).__name__, sqlstate=sqlstate, entries=entries, at=at)
+        why = Session.last_failure if isinstance(fault, psycopg.OperationalError) else None
+        _log.warning("group_failed", error=type(fault).__name__, sqlstate=sqlstate, entries=entries, at=at, why=why)
 
 
 def _is_ours(fault: Exception) -> bool:

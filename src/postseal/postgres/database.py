@@ -116,7 +116,7 @@ def explained(error: psycopg.Error) -> str:
 async def connect(conninfo: str, *, prepare: bool) -> Connection:
     """One connection in autocommit mode, where each BEGIN and COMMIT is written out.
 
-    `prepare` keeps statements prepared on the server; behind PgBouncer in transaction mode it must be off.
+    `prepare` keeps statements prepared on the server; it is ignored behind PgBouncer.
     Raises psycopg.OperationalError.
     """
     return await Session.connect(conninfo, autocommit=True, prepare_threshold=0 if prepare else None)

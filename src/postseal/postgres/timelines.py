@@ -22,6 +22,7 @@ from postseal.errors import Unavailable
 from postseal.logs import where
 from postseal.postgres.clock import START, Walk, follow_clock
 from postseal.postgres.database import Database
+from postseal.postgres.durability import find_durability_problem
 from postseal.postgres.transaction import Connection
 
 CHECK_EVERY_S: Final = 2.0
@@ -91,10 +92,19 @@ async def last_return(connection: Connection) -> datetime | None:
 
 @asynccontextmanager
 async def watched_database(database: Database, *, lease_s: float) -> AsyncGenerator[None]:
-    """Notice every CHECK_EVERY_S until the block ends whether the database or its clock went back."""
+    """Notice every CHECK_EVERY_S until the block ends whether the database or its clock went back.
+
+    A durability problem is logged when it begins.
+    """
     walk = START
+    problem: str | None = None
 
     async def check(connection: Connection) -> Walk:
+        nonlocal problem
+        # This comes first: without the standby, the rest of the transaction does not finish.
+        before, problem = problem, await find_durability_problem(connection)
+        if problem not in (None, before):
+            _log.error("durability_problem", why=problem)
         await notice_return(connection)
         return await follow_clock(connection, walk, lease_s=lease_s)
 
