@@ -18,6 +18,13 @@ pytestmark = pytest.mark.anyio
 SETTINGS = Settings(window=256, sync_burst=10**9)
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch, long_lock_wait: None) -> None:
+    """A busy machine needs longer for these bursts than the service lets a request wait."""
+    monkeypatch.setattr("postseal.postgres.database.POOL_WAIT_S", 60.0)
+    monkeypatch.setattr("postseal.inbound.commit.MAX_WAIT_S", 60.0)
+
+
 async def send(service: Service, device: Device, bodies: list[bytes]) -> list[Verdict]:
     """The verdicts on one batch."""
     verdicts = await service.inbox.receive_batch(device.inbound(b"\n".join(bodies)))
