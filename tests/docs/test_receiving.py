@@ -96,7 +96,7 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
     with running([sys.executable, file], settings(scheme, tmp_path), tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/hook", [SECRETS[scheme]])
-        first, taken, refused = envelope(1), Attempted(), Attempted(Code.STATUS_4XX)
+        first, taken, refused = envelope(1), Attempted(), Attempted(Code.STATUS_4XX, status=401)
         told: list[str] = []
 
         def push(body: bytes, *secrets: Secret, off_s: float = 0.0) -> Attempted:
@@ -109,8 +109,10 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
         assert push(envelope(2), make_secret(scheme)) == push(PROBE, make_secret(scheme)) == refused
         assert push(first, off_s=-310).code == push(first, off_s=310).code == refused.code
         assert push(envelope(2), make_secret(scheme), SECRETS[scheme]) == taken
-        assert push(envelope(3, seed=bytes(32))) == push(envelope(3, audience="bills")) == refused
-        assert push(envelope(3, tenant="globex")) == push(envelope(1)) == push(b"{}") == push(b"\xff") == refused
+        invalid = Attempted(Code.STATUS_4XX, status=400)
+        assert push(envelope(3, seed=bytes(32))) == push(envelope(3, audience="bills")) == invalid
+        assert push(envelope(3, tenant="globex")) == push(envelope(1)) == push(b"{}") == invalid
+        assert push(b"\xff").code is Code.STATUS_4XX
         assert push(envelope(3)) == taken
     assert told == [
         "204 1 proposal-decision new",
@@ -138,7 +140,7 @@ def test_a_receiver_without_room(tmp_path: Path):
     with running([sys.executable, file], environment, tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]])
-        assert pusher.push(envelope(1)) == Attempted(Code.STATUS_5XX, 30.0)
+        assert pusher.push(envelope(1)) == Attempted(Code.STATUS_5XX, 30.0, status=503)
 
 
 def ask(url: str, credential: str, document: object = None, **headers: str) -> Any:
