@@ -125,7 +125,9 @@ async def check_key_files(service: Service) -> None:
 
     fingerprint, active = await service.delivery.transact(read, tenant=None)
     try:
-        await asyncio.to_thread(deployment_key, service.settings, fingerprint)
+        # An embedded database without secrets gets its key on first use. The probe must not create files.
+        if fingerprint is not None or service.settings.database_url is not None:
+            await asyncio.to_thread(deployment_key, service.settings, fingerprint)
     except StartupError:
         raise Unavailable(
             "the deployment key is missing, unreadable or does not match the database: check `deployment_key_file`"
