@@ -124,9 +124,7 @@ class Home:
                 if lock.holder and lock.holder.held_s > STUCK_S:
                     problem = f"process {lock.holder.pid} of this device has been {doing} for more than 5 minutes"
                     raise Unreachable(problem, advice="If it hangs, end it.", code="stuck") from None
-                raise Busy(
-                    f"another process of this device is still {doing}", "Try again when it has finished."
-                ) from None
+                raise Busy(f"another process of this device is still {doing}", advice="Try again later.") from None
             except OSError as error:
                 raise unusable(self.root, "written", error) from None
             yield is_alone
