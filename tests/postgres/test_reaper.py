@@ -108,3 +108,14 @@ def test_an_application_that_abuses_locks_is_terminated(
         watching.check(owner, 0)
         assert [(line["backend"], line["why"]) for line in logs] == [(abusive.info.backend_pid, why)]
         until(lambda: wait_event(access, abusive) is None)
+
+
+def test_a_serializable_transaction_of_an_application_is_left_alone(access: Access):
+    """Its predicate locks block nobody, but they counted as table locks."""
+    watching = reaper.Reaper(lambda: as_owner(access), {}, LOG, embedded_prefix=access.prefix)
+    with psycopg.connect(access.of(Part.ENQUEUE)) as application, as_owner(access) as owner, capture_logs() as logs:
+        owner.execute("GRANT SELECT ON tenants TO PUBLIC")
+        application.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        application.execute("SELECT FROM postseal.tenants")
+        watching.check(owner, 0)
+        assert logs == []

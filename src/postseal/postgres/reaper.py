@@ -53,15 +53,15 @@ WHERE a.datname = current_database() AND a.usename = session_user
 
 # PostgreSQL queues the lock of a statement such as CREATE RULE before it checks privileges, and all writers wait behind
 # that request. An intent needs no lock stronger than RowExclusiveLock. Each nested savepoint that writes takes an entry
-# of the shared lock table.
+# of the shared lock table. Locks that extend a table, and the predicate locks of SERIALIZABLE, are harmless.
 TERMINATE_APPLICATIONS: LiteralString = """
 WITH sessions AS MATERIALIZED (
     SELECT a.pid, a.usename, count(*) AS locks, sum(count(*)) OVER (PARTITION BY a.usename) AS login_locks,
-           bool_or(c.relnamespace = to_regnamespace('postseal')
+           bool_or(l.locktype = 'relation' AND c.relnamespace = to_regnamespace('postseal')
                    AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')) AS is_blocking
     FROM pg_stat_activity a JOIN pg_locks l USING (pid) LEFT JOIN pg_class c ON c.oid = l.relation
     WHERE a.datname = current_database() AND pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_enqueue'), 'MEMBER')
-      AND NOT pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_owner'), 'MEMBER')
+      AND NOT pg_has_role(a.usesysid, to_regrole(%(prefix)s || '_owner'), 'MEMBER') AND l.mode <> 'SIReadLock'
     GROUP BY a.pid, a.usename
 )
 SELECT pid, usename, CASE WHEN is_blocking THEN 'table_lock' ELSE 'too_many_locks' END, pg_terminate_backend(pid)
