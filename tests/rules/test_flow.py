@@ -154,3 +154,11 @@ def test_one_delivery_that_always_gets_503_slows_nothing():
     for now_s in (0.0, 4.0, 12.0, 28.0):
         flow.record(Attempted(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
         assert flow.room(now_s, 0) == 16
+
+
+def test_many_deliveries_that_always_get_503_cause_no_long_pause():
+    """Healthy deliveries waited up to 30 s behind them."""
+    flow = Flow(16, 0.0)
+    for now_s in range(0, 40, 2):
+        flow.record(Attempted(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
+        assert flow.room(now_s + 1, 0) > 0

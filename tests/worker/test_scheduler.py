@@ -298,3 +298,12 @@ async def test_a_snapshot_that_stays_open_keeps_nobody_from_turns(
     clock.now_s += scheduler.BY_PENDING_S
     await turns(of, 1)
     assert len(walked) == 1
+
+
+async def test_the_end_of_a_turn_keeps_retries_found_meanwhile(database: Database, clock: StillClock):
+    """The turn's older view replaced the newer one."""
+    of, fresh = RoundRobin(database, clock), Due("acme", 1, fresh_due=True, retries_due=False)
+    both = Due("acme", 1, fresh_due=True, retries_due=True)
+    of._turns.add([both])
+    of.done(Turn("acme", [fresh]), [fresh])
+    assert await of.next_turn(always) == Turn("acme", [both])

@@ -68,3 +68,15 @@ async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Pa
         write_private(file, bytes(range(32)))
         now_s = REMEMBERED_FOR_S + 0.1
         assert (await targets.of(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]
+
+
+async def test_a_wrong_key_file_does_not_replace_the_right_key(access: Access, tmp_path: Path):
+    """A regenerated file stopped the pushes of running workers."""
+    box, now_s, file = make_box(access), 0.0, tmp_path / "deployment.key"
+    write_private(file, bytes(32))
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO deployment_key (fingerprint) VALUES (%s)", [KEY.fingerprint])
+    async with delivering(access) as database:
+        targets = Targets(database, KEY, lambda: now_s, file)
+        now_s = REMEMBERED_FOR_S + 0.1
+        assert (await targets.of(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]

@@ -208,7 +208,12 @@ class _Turns:
     def add_again(self, dues: Iterable[Due]) -> None:
         """The same with what had a turn; where the line is full it leaves its place to what nobody has seen yet."""
         if self._streams < MAX_SEEN_STREAMS - STREAMS_A_TURN:
-            self.add(dues)
+            self.add(map(self._merge, dues))
+
+    def _merge(self, due: Due) -> Due:
+        """Keep what a look found during the turn. Otherwise a backlog of first attempts hides due retries."""
+        seen = self._tenants[due.tenant].get(due.stream, due) if due.tenant in self._tenants else due
+        return Due(due.tenant, due.stream, due.fresh_due or seen.fresh_due, due.retries_due or seen.retries_due)
 
     async def next(self, has_room: HasRoom) -> Turn | None:
         """The first tenant with room for something, which then stands last."""

@@ -15,6 +15,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.errors import StartupError
 from postseal.postgres import destinations
 from postseal.postgres.database import Connection, Database
+from postseal.postgres.deployment_key import read_fingerprint
 from postseal.remembered import Remembered
 from postseal.rules.delivery import Code
 from postseal.senders import Secret
@@ -77,11 +78,14 @@ class Targets:
         return targets
 
     async def _reload_key(self) -> None:
-        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable."""
+        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable or wrong."""
         if self._key_file is not None and self._clock() - self._key_read_s >= REMEMBERED_FOR_S:
             self._key_read_s = self._clock()
+            fingerprint = await self._database.transact(read_fingerprint, tenant=None)
             with suppress(StartupError):
-                self._key = await asyncio.to_thread(load_deployment_key, self._key_file, make=False)
+                self._key = await asyncio.to_thread(
+                    load_deployment_key, self._key_file, make=False, fingerprint=fingerprint
+                )
 
     def _opened(self, row: destinations.TargetRow | None) -> Target:
         if row is None or row.disabled or row.url is None:

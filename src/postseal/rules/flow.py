@@ -146,6 +146,8 @@ class Flow:
             self._kept_until_s = max(self._kept_until_s, now_s + min(asked_s, KEPT_S))
             return Pause(asked_s, is_first=False) if attempted.throttled else None
         pause_s = max(asked_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
+        if is_refusal and not attempted.throttled:
+            pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
         is_first = now_s - self._paused_s > LONG_S
         self._pauses += 1
         self._paused_s = now_s
