@@ -186,7 +186,7 @@ class BoundedHttp(HttpToolsProtocol):
         """Free the unread body of a request that was refused early, or begin to wait for the next request."""
         if self.transport.is_closing():
             self._drop_bodies()
-        else:
+        elif not self.pipeline or self.pipeline[-1][0].more_body:
             self._idle_since.setdefault(self, self.loop.time())
         super().on_response_complete()
 
@@ -252,6 +252,8 @@ class BoundedHttp(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         """The first byte of a request."""
         self._begun = True
+        if self._idle_since.pop(self, None) is not None:
+            self._idle_since[self] = self.loop.time()
         super().on_message_begin()
 
     def on_url(self, url: bytes) -> None:

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.envelope import dsse
-from postseal.errors import Refused
+from postseal.errors import Refused, Unavailable
 from postseal.identity.verified import Role
 from postseal.outbound.pulling import Pulling, PullSettle, PullVerdict
 from postseal.outcomes import Reason
@@ -130,7 +130,7 @@ class PullCalls:
         if leases and asked.body.wait:
             try:
                 await asked.authenticate()  # The credential or the key may have been revoked during the wait.
-            except Refused:
+            except (Refused, Unavailable):
                 await self._pulling.release(asked.caller.tenant, leases)
                 raise
         return ClaimedDeliveries([_claimed(lease) for lease in leases], self._lease_s)
