@@ -268,3 +268,11 @@ def test_the_end_of_a_block_makes_a_last_attempt(plane: Plane, device: Device, m
         assert paused.wait(30)
         lead(device, plane.url)
     assert plane.cursor("sensor") == (1, 1)
+
+
+def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device) -> None:
+    """The delivery was cancelled or has expired, so no handler runs again."""
+    device._home.handling.touch()
+    os.utime(device._home.handling, (0, 0))
+    device.receive(print)
+    assert problems(device) == {}

@@ -101,7 +101,7 @@ class Home:
         except OSError as error:
             raise unusable(self.root, "made", error) from None
 
-    def idle_s(self, doing: Literal["syncing", "receiving"]) -> float:
+    def idle_s(self, doing: Literal["syncing", "handling"]) -> float:
         """For how long no process has begun to do so."""
         try:
             return time.time() - (self.root / doing).stat().st_mtime

@@ -167,18 +167,20 @@ class Receiver:
             raise
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
         if not claims.items:
+            if self._home.idle_s("handling") > 2 * claims.lease_s:  # The delivery of the dead process has ended.
+                self._end_handling()
             return
         begun_by_s = answer.came_s + max(claims.lease_s - LEASE_SLACK_S, claims.lease_s / 2)
         told: list[dict[str, object]] = []
         left = 0
-        with self._handling(claims.lease_s):
-            for claimed in claims.items:
-                if stop.is_set() or time.monotonic() > begun_by_s:
-                    verdict = RETRY
-                    left += 1
-                else:
+        for claimed in claims.items:
+            if stop.is_set() or time.monotonic() > begun_by_s:
+                verdict = RETRY
+                left += 1
+            else:
+                with self._handling(claims.lease_s):
                     verdict = self._take(claimed, handler, report)
-                told.append(_settlement(claimed, verdict))
+            told.append(_settlement(claimed, verdict))
         report.deferred += left
         self._most = max(1, len(claims.items) - left) if left else min(self._most + 1, CLAIMED_AT_ONCE)
         with suppress(OutboxFull, HomeUnusable):
@@ -200,9 +202,12 @@ class Receiver:
         finally:
             timer.cancel()
             timer.join()
-            self._home.conditions.clear("handling")
-            with suppress(OSError):
-                self._home.handling.unlink()
+            self._end_handling()
+
+    def _end_handling(self) -> None:
+        self._home.conditions.clear("handling")
+        with suppress(OSError):
+            self._home.handling.unlink()
 
     def _ask_for_claims(self, wait_s: int) -> Answer:
         """The number only has to grow: where this clock was set back, the service tells the greatest."""
