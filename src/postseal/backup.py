@@ -13,7 +13,7 @@ import gzip
 import os
 import shutil
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
 
@@ -37,15 +37,14 @@ def back_up(access: Access, archive: Path) -> Manifest:
     if os.path.lexists(archive):
         raise ArchiveError(f"{archive} exists already. Name another folder.")
     with _unfinished(archive) as folder:
-        with open_snapshot(access.owner, access.prefix) as snapshot:
-            rows = {table: _write_rows(snapshot, table, folder / f"{table}{ROWS_SUFFIX}") for table in snapshot.tables}
+        with ExitStack() as files, open_snapshot(access.owner, access.prefix) as snapshot:
+            rows = {
+                table: _write_rows(snapshot, table, folder / f"{table}{ROWS_SUFFIX}", files)
+                for table in snapshot.tables
+            }
             sequences = snapshot.sequences()
             audit_head = snapshot.audit_head("audit_events")
             platform_audit_head = snapshot.audit_head("platform_audit_events")
-        # Syncing and hashing can take minutes. Inside the transaction, the backup would count as frozen.
-        for file in folder.iterdir():
-            with file.open("rb") as opened:
-                os.fsync(opened.fileno())
         manifest = Manifest(
             postseal_version=metadata.version("postseal"),
             schema_version=snapshot.schema_version,
@@ -63,9 +62,15 @@ def back_up(access: Access, archive: Path) -> Manifest:
     return manifest
 
 
-def _write_rows(snapshot: Snapshot, table: str, file: Path) -> int:
+def _write_rows(snapshot: Snapshot, table: str, file: Path, files: ExitStack) -> int:
+    """Write one table. `files` syncs and closes the file after the snapshot, where a long wait does no harm."""
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as opened, gzip.GzipFile("", "wb", COMPRESSION, opened, mtime=0) as compressed:
+    files.callback(os.close, descriptor)
+    files.callback(os.fsync, descriptor)
+    with (
+        os.fdopen(descriptor, "wb", closefd=False) as opened,
+        gzip.GzipFile("", "wb", COMPRESSION, opened, mtime=0) as compressed,
+    ):
         return snapshot.read(table, compressed.write)
 
 
