@@ -75,7 +75,7 @@ def test_a_signing_key(outbound: Cli, access: Access, tmp_path: Path) -> None:
     ]
 
 
-def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, tmp_path: Path) -> None:
+def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access: Access, tmp_path: Path) -> None:
     """A key that was replaced silently left the database with secrets under two keys."""
     file, create = (
         tmp_path / "deployment.key",
@@ -87,6 +87,8 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, tmp_pa
     assert "--new-deployment-key" in outbound("migrate").why
     assert not file.exists()
     assert "rotate-secret" in outbound("migrate", "--new-deployment-key").text
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'deployment-key.replace'").rowcount == 1
     assert outbound("destination", "rotate-secret", "acme", "apollo", "first", "--json").document
     file.write_bytes(original)
     for words in (["migrate"], [*create, "second"], ["worker", "--once"]):

@@ -36,6 +36,8 @@ def migrate(
         if not plan:
             # After migrating: if the roles belong to another machine, the deployment's key is there too.
             _prepare_key(session.settings, access, is_new=new_deployment_key)
+    if new_deployment_key and not plan:
+        session.transact(lambda connection: session.actor.acted_on_platform(connection, "deployment-key.replace"))
     names = [migration.name for migration in migrations]
     if session.as_json:
         indexes = [index for migration in migrations for index in migration.indexes]
