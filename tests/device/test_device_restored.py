@@ -3,13 +3,15 @@
 import shutil
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from plane import PROJECT, Opened, Plane, beat, require_once, running_plane
 
 from databases import copied
-from postseal.device import Device, Received, outbox
+from fleet import as_owner
+from postseal.device import Device, DeviceError, Received, outbox
 from postseal.postgres.access import Access
 from postseal.web.port import bind
 
@@ -173,3 +175,25 @@ def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch, device: Device
     device.send("heartbeat", beat(1))
     report = device.sync()
     assert (report.filled, report.acknowledged) == (35, 36)
+
+
+def test_a_trial_without_signing_keys_sends_nothing_to_production(
+    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened
+) -> None:
+    """Both use the same names. The device took production for the trial at a new address, and sent its history."""
+    trial, home = service.with_tenant(signs=False), tmp_path / "home"
+    trial.enrol(home, "sensor")
+    device = opened(home)
+    device.send("heartbeat", beat(1))
+    trial.enrol(home, "sensor", adds_key=True, url=trial.url.replace("127.0.0.1", "localhost"))  # a true move
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO tenants VALUES (%s)", [trial.tenant])
+        owner.execute("INSERT INTO projects VALUES (%s, %s)", [trial.tenant, PROJECT])
+    with running(access) as other:
+        production = replace(other, tenant=trial.tenant)
+        with pytest.raises(DeviceError, match="may not go to another"):
+            production.enrol(home, "sensor")
+        assert device.sync().acknowledged == 1
+        production.enrol(home, "sensor", adds_key=True)
+        opened(home).sync()
+        assert production.retained("sensor") == {}

@@ -83,29 +83,31 @@ def of_row(row: Mapping[str, Any]) -> Enrolled:
     return Enrolled(**values)
 
 
-def is_of_tenant(database: sqlite3.Connection, me: Enrolled) -> bool:
+def is_of_tenant(database: sqlite3.Connection, me: Enrolled, *, knows_key: bool) -> bool:
     """Whether what this home has is of the same tenant as `me`.
 
     A name is no proof: a trial's tenant and production's may share it. Where another service answers, it is the same
-    one that has moved if it signs with a key that was believed before; who has none yet is taken at its word.
+    one that has moved if it signs with a key that was believed before, or if it knows the device's previous key.
     """
     row = database.execute("SELECT tenant, url, trusted FROM device").fetchone()
     if row is None:
         return True
     tenant, url, trusted = row
     believed = msgspec.json.decode(trusted, type=dict[str, str])
-    has_moved = not believed or not me.trusted or not me.trusted.keys().isdisjoint(believed)
+    has_moved = knows_key or not me.trusted.keys().isdisjoint(believed)
     return tenant == me.tenant and (url == me.url or has_moved)
 
 
-def become(database: sqlite3.Connection, me: Enrolled, next_sequences: Mapping[str, int]) -> bool:
+def become(
+    database: sqlite3.Connection, me: Enrolled, next_sequences: Mapping[str, int], *, is_same_tenant: bool
+) -> bool:
     """Be that device from now on, with a stream in each of these projects; whether it is another one than before.
 
     `next_sequences` are the service's. Those below may have been used by another life of the device, so that what waits
     under one of them may get another.
     """
     before = database.execute("SELECT device FROM device").fetchone()
-    is_new = before is not None and (before[0] != me.device or not is_of_tenant(database, me))
+    is_new = before is not None and (before[0] != me.device or not is_same_tenant)
     database.execute("DELETE FROM device")
     database.execute(
         "INSERT INTO device (one, url, tenant, device, keyid, credential, credential_expires_ms, credential_renews_ms,"

@@ -10,6 +10,7 @@
 import hashlib
 import logging
 import sqlite3
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -64,6 +65,14 @@ class _Standing(Struct, frozen=True, rename="camel"):
     next_sequence: int
 
 
+class _Key(Struct, frozen=True):
+    kid: str
+
+
+class _Keys(Struct, frozen=True):
+    keys: list[_Key]
+
+
 @dataclass(slots=True)
 class _Newcomer:
     """Calls of a device that is not in this home yet (`calls.Caller`)."""
@@ -107,9 +116,11 @@ def enrol(home: Home, keys: KeyPlace, *, url: str, tenant: str, device: str, cod
         with home.alone("renewing"):
             key = _key_for(home, keys, code)
             me, next_sequences = _ask(url, key, tenant=tenant, device=device, code=code)
+            knows_key = _knows_previous_key(store, me, next_sequences)
             with store.transaction() as database:
-                _require_nothing_waits(database, unless=enrolled.is_of_tenant(database, me))
-                if enrolled.become(database, me, next_sequences):
+                is_same_tenant = enrolled.is_of_tenant(database, me, knows_key=knows_key)
+                _require_nothing_waits(database, unless=is_same_tenant)
+                if enrolled.become(database, me, next_sequences, is_same_tenant=is_same_tenant):
                     readdress(database, keys)
             home.begun.unlink(missing_ok=True)
             home.conditions.clear_all()
@@ -133,6 +144,19 @@ def _end_before(home: Home, store: Store, keys: KeyPlace, tenant: str, device: s
                 logging.getLogger("postseal.device").warning(MAY_REPEAT, before.device)
     with store.reading() as database:
         _require_nothing_waits(database, unless=before.tenant == tenant)
+
+
+def _knows_previous_key(store: Store, me: Enrolled, projects: Iterable[str]) -> bool:
+    """Whether the service at a new address has the key that this home used so far. Raises Unreachable."""
+    try:
+        before = enrolled.read(store)
+    except NotEnrolled:
+        return False
+    if before.url == me.url:
+        return False
+    with closing(Calls(_Newcomer(me.url, me.credential))) as calls:
+        answers = (calls.get(f"/v1/projects/{project}/streams/{me.device}/keys") for project in projects)
+        return any(_Key(before.keyid) in answer.read(_Keys).keys for answer in answers)
 
 
 def _require_nothing_waits(database: sqlite3.Connection, *, unless: bool) -> None:
@@ -168,7 +192,7 @@ def _ask(url: str, key: SigningKey, *, tenant: str, device: str, code: str) -> t
         if answer.reason in REFUSED:
             raise NotEnrolled(
                 "the code was used before, is too old or wrong, or is not for this tenant and device:"
-                " ask an operator for a new one"
+                " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
             )
         if answer.reason == Reason.NOT_FOUND:
             raise DeviceError(f"the service is not at {url}: its address has no path, unless an operator gave you one")
