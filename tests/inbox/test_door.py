@@ -7,8 +7,11 @@ from uuid import uuid4
 
 import psycopg
 import pytest
+from triggers import raising, trigger
 
+from fleet import Device
 from postseal import limits
+from postseal.admin.actor import Actor
 from postseal.door import REMEMBERED_FOR_S, Door
 from postseal.errors import Refused, Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
@@ -280,3 +283,23 @@ def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest
     asyncio.run(story())
     assert ran.count("busy") == 40
     assert [at for at, tenant in enumerate(ran) if tenant == "other"][-1] < 6
+
+
+def test_a_full_data_volume_is_noticed(access: Access, device: Device):
+    """The write-ahead log has room, so the probe's own commits succeed."""
+
+    async def story() -> None:
+        async with running_service(Settings(), access) as service:
+            inbound = device.inbound(device.envelope(1))
+            with trigger(access, "audit_events", raising("53100")):
+                for _ in range(FAILURES_IN_A_ROW):
+                    await service.inbox.receive(inbound)
+                    with pytest.raises(Unavailable):
+                        await service.admin.transact(lambda c: Actor("a").acted(c, "test", tenant="acme"), tenant=None)
+                with pytest.raises(Unavailable, match="DiskFull"):
+                    await service.committer.probe()
+                assert "DiskFull" in str(service.admin.failing())
+            await service.inbox.receive(inbound)
+            await service.committer.probe()
+
+    asyncio.run(story())

@@ -28,6 +28,7 @@ from postseal.inbound.judging import SALT_BYTES, Arrival, Entry, Ledger
 from postseal.inbound.uses import NotedUses
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
+from postseal.postgres.database import LASTING_ERRORS, Failures
 from postseal.postgres.ingest import StreamKey, close_group, open_group
 from postseal.postgres.key_uses import KeyUse
 from postseal.postgres.session import Connection, Session, has_ended
@@ -68,6 +69,7 @@ class Lane:
         self._metrics = metrics
         self._moved = moved
         self._uses = NotedUses()
+        self._failures = Failures()
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
         self._connection: Connection | None = None
@@ -84,6 +86,8 @@ class Lane:
 
         Raises Unavailable, and nothing else.
         """
+        if not entries and (problem := self._failures.describe()):
+            raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
         self._skips_locked = time.monotonic() < self._skip_locked_until_s
         try:
             return await self._transact(entries)
@@ -125,6 +129,8 @@ class Lane:
                 exchange = self._exchange(connection, entries)
                 ledger, uses = await within_deadline(connection, exchange, DATABASE_DEADLINE_S)
         self._metrics.commits[CommitResult.CERTAIN].inc()
+        if entries:
+            self._failures.count = 0
         self._uses.noted(uses)
         self._tell(ledger.cursors)
         return ledger.verdicts
@@ -176,6 +182,8 @@ class Lane:
         return Unavailable("nothing is known to be committed")
 
     def _report(self, fault: Exception, entries: int) -> None:
+        if entries and isinstance(fault, LASTING_ERRORS):
+            self._failures.add(fault)
         # The message is left out: it may quote a row.
         sqlstate = fault.sqlstate if isinstance(fault, psycopg.Error) else None
         at = where(fault) if _is_ours(fault) else None

@@ -64,13 +64,35 @@ NEEDS_SETTING = (
 )
 
 
+LASTING_ERRORS = (
+    psycopg.ProgrammingError,
+    psycopg.InternalError,
+    psycopg.NotSupportedError,
+    psycopg.errors.DiskFull,
+    psycopg.errors.IoError,
+    psycopg.errors.UndefinedFile,
+)
+"""Neither a caller's data nor a lock causes these, so the next request of the same kind would fail too."""
+
+
 @dataclass(slots=True)
 class Failures:
     """Failures of one kind of request in a row."""
 
-    count: int
-    last_s: float
-    error: str
+    count: int = 0
+    last_s: float = 0.0
+    error: str = ""
+
+    def add(self, error: psycopg.Error) -> None:
+        """Count one more failure."""
+        self.count += 1
+        self.last_s, self.error = asyncio.get_running_loop().time(), explained(error)
+
+    def describe(self) -> str | None:
+        """Why the process is not ready; None if the failures are few or old."""
+        if self.count >= FAILURES_IN_A_ROW and asyncio.get_running_loop().time() - self.last_s < FAILING_FOR_S:
+            return f"{self.count} requests of one kind failed in a row: {self.error}"
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +132,9 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
 
 def explained(error: psycopg.Error) -> str:
     """What failed, for an operator, without the message, which may quote a row."""
-    return NEEDS_SETTING if error.sqlstate in NO_SUCH_STATEMENT else f"SQLSTATE {error.sqlstate}"
+    return (
+        NEEDS_SETTING if error.sqlstate in NO_SUCH_STATEMENT else f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
+    )
 
 
 async def connect(conninfo: str, *, prepare: bool) -> Connection:
@@ -176,24 +200,19 @@ class Database:
         certain; any other database error is a fault in our SQL and passes through.
         """
 
-        async def in_its_own(connection: Connection) -> T:
-            return await in_transaction(connection, work)
-
         kind = getattr(work, "__qualname__", type(work).__name__)
-        try:
-            result = await self.exchange(in_its_own, tenant=tenant)
-        except (psycopg.ProgrammingError, psycopg.InternalError, psycopg.NotSupportedError) as error:
-            # Neither the data's fault nor that of somebody who holds a lock: the next request would fail as well.
-            self._note_failure(kind, error)
-            raise
+
+        async def in_its_own(connection: Connection) -> T:
+            try:
+                return await in_transaction(connection, work)
+            except LASTING_ERRORS as error:
+                self._failures.setdefault(kind, Failures()).add(error)
+                self._log_failure(error, kind)
+                raise
+
+        result = await self.exchange(in_its_own, tenant=tenant)
         self._failures.pop(kind, None)
         return result
-
-    def _note_failure(self, kind: str, error: psycopg.Error) -> None:
-        before = self._failures.get(kind)
-        now_s = asyncio.get_running_loop().time()
-        self._failures[kind] = Failures(before.count + 1 if before else 1, now_s, explained(error))
-        self._log_failure(error, kind)
 
     def _log_failure(self, error: psycopg.Error, kind: str | None = None) -> None:
         now_s, name = asyncio.get_running_loop().time(), f"{kind} {type(error).__name__}"
@@ -207,11 +226,7 @@ class Database:
 
     def failing(self) -> str | None:
         """Why requests of some kind fail again and again; None if all kinds work, as far as is known."""
-        now_s = asyncio.get_running_loop().time()
-        for failures in self._failures.values():
-            if failures.count >= FAILURES_IN_A_ROW and now_s - failures.last_s < FAILING_FOR_S:
-                return f"{failures.count} requests of one kind failed in a row: {failures.error}"
-        return None
+        return next(filter(None, map(Failures.describe, self._failures.values())), None)
 
     async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None) -> T:
         """The result of `work`, which begins and commits by itself on the connection that it is given.
