@@ -16,7 +16,7 @@ from certificates import Authority, make_authority
 from postseal.errors import StartupError
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders.http import HttpSender
-from postseal.senders.judging import judge_failure
+from postseal.senders.judging import judge_failure, judge_proxy_answer
 from postseal.senders.resolving import AddressInfo, asking_tenant
 
 
@@ -339,3 +339,10 @@ def test_a_failed_connection_names_its_cause(authority: Authority) -> None:
         "no route": judge_failure(OSError(errno.ENETUNREACH, ""), connected=False, sent=False),
     }.items():
         assert cause in (attempted.advice or "")
+
+
+def test_the_rate_limit_of_the_proxy_is_our_fault() -> None:
+    """The receiver never saw the request."""
+    attempted = judge_proxy_answer(429, {"x-squid-error": "ERR_ACCESS_DENIED 0"}, "hooks.example")
+    assert attempted is not None
+    assert attempted.ours

@@ -25,7 +25,7 @@ PORTS = {"http": 80, "https": 443}
 OK = 200
 PROXY_CHECK_S = 2.0
 PROXY_SILENT = "The proxy does not answer. Check the proxy and the setting egress_proxy."
-PROXY_REFUSES = {401, 403, 407}
+PROXY_REFUSES = {401, 403, 407, 429}
 """With these a proxy answers for itself. Others can say that the receiver cannot be reached."""
 
 
@@ -158,6 +158,8 @@ def describe_refusal(place: str, status: int) -> str:
     problem = f"The proxy refuses to connect to {place} (status {status})."
     if status == HTTPStatus.FORBIDDEN:
         return f"{problem} If it allows names only, set egress_proxy_resolves."
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return f"{problem} Raise its rate limit."
     return f"{problem} Check the user and password in egress_proxy."
 
 

@@ -6,6 +6,7 @@ every hop is a proxy of ours, the socket's peer it is.
 """
 
 import ipaddress
+import re
 from collections.abc import Iterable
 
 from postseal.errors import StartupError
@@ -13,6 +14,8 @@ from postseal.errors import StartupError
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 NOBODY = "unknown"
 """The peer of a connection that has no address, such as one over a Unix socket."""
+_WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
+"""Some gateways write the client's port behind its address."""
 
 
 class TrustedProxies:
@@ -31,7 +34,7 @@ class TrustedProxies:
         if not forwarded or not self._networks or not self._trusts(_address(socket_peer)):
             return socket_peer
         for hop in reversed(b",".join(forwarded).decode("latin-1").split(",")):
-            address = _address(hop.strip(" \t"))
+            address = _address(_WITH_PORT.sub(r"\1\2", hop.strip(" \t")))
             if address is None:
                 return socket_peer
             if not self._trusts(address):
