@@ -250,7 +250,8 @@ def test_an_offline_device_says_so_in_one_line(device: Machine):
         database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--patience", 0).why == (
-        "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1\n"
+        "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
+        " Sync again. If this lasts, check this machine's network.\n"
     )
 
 

@@ -208,3 +208,15 @@ def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, open
     with through(device, plane, refusing(2000, answer("413 Too Large", PAGE))), pytest.raises(Unreachable):
         device.sync(patience_s=0)
     assert list(plane.retained("sensor", "d")) == [small.sequence]
+
+
+def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device: Device) -> None:
+    """Every round tried the same two events."""
+    device.send_all([Event("heartbeat", beat(number)) for number in (7, 7, 10, 11, 12)])
+
+    def judge(body: bytes) -> bytes | None:
+        is_refused = any(b'"uptimeMs":7}' in dsse.unwrap(line).payload for line in body.split())
+        return answer("403 Forbidden", PAGE) if is_refused else None
+
+    with through(device, plane, judge), device.connected():
+        until(lambda: list(plane.retained("sensor")) == [3, 4, 5], within_s=20)

@@ -286,3 +286,10 @@ def test_a_service_that_lost_two_rotations_learns_the_key(device: Device) -> Non
         enrolled.use_key(device._store, key.keyid)
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
+
+
+def test_the_limit_of_keys_is_named(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error asked for a new code, which does not help."""
+    monkeypatch.setattr("postseal.renewal.MAX_KEYS", 1)
+    with pytest.raises(NotEnrolled, match="revoke old ones"):
+        device.rotate_key()

@@ -62,6 +62,8 @@ class Batches:
         self._events: dict[int, _Held] = {}
         self._lost: dict[int, _Held] = {}
         """Events that were sent alone and not carried, since any other was."""
+        self._failed_probes: Counter[int] = Counter()
+        """A firewall may refuse the smallest event too, so the next round tries another one."""
 
     def begin_round(self) -> None:
         """Forget what was not certain in the round before."""
@@ -90,7 +92,7 @@ class Batches:
                 del self._events[number]  # another process has sent it
         due = [event for event in waiting if event.number not in self._lost and self._is_due(event)]
         if self._lost:
-            return sorted(due, key=lambda event: len(event.envelope))[:1]
+            return sorted(due, key=lambda event: (self._failed_probes[event.number], len(event.envelope)))[:1]
         if due and due[0].number in self._events:
             return due[:1]  # alone, so that it takes no other with it
         batch, size_bytes = list[Waiting](), 0
@@ -115,6 +117,7 @@ class Batches:
             self._max_bytes = min(grown_bytes, MAX_BYTES)
         for event in events:
             self._events.pop(event.number, None)
+            del self._failed_probes[event.number]
         self._hold_lost()
 
     def on_lost(self, events: Sequence[Waiting], error: NotCarried) -> None:
@@ -125,6 +128,7 @@ class Batches:
             return
         if self._lost:
             self._safe_bytes = MAX_BYTES  # it was not the size
+            self._failed_probes[events[0].number] += 1
             raise error
         [event] = events
         problem = f"event {event.sequence} of {event.project}: {error.problem}"

@@ -32,6 +32,10 @@ REFUSED: Final = (
     Reason.KEY_RETIRED,
 )
 """Answers to a new key that will not change."""
+KEY_ADVICE: Final[dict[str, str]] = {
+    Reason.CONFLICT: "The device has too many keys. Ask an operator to revoke old ones.",
+    Reason.KEY_UNKNOWN: f"If the service was restored, sync and try again. Otherwise: {NEW_CODE}",
+}
 
 
 class _Renewed(Struct, frozen=True, rename="camel"):
@@ -127,11 +131,13 @@ class Renewing:
     def _replace_by(self, key: SigningKey, signer: SigningKey, me: Enrolled) -> None:
         """Sign with `key` once the service accepts it. Where it refuses the key, the rotation is over."""
         # The answer may have been lost long ago: then the old key is retired, and the new one is accepted already.
-        refused = self._refusal(key, signer, me) and self._refusal(key, key, me)
-        if refused:
+        refused = self._refusal(key, signer, me)
+        if refused and self._refusal(key, key, me):
             enrolled.note_rotation(self._store, None)
             raise NotEnrolled(
-                f"the service accepts no new key of this device ({refused})", NEW_CODE, code="key_refused"
+                f"the service accepts no new key of this device ({refused})",
+                KEY_ADVICE.get(refused, NEW_CODE),
+                code="key_refused",
             )
         enrolled.use_key(self._store, key.keyid)
 

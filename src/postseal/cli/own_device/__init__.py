@@ -100,7 +100,9 @@ def sync(given: Namespace) -> None:
         try:
             report = device.sync(patience_s=given.patience)
         except Unreachable as error:
-            fail(f"{error.problem}; pending here: {sum(stream.pending for stream in device.outbox.streams())}")
+            pending = sum(stream.pending for stream in device.outbox.streams())
+            advice = error.advice.replace(RETRIES, "Sync again. If this lasts,")
+            fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
     if given.as_json:
         print_json(record(report))
     else:
