@@ -276,3 +276,28 @@ def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device) -> Non
     os.utime(device._home.handling, (0, 0))
     device.receive(print)
     assert problems(device) == {}
+
+
+def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device) -> None:
+    """Its claims are empty, like those of a device without deliveries."""
+    plane.retire("sensor")
+    device.receive(print)
+    assert problems(device) == {"destination": "destination_disabled"}
+
+
+def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device) -> None:
+    """They became dead letters without reaching the handler."""
+    plane.deliver("sensor", 2, attempt_limit=1)
+    stop = threading.Event()
+    device._receiver.receive(lambda _event: stop.set(), wait_s=0, stop=stop)
+    assert plane.states("sensor") == ["delivered", "pending"]
+
+
+def test_a_settlement_that_failed_is_sent_again(plane: Plane, device: Device) -> None:
+    """The service restarted while the handler ran."""
+    plane.deliver("sensor")
+    with pytest.raises(Unreachable):
+        device.receive(lambda _event: lead(device, "http://127.0.0.1:1"))
+    lead(device, plane.url)
+    device.receive(print)
+    assert plane.states("sensor") == ["delivered"]

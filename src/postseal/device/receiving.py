@@ -32,7 +32,7 @@ from postseal.device.renewing import Renewing
 from postseal.device.store import Store, retry_repaired
 from postseal.envelope import dsse, ed25519, v1
 from postseal.envelope.canonical import MAX_INTEGER
-from postseal.errors import HomeUnusable, NotCarried, NotEnrolled, OutboxFull, Refused
+from postseal.errors import HomeUnusable, NotCarried, NotEnrolled, OutboxFull, Refused, Unreachable
 from postseal.outcomes import Reason
 
 CLAIMED_AT_ONCE: Final = 20
@@ -46,7 +46,8 @@ MAX_WAIT_S: Final = 30
 REMEMBERED: Final = 100_000
 """Events that are known when they come again, some 15 MB. Only a service that was restored sends old ones again."""
 PRODUCER: Final = "controlplane"
-DELIVERED, RETRY, UNTRUSTED, REJECT = "delivered", "retry", "untrusted", "reject"
+DELIVERED, RETRY, UNTRUSTED, REJECT, RELEASE = "delivered", "retry", "untrusted", "reject", "release"
+MAX_SETTLED: Final = 100
 
 _log = logging.getLogger("postseal.device")
 
@@ -110,6 +111,7 @@ class _Claims(Struct, frozen=True, rename="camel"):
     items: list[_Claimed]
     lease_s: float
     """Counted from the answer: neither this machine's clock nor that of whoever answers is the database's."""
+    disabled: tuple[str, ...] = ()
 
 
 class _Settled(Struct, frozen=True):
@@ -126,11 +128,13 @@ class Receiver:
         self._renewing = renewing
         self._trust = trust.Trust(home.conditions, store, calls)
         self._most = FIRST_CLAIMED
-        """Of the next claim: what is claimed and not begun has lost one of its attempts, and nobody has seen it."""
+        """The size of the next claim: no more than the handler gets to within a lease."""
         self._max_wait_s = MAX_WAIT_S
         """How long a claim may wait. Some proxies end a request that has no answer for long."""
         self._number = 0
         """Of the last claim."""
+        self._unsettled: list[dict[str, object]] = []
+        """Verdicts that the service has not confirmed."""
 
     def receive(self, handler: Handler, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
         """Claim once, waiting up to `wait_s` seconds (0 to 30), and hand over what came until `stop` is set.
@@ -159,6 +163,9 @@ class Receiver:
             self._home.conditions.report(
                 "handling", "handler_died", "a process ended while it handled a delivery", advice
             )
+        if self._unsettled:
+            with suppress(Unreachable):  # Before the claim, which would count their ended leases as failures.
+                self._settle([])
         try:
             answer = self._ask_for_claims(wait_s)
             claims = answer.read(_Claims)
@@ -166,6 +173,12 @@ class Receiver:
             self._most, self._max_wait_s = max(1, self._most // 2), max(1, wait_s // 2)
             raise
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
+        if claims.disabled:
+            problem = f"deliveries to this device are disabled in {', '.join(claims.disabled)}"
+            advice = "Ask an operator to enable the destination. A retired device needs a new name and code."
+            self._home.conditions.report("destination", "destination_disabled", problem, advice)
+        else:
+            self._home.conditions.clear("destination")
         if not claims.items:
             if self._home.idle_s("handling") > 2 * claims.lease_s:  # The delivery of the dead process has ended.
                 self._end_handling()
@@ -175,7 +188,7 @@ class Receiver:
         left = 0
         for claimed in claims.items:
             if stop.is_set() or time.monotonic() > begun_by_s:
-                verdict = RETRY
+                verdict = RELEASE
                 left += 1
             else:
                 with self._handling(claims.lease_s):
@@ -185,7 +198,13 @@ class Receiver:
         self._most = max(1, len(claims.items) - left) if left else min(self._most + 1, CLAIMED_AT_ONCE)
         with suppress(OutboxFull, HomeUnusable):
             self._forget()
-        self._signed("/v1/deliveries/settle", {"items": told}).read(_Settled)
+        self._settle(told)
+
+    def _settle(self, verdicts: list[dict[str, object]]) -> None:
+        """Send these verdicts and the unconfirmed ones. The service ignores a verdict that it has already."""
+        self._unsettled = [*self._unsettled, *verdicts][-MAX_SETTLED:]
+        self._signed("/v1/deliveries/settle", {"items": self._unsettled}).read(_Settled)
+        self._unsettled = []
 
     @contextmanager
     def _handling(self, lease_s: float) -> Generator[None]:

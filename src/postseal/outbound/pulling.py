@@ -29,7 +29,7 @@ from postseal.outcomes import Reason
 from postseal.postgres.database import Connection, Database
 from postseal.postgres.deliveries import MAX_CLAIMED, Claimed, Lease, Mark, Wanted, claim
 from postseal.postgres.fences import Fence, read_fences
-from postseal.postgres.pulls import count_up, read_pulled
+from postseal.postgres.pulls import Pulled, count_up, read_pulled
 from postseal.postgres.settles import Settle, settle
 from postseal.remembered import Remembered
 from postseal.rules.delivery import Attempted, Backoff, Code, Verdict, decide
@@ -57,11 +57,14 @@ class PullVerdict(StrEnum):
     UNTRUSTED = "untrusted"
     """Later too: the device does not trust the key that signed it."""
     REJECT = "reject"
+    RELEASE = "release"
+    """The device did not begin to handle it, so the attempt does not count."""
 
 
 _CODES = {
     PullVerdict.DELIVERED: None,
     PullVerdict.RETRY: Code.DEFERRED,
+    PullVerdict.RELEASE: Code.DEFERRED,
     PullVerdict.UNTRUSTED: Code.UNTRUSTED,
     PullVerdict.REJECT: Code.REJECTED,
 }
@@ -124,7 +127,7 @@ class Pulling:
         """Waiting places, by tenant."""
         self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
         self._ended = False
-        self._pulled: Remembered[tuple[str, str, frozenset[str]], dict[str, int]] = Remembered(
+        self._pulled: Remembered[tuple[str, str, frozenset[str]], Pulled] = Remembered(
             entries=REMEMBERED_DEVICES, ttl_s=REMEMBERED_FOR_S, clock=clock
         )
 
@@ -172,7 +175,7 @@ class Pulling:
         Of two for the same claim the first counts. Raises Unavailable: then nothing is known to be settled, and the
         same may be settled again.
         """
-        streams = await self._streams(caller)
+        streams = (await self.find_destinations(caller)).streams
         placed = [
             ((streams[each.project], each.sequence), number)
             for number, each in enumerate(settles)
@@ -250,7 +253,7 @@ class Pulling:
 
         What can only be ended stands in the way of live mail: then it looks again at once, until `until_s`.
         """
-        streams = list((await self._streams(caller)).values())
+        streams = list((await self.find_destinations(caller)).streams.values())
         if not streams:
             return []
         first = int(self._chance() * len(streams))
@@ -296,25 +299,25 @@ class Pulling:
         wanted = [Wanted(stream, fresh, retries, mark.since, mark.retries_since) for stream, mark in marks.items()]
         return await claim(connection, tenant, wanted, lane=LANE, lease_s=self._lease_s, most=most)
 
-    async def _streams(self, caller: VerifiedIdentity) -> dict[str, int]:
-        """The streams that the device pulls, by project. Raises Unavailable."""
+    async def find_destinations(self, caller: VerifiedIdentity) -> Pulled:
+        """The destinations that the device pulls from. Raises Unavailable."""
         device = caller.device or ""
         key = (caller.tenant, device, caller.projects)
-        streams = self._pulled.recall(key)
-        if streams is None:
-            streams = await self._database.transact(
+        pulled = self._pulled.recall(key)
+        if pulled is None:
+            pulled = await self._database.transact(
                 lambda connection: read_pulled(
                     connection, tenant=caller.tenant, device=device, projects=caller.projects
                 ),
                 tenant=caller.tenant,
             )
-            if streams:
-                self._pulled.remember(key, streams)
-        return streams
+            if pulled.streams:
+                self._pulled.remember(key, pulled)
+        return pulled
 
     def _settle_of(self, stream: int, told: PullSettle, fence: Fence) -> Settle:
         decision = decide(
-            Attempted(_CODES[told.verdict], told.retry_after_s),
+            Attempted(_CODES[told.verdict], told.retry_after_s, ours=told.verdict is PullVerdict.RELEASE),
             attempt=told.attempt,
             attempt_limit=fence.attempt_limit,
             schedule_attempt=fence.schedule_attempt,

@@ -1,22 +1,31 @@
 """Which streams a device pulls, and the numbers of its claims (role delivery)."""
 
 from collections.abc import Collection
-from typing import LiteralString
+from typing import LiteralString, NamedTuple
 
 from postseal.postgres.transaction import Connection
 
+
+class Pulled(NamedTuple):
+    """A device's destinations: their streams by project, and the projects in which they are disabled."""
+
+    streams: dict[str, int]
+    disabled: list[str]
+
+
 PULLED: LiteralString = """
-SELECT project, stream FROM destinations
+SELECT project, stream, disabled_at IS NOT NULL FROM destinations
 WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND destination = %(device)s AND mode = 'pull'
 ORDER BY project
 """
 
 
-async def read_pulled(connection: Connection, *, tenant: str, device: str, projects: Collection[str]) -> dict[str, int]:
+async def read_pulled(connection: Connection, *, tenant: str, device: str, projects: Collection[str]) -> Pulled:
     """The stream of each of `projects` in which the device has a destination to pull from."""
     parameters = {"tenant": tenant, "device": device, "projects": list(projects)}
     cursor = await connection.execute(PULLED, parameters)
-    return dict(await cursor.fetchall())
+    rows = await cursor.fetchall()
+    return Pulled({project: stream for project, stream, _ in rows}, [project for project, _, off in rows if off])
 
 
 COUNT_UP: LiteralString = """

@@ -59,10 +59,11 @@ class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
 
     items: list[ClaimedDelivery]
     lease_s: Annotated[float, Meta(description="For how many seconds from now: for whoever has another clock.")]
+    disabled: Annotated[list[str], Meta(description="Projects in which the device's destination is disabled.")]
 
 
 class Settlement(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """What became of a claimed delivery: `delivered`, `retry` or `untrusted` (later), or `reject` (never again)."""
+    """What became of a claimed delivery: `delivered`, `retry`, `untrusted` or `release` (later), or `reject`."""
 
     project: Id
     sequence: Sequence
@@ -126,6 +127,7 @@ class PullCalls:
     async def claim(self, asked: Asked[Nothing, Claim]) -> ClaimedDeliveries:
         """Lease a device's due deliveries; with `wait` it comes empty only after so many seconds."""
         await self._pulling.require_new(asked.caller, asked.signer, asked.body.number)
+        pulled = await self._pulling.find_destinations(asked.caller)
         leases = await self._pulling.claim(asked.caller, most=asked.body.limit, wait_s=asked.body.wait)
         if leases and asked.body.wait:
             try:
@@ -133,7 +135,7 @@ class PullCalls:
             except (Refused, Unavailable):
                 await self._pulling.release(asked.caller.tenant, leases)
                 raise
-        return ClaimedDeliveries([_claimed(lease) for lease in leases], self._lease_s)
+        return ClaimedDeliveries([_claimed(lease) for lease in leases], self._lease_s, pulled.disabled)
 
     async def settle(self, asked: Asked[Nothing, Settlements]) -> tuple[int, Struct]:
         """Say what became of claimed deliveries."""
