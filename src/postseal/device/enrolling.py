@@ -10,11 +10,11 @@
 import hashlib
 import logging
 import sqlite3
-from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import msgspec
 from msgspec import Struct
@@ -31,10 +31,10 @@ from postseal.device.store import Store, create, retry_repaired
 from postseal.device.syncing import Syncer
 from postseal.device.trust import read_keys
 from postseal.device.writing import readdress
-from postseal.envelope import base64url, ed25519
+from postseal.envelope import base64url, ed25519, request_signature
 from postseal.envelope.enrolment import prove
 from postseal.envelope.keyset import KeysetRefused
-from postseal.errors import DeviceError, HomeUnusable, NotEnrolled
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled
 from postseal.outcomes import Reason
 from postseal.private_files import replace_private
 
@@ -65,12 +65,8 @@ class _Standing(Struct, frozen=True, rename="camel"):
     next_sequence: int
 
 
-class _Key(Struct, frozen=True):
-    kid: str
-
-
-class _Keys(Struct, frozen=True):
-    keys: list[_Key]
+class _Settled(Struct, frozen=True):
+    items: list[msgspec.Raw]
 
 
 @dataclass(slots=True)
@@ -89,9 +85,9 @@ class _Newcomer:
         """Keep it for the home."""
         self.now_ms = now_ms
 
-    def sign(self, path: str, body: bytes, seed: bytes | None) -> dict[str, str]:  # noqa: ARG002 - see below
-        """Nothing: an enrolment has a proof of its own."""
-        return {}
+    def sign(self, path: str, body: bytes, seed: bytes | None) -> dict[str, str]:
+        """Sign only if a key is given: an enrolment has a proof of its own."""
+        return request_signature.sign(seed, method="POST", path=path, body=body) if seed else {}
 
     def has_another(self, credential: str) -> bool:  # noqa: ARG002 - there is but the one
         """No."""
@@ -116,7 +112,7 @@ def enrol(home: Home, keys: KeyPlace, *, url: str, tenant: str, device: str, cod
         with home.alone("renewing"):
             key = _key_for(home, keys, code)
             me, next_sequences = _ask(url, key, tenant=tenant, device=device, code=code)
-            knows_key = _knows_previous_key(store, me, next_sequences)
+            knows_key = _knows_previous_key(store, keys, me)
             with store.transaction() as database:
                 is_same_tenant = enrolled.is_of_tenant(database, me, knows_key=knows_key)
                 _require_nothing_waits(database, unless=is_same_tenant)
@@ -146,17 +142,24 @@ def _end_before(home: Home, store: Store, keys: KeyPlace, tenant: str, device: s
         _require_nothing_waits(database, unless=before.tenant == tenant)
 
 
-def _knows_previous_key(store: Store, me: Enrolled, projects: Iterable[str]) -> bool:
-    """Whether the service at a new address has the key that this home used so far. Raises Unreachable."""
+def _knows_previous_key(store: Store, keys: KeyPlace, me: Enrolled) -> bool:
+    """Whether the service at a new address has the key that this home used so far. Raises Unreachable.
+
+    The question is a request signed by that key: the settlement of a lease that does not exist, which changes nothing.
+    """
     try:
         before = enrolled.read(store)
-    except NotEnrolled:
+        seed = keys.find(before.keyid).seed
+    except (NotEnrolled, KeyUnusable):
         return False
     if before.url == me.url:
         return False
+    no_lease = {"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}
     with closing(Calls(_Newcomer(me.url, me.credential))) as calls:
-        answers = (calls.get(f"/v1/projects/{project}/streams/{me.device}/keys") for project in projects)
-        return any(_Key(before.keyid) in answer.read(_Keys).keys for answer in answers)
+        answer = calls.post("/v1/deliveries/settle", {"items": [no_lease]}, seed=seed)
+    if answer.reason not in (Reason.KEY_UNKNOWN, Reason.KEY_REVOKED, Reason.KEY_RETIRED):
+        answer.read(_Settled)
+    return answer.reason != Reason.KEY_UNKNOWN
 
 
 def _require_nothing_waits(database: sqlite3.Connection, *, unless: bool) -> None:

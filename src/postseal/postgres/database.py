@@ -199,7 +199,6 @@ class Database:
         Raises Unavailable when the database cannot be reached, does not answer in time, or the commit is not
         certain; any other database error is a fault in our SQL and passes through.
         """
-
         kind = getattr(work, "__qualname__", type(work).__name__)
 
         async def in_its_own(connection: Connection) -> T:
