@@ -21,7 +21,6 @@ from postseal.settings import Settings
 from postseal.web.app import App
 from postseal.web.connection import IDLE_S, BoundedHttp, Bounds, Unread
 from postseal.web.dealing import Channel
-from postseal.web.port import BACKLOG
 from postseal.worker_service import worker_files
 
 Source = socket.socket | Channel
@@ -95,7 +94,7 @@ async def _taking(source: Source, make_protocol: Callable[[], asyncio.Protocol])
         finally:
             await source.close()
     else:
-        server = await asyncio.get_running_loop().create_server(make_protocol, sock=source, backlog=BACKLOG)
+        server = await asyncio.get_running_loop().create_server(make_protocol, sock=source)
         try:
             yield
         finally:
