@@ -1,6 +1,6 @@
 -- The inbound half: who may write, what was written, where each stream stands, and what was answered.
 --
--- The tenant stands first in every key, so that the tables can be sharded by tenant; the schema test names the
+-- The tenant stands first in every key, so that the tables can be sharded by tenant; the schema test names the three
 -- exceptions (a credential and an invitation are found before their tenant is known; platform acts have none).
 -- There are no foreign keys from the hot tables (streams, identities, payloads, audit_events): each insert would
 -- take a shared lock on the row it points at.
@@ -61,12 +61,9 @@ CREATE TABLE credentials (
     created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at    timestamptz NOT NULL,
     revoked_at    timestamptz,
-    -- The credential with which a device asked for this one.
-    renewed_from  uuid,
     CHECK ((role = 'device') = (device IS NOT NULL))
 );
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
-CREATE INDEX credentials_renewed ON credentials (tenant, renewed_from) WHERE renewed_from IS NOT NULL;
 
 CREATE TABLE keys (
     tenant        text COLLATE "C" NOT NULL,
@@ -175,15 +172,14 @@ GRANT UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
 -- Administrators' acts and enrolment:
 GRANT SELECT ON tenants, projects, devices, invitations, keys, streams, audit_events, platform_audit_events
     TO {prefix}_admin;
-GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at,
-              renewed_from)
+GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at)
     ON credentials TO {prefix}_admin;
 GRANT INSERT ON tenants, projects, devices, invitations, credentials, keys, streams, audit_events,
     platform_audit_events TO {prefix}_admin;
 GRANT USAGE ON SEQUENCE stream_ids TO {prefix}_admin;
 GRANT UPDATE (payload_retention) ON tenants, projects TO {prefix}_admin;
 GRANT UPDATE (retired_at) ON devices TO {prefix}_admin;
-GRANT UPDATE (keyid, proof_hash, credential_id, expires_at) ON invitations TO {prefix}_admin;
+GRANT UPDATE (keyid, proof_hash, credential_id) ON invitations TO {prefix}_admin;
 GRANT UPDATE (revoked_at) ON credentials TO {prefix}_admin;
 GRANT UPDATE (state, accept_until, changed_at) ON keys TO {prefix}_admin;
 GRANT UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;

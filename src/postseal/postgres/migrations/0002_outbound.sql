@@ -11,28 +11,14 @@ CREATE TABLE signing_keys (
     keyid         text COLLATE "C" NOT NULL CHECK (length(keyid) = 43),
     public_key    bytea NOT NULL CHECK (octet_length(public_key) = 32),
     state         text NOT NULL DEFAULT 'active'
-                  CHECK (state IN ('next', 'active', 'retiring', 'verify-only', 'revoked', 'removed')),
+                  CHECK (state IN ('active', 'retiring', 'verify-only', 'revoked', 'removed')),
     registered_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     changed_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     PRIMARY KEY (tenant, keyid)
 );
 CREATE UNIQUE INDEX signing_keys_one_active ON signing_keys (tenant) WHERE state = 'active';
-CREATE UNIQUE INDEX signing_keys_one_next ON signing_keys (tenant) WHERE state = 'next';
 
--- A database goes back when an asynchronous standby takes over or a backup is restored. Receivers remember the sequences
--- that were given out since, so they must not be used again. Each row is one history of this database, and names the
--- server on which it began (compare PostgreSQL's timelines). The service writes the first one. `seen_at` is the last time
--- that it read from the database's clock, which can be set back.
-CREATE TABLE timelines (
-    timeline bigint PRIMARY KEY,
-    server   text NOT NULL,
-    began_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    seen_at  timestamptz NOT NULL DEFAULT clock_timestamp()
-);
-
--- `highest` is the last sequence that was given out; it is read and counted up under this row's lock. A destination whose
--- `timeline` is not the newest one skips ahead before it gives out another. The row of a deleted destination stays: one
--- that is created under its name later goes on behind that sequence.
+-- `highest` is the last sequence that was given out; it is read and counted up under this row's lock.
 CREATE TABLE destinations (
     tenant          text COLLATE "C" NOT NULL,
     stream          bigint NOT NULL DEFAULT nextval('stream_ids'),
@@ -42,13 +28,12 @@ CREATE TABLE destinations (
     url             text CHECK (length(url) <= 2048),
     max_pending     bigint NOT NULL CHECK (max_pending > 0),
     disabled_at     timestamptz,
-    disabled_reason text CHECK (disabled_reason IN ('operator', 'gone', 'retired', 'deleted')),
+    disabled_reason text CHECK (disabled_reason IN ('operator', 'gone', 'retired')),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     highest         bigint NOT NULL DEFAULT 0 CHECK (highest BETWEEN 0 AND 9007199254740991),
-    timeline        bigint NOT NULL DEFAULT 1,
     UNIQUE (tenant, project, destination),
     FOREIGN KEY (tenant, project) REFERENCES projects,
-    CHECK ((mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted') = (url IS NOT NULL)),
+    CHECK ((mode = 'push') = (url IS NOT NULL)),
     CHECK ((disabled_at IS NULL) = (disabled_reason IS NULL))
 ) WITH (fillfactor = 50);
 CREATE INDEX destinations_disabled ON destinations (disabled_at) WHERE disabled_at IS NOT NULL;
@@ -68,17 +53,8 @@ CREATE TABLE destination_secrets (
     FOREIGN KEY (tenant, stream) REFERENCES destinations
 );
 
--- The fingerprint of the key that encrypts those secrets. The only row is written with the first secret.
-CREATE TABLE deployment_key (
-    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row),
-    fingerprint bytea NOT NULL
-);
-GRANT SELECT ON deployment_key TO {prefix}_delivery;
-GRANT SELECT, INSERT ON deployment_key TO {prefix}_admin;
-
 -- How a destination fares. `settled` counts the deliveries that left the queue: highest - settled is what is pending.
--- It is written last in each transaction, in stream order, and never locked by what gives out sequences. Workers claim
--- nothing for a destination before `paused_until`; operators can end the pause.
+-- It is written last in each transaction, in stream order, and never locked by what gives out sequences.
 CREATE TABLE destination_health (
     tenant          text COLLATE "C" NOT NULL,
     stream          bigint NOT NULL,
@@ -87,7 +63,6 @@ CREATE TABLE destination_health (
     last_failure_at timestamptz,
     last_code       text,
     last_success_at timestamptz,
-    paused_until    timestamptz,
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
 
@@ -101,8 +76,7 @@ CREATE TABLE enqueue_logins (
 
 -- What an application wants sent, written in its own transaction; the sealer makes a delivery of it, under the same id.
 -- It reads many at once, so everything that an application writes is bounded (tenant and project by the policy below).
--- One that is given up is due at infinity. `code` and `detail` say why it was refused last; `detail` names what is wrong
--- with its data, and repeats none of it.
+-- One that is given up is due at infinity.
 CREATE TABLE intents (
     tenant          text COLLATE "C" NOT NULL,
     delivery        uuid NOT NULL DEFAULT gen_random_uuid(),
@@ -117,7 +91,6 @@ CREATE TABLE intents (
     due_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
     tries           integer NOT NULL DEFAULT 0,
     code            text,
-    detail          text,
     CHECK (tries >= 0)
 );
 -- What was refused before has slots of its own.
@@ -154,7 +127,6 @@ ALTER TABLE payloads ADD delivery uuid, ADD keyid text COLLATE "C";
 -- of its own, and from what is out: then `token` is set, and `due_at` is when the lease ends. Leases have a range of
 -- their own in the index, because each delivery leaves a dead entry there that claims need not look at. `due_at` of what
 -- waits is never later than its expiry, so that whoever claims an expired one finds it, and settles it so.
--- `schedule_attempt` is how many attempts were made before the retry schedule began: a redrive begins it anew.
 CREATE TABLE queue (
     tenant        text COLLATE "C" NOT NULL,
     stream        bigint NOT NULL,
@@ -167,15 +139,12 @@ CREATE TABLE queue (
     token         uuid,
     expires_at    timestamptz,
     code          text,
-    schedule_attempt integer NOT NULL DEFAULT 0,
     CHECK (attempt >= 0 AND attempt_limit >= 1),
-    CHECK (schedule_attempt BETWEEN 0 AND attempt),
     CHECK ((stage = 'leased') = (token IS NOT NULL))
 ) WITH (fillfactor = 50);
 CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'push';
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
 CREATE INDEX queue_held ON queue (tenant, stream, stage, due_at) WHERE lane = 'held';
-CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 
 -- Each attempt that failed. It stays through a redrive.
@@ -189,8 +158,8 @@ CREATE TABLE attempts (
     PRIMARY KEY (tenant, stream, sequence, attempt)
 );
 
--- How a delivery ended. A redrive takes the row of a dead one away again; one that is dismissed counts as cancelled.
--- The project is repeated for dead ones alone: they are listed by it.
+-- How a delivery ended. A redrive takes the row of a dead one away again. The project is repeated for dead ones alone:
+-- they are listed by it.
 CREATE TABLE settlements (
     tenant        text COLLATE "C" NOT NULL,
     stream        bigint NOT NULL,
@@ -227,33 +196,27 @@ GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, att
 
 -- The part that seals, claims and settles:
 GRANT SELECT ON signing_keys, destinations, destination_secrets, destination_health, deliveries,
-    payloads, queue, attempts, settlements, intents, timelines TO {prefix}_delivery;
-GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
-GRANT INSERT ON deliveries, payloads, queue, attempts, settlements, audit_events, timelines TO {prefix}_delivery;
-GRANT UPDATE (seen_at) ON timelines TO {prefix}_delivery;
-GRANT UPDATE (highest, timeline, disabled_at, disabled_reason) ON destinations TO {prefix}_delivery;
-GRANT UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until) ON destination_health
+    payloads, queue, attempts, settlements, intents TO {prefix}_delivery;
+GRANT INSERT ON deliveries, payloads, queue, attempts, settlements, audit_events TO {prefix}_delivery;
+GRANT UPDATE (highest, disabled_at, disabled_reason) ON destinations TO {prefix}_delivery;
+GRANT UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at) ON destination_health
     TO {prefix}_delivery;
-GRANT UPDATE (lane, stage, due_at, attempt, attempt_limit, token, code, schedule_attempt), DELETE ON queue
-    TO {prefix}_delivery;
-GRANT UPDATE (due_at, tries, code, detail), DELETE ON intents TO {prefix}_delivery;
+GRANT UPDATE (lane, stage, due_at, attempt, attempt_limit, token, code), DELETE ON queue TO {prefix}_delivery;
+GRANT UPDATE (due_at, tries, code), DELETE ON intents TO {prefix}_delivery;
 
 -- Administrators' acts:
-GRANT SELECT ON signing_keys, destinations, destination_health, deliveries, queue, attempts, settlements, enqueue_logins,
-    timelines TO {prefix}_admin;
-GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, due_at, tries, code,
-              detail)
+GRANT SELECT ON signing_keys, destinations, destination_health, deliveries, queue, attempts, settlements, enqueue_logins
+    TO {prefix}_admin;
+GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, due_at, tries, code)
     ON intents TO {prefix}_admin;
 GRANT SELECT (tenant, stream, secret, scheme, created_at, sign_until) ON destination_secrets TO {prefix}_admin;
 GRANT INSERT ON signing_keys, destinations, destination_secrets, destination_health, enqueue_logins, queue, settlements
     TO {prefix}_admin;
 GRANT UPDATE (state, changed_at) ON signing_keys TO {prefix}_admin;
-GRANT UPDATE (mode, url, max_pending, disabled_at, disabled_reason, created_at) ON destinations TO {prefix}_admin;
+GRANT UPDATE (url, max_pending, disabled_at, disabled_reason) ON destinations TO {prefix}_admin;
 GRANT UPDATE (sign_until) ON destination_secrets TO {prefix}_admin;
-GRANT UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until) ON destination_health
-    TO {prefix}_admin;
-GRANT UPDATE (lane, due_at, schedule_attempt), DELETE ON queue TO {prefix}_admin;
-GRANT UPDATE (state, code, project) ON settlements TO {prefix}_admin;
+GRANT UPDATE (settled) ON destination_health TO {prefix}_admin;
+GRANT UPDATE (lane, due_at), DELETE ON queue TO {prefix}_admin;
 GRANT DELETE ON intents, settlements, enqueue_logins, destination_secrets TO {prefix}_admin;
 CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
 

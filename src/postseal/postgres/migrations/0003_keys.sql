@@ -23,22 +23,26 @@ CREATE TABLE keysets (
     version bigint NOT NULL CHECK (version BETWEEN 1 AND 9007199254740991)
 );
 
--- The greatest number that a claim signed by this key had. A claim with a smaller number is a replay.
--- Each key counts for itself, so a new key helps a device whose numbers were used up.
-CREATE TABLE claim_numbers (
-    tenant text COLLATE "C" NOT NULL,
-    device text COLLATE "C" NOT NULL,
-    keyid  text COLLATE "C" NOT NULL,
-    number bigint NOT NULL,
-    PRIMARY KEY (tenant, device, keyid)
-) WITH (fillfactor = 50);
+-- What a device has to sign to bring a further key: one at a time, spent when `keyid` is set. The same request may come
+-- again until it expires, because an answer can be lost; `replaces` is the key that spoke for the new one.
+CREATE TABLE key_challenges (
+    tenant         text COLLATE "C" NOT NULL,
+    device         text COLLATE "C" NOT NULL,
+    challenge_hash bytea NOT NULL CHECK (octet_length(challenge_hash) = 32),
+    expires_at     timestamptz NOT NULL,
+    keyid          text COLLATE "C",
+    replaces       text COLLATE "C",
+    PRIMARY KEY (tenant, device),
+    FOREIGN KEY (tenant, device) REFERENCES devices,
+    CHECK ((keyid IS NULL) = (replaces IS NULL))
+);
 
 GRANT SELECT, INSERT, UPDATE (last_at, kept_until) ON key_uses TO {prefix}_ingest;
 GRANT SELECT ON keysets TO {prefix}_delivery;
-GRANT SELECT, INSERT, UPDATE (number) ON claim_numbers TO {prefix}_delivery;
-GRANT SELECT ON key_uses, keysets TO {prefix}_admin;
-GRANT INSERT ON keysets TO {prefix}_admin;
+GRANT SELECT ON key_uses, keysets, key_challenges TO {prefix}_admin;
+GRANT INSERT ON keysets, key_challenges TO {prefix}_admin;
 GRANT UPDATE (version) ON keysets TO {prefix}_admin;
+GRANT UPDATE (challenge_hash, expires_at, keyid, replaces) ON key_challenges TO {prefix}_admin;
 -- Which payloads there are, and not what is in them: a key is not removed while some need it.
 GRANT SELECT (tenant, stream, sequence, expires_at) ON payloads TO {prefix}_admin;
 
@@ -47,3 +51,7 @@ ALTER TABLE signing_keys ADD COLUMN accept_until timestamptz;
 UPDATE signing_keys SET state = 'verify-only' WHERE state = 'retiring';
 ALTER TABLE signing_keys ADD CHECK ((state = 'retiring') = (accept_until IS NOT NULL));
 GRANT UPDATE (accept_until) ON signing_keys TO {prefix}_admin;
+
+-- The credential that a device got in place of this one.
+ALTER TABLE credentials ADD COLUMN successor uuid;
+GRANT SELECT (successor), UPDATE (expires_at, successor) ON credentials TO {prefix}_admin;

@@ -17,15 +17,12 @@ DROP INDEX payloads_by_expiry;
 -- Whether the delivery's payload has got its time of expiry.
 ALTER TABLE settlements ADD COLUMN dated boolean NOT NULL DEFAULT false;
 
--- Nothing writes it. The sweep locks the rows of tenants, for which PostgreSQL wants a column that it may update.
-ALTER TABLE tenants ADD COLUMN sweep_lock boolean;
-
 -- Retention is an administrator's job: the sweep's role deletes, and cannot choose what.
 GRANT SELECT, INSERT, DELETE ON holds TO {prefix}_admin;
 GRANT SELECT (tenant, stream, sequence, expires_at), UPDATE (expires_at) ON payloads TO {prefix}_admin;
 GRANT UPDATE (dated) ON settlements TO {prefix}_admin;
 
-GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
+GRANT SELECT (tenant) ON tenants TO {prefix}_sweep;
 GRANT SELECT (tenant, hold) ON holds TO {prefix}_sweep;
 
 -- What a hold keeps can be read.
