@@ -107,7 +107,11 @@ def release_before(migration: Migration, folder: Path) -> Path:
     """Put the last source that did not have a migration yet, and whose `serve` starts, into a folder."""
     added = git("log", "--diff-filter=A", "--format=%H", "--", f"{FOLDER}/{migration.name}").decode().split()
     assert added, f"{migration.name} is not committed, or the history is cut: git fetch --unshallow"
-    for commit in git("rev-list", f"--max-count={MOST_COMMITS}", f"{added[-1]}^").decode().split():
+    commits = git("rev-list", f"{added[-1]}^").decode().split()
+    # A commit with other versions of the earlier migrations creates a schema that no release had, so it comes last.
+    earlier = [f"{FOLDER}/{each.name}" for each in migrations() if each.version < migration.version]
+    commits.sort(key=lambda commit: bool(git("diff", "--name-only", commit, "HEAD", "--", *earlier)))
+    for commit in commits[:MOST_COMMITS]:
         place = folder / commit
         place.mkdir()
         subprocess.run(["tar", "-x", "-C", place], input=git("archive", commit, "src"), check=True)
