@@ -40,7 +40,7 @@ LARGE_S = 180.0
 GROWTH_KIB = 64 * 1024
 
 UNCHECKED = (
-    "ALTER TABLE queue DROP CONSTRAINT queue_check, DROP CONSTRAINT queue_check2, DROP CONSTRAINT queue_lane_check"
+    "ALTER TABLE queue DROP CONSTRAINT queue_check, DROP CONSTRAINT queue_check1, DROP CONSTRAINT queue_lane_check"
 )
 UNCHECKED_ENDS = (
     "ALTER TABLE settlements DROP CONSTRAINT settlements_check, DROP CONSTRAINT settlements_check1,"

@@ -382,7 +382,8 @@ def test_migrate(on_database: Cli, access: Access) -> None:
         owner.execute("DROP SCHEMA postseal CASCADE")
     files = [migration.name for migration in migrations()]
     indexes = ["payloads_by_tenant_and_expiry", "settlements_undated"]
-    assert on_database("migrate", "--plan", "--json").document == {"pending": files, "indexes": indexes}
+    later = ["credentials_renewed", "signing_keys_one_next", "queue_expiry"]
+    assert on_database("migrate", "--plan", "--json").document == {"pending": files, "indexes": indexes + later}
     assert f"indexes.sql: builds {', '.join(indexes)}, which may take long\n" in on_database("migrate", "--plan").text
     assert "run `postseal migrate`" in on_database("tenant", "list").why
     assert on_database("migrate").text == "".join(f"applied {name}\n" for name in files)

@@ -15,7 +15,9 @@ from programs import BIN, ENDED_S, program
 from typed import Typed, commands, free_port, shell
 
 from postseal.cli.own_device.arguments import parser
+from postseal.postgres.home import Home, server_lives
 from postseal.postgres.postmaster import BUFFERS_VARIABLE
+from until import until
 
 PAGE = (tables.DOCS / "device.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(
@@ -37,6 +39,8 @@ def folder() -> Iterator[Path]:
     job = folder / "job.py"
     job.write_text(job.read_text().replace("time.sleep(1)", "time.sleep(0.2)"))
     yield folder
+    # The shell can end before its service has stopped the database.
+    until(lambda: not server_lives(Home(folder / "database")))
     shutil.rmtree(folder)
 
 
@@ -73,6 +77,7 @@ def test_the_walk(typed: Typed, folder: Path):
             if kind in {"stopped", "ended"}:
                 theirs, ours = (COUNTS.sub("N", text) for text in (theirs, ours))
             assert ours == theirs, command
+    typed.run("kill $SERVICE; wait $SERVICE", "")
 
 
 def go_on(log: Path) -> None:
