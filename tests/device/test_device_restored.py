@@ -12,6 +12,7 @@ from plane import PROJECT, Opened, Plane, beat, require_once, running_plane
 from databases import copied
 from fleet import as_owner
 from postseal.device import Device, DeviceError, Received, outbox
+from postseal.errors import Unreachable
 from postseal.postgres.access import Access
 from postseal.web.port import bind
 
@@ -197,3 +198,23 @@ def test_a_trial_without_signing_keys_sends_nothing_to_production(
         production.enrol(home, "sensor", adds_key=True)
         opened(home).sync()
         assert production.retained("sensor") == {}
+
+
+def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(
+    device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The round skipped the project and then forgot the pause, so `sync()` returned with events pending."""
+    batches = device._syncer.batches
+    batches.is_carried = True
+    with pytest.raises(Unreachable):
+        batches.end_round({PROJECT: Unreachable("deferred", 60.0)})
+    pause, end_round = batches._projects[PROJECT], batches.end_round
+    pause.error = Unreachable("deferred")
+
+    def end_pause_and_round(failed: dict[str, Unreachable]) -> None:
+        pause.until_s = 0
+        end_round(failed)
+
+    monkeypatch.setattr(batches, "end_round", end_pause_and_round)
+    device.send("heartbeat", beat(1))
+    assert device.sync().acknowledged == 1

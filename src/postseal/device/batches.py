@@ -54,6 +54,8 @@ class Batches:
         """Whether the service took a batch in this round."""
         self.is_partial = False
         """Whether the last round failed only for what is held back. The others need not wait for it."""
+        self.skipped: set[str] = set()
+        """Projects that were paused when the round began. A pause that ends meanwhile needs another round."""
         self._outbox = outbox
         self._max_bytes = FIRST_BYTES
         self._safe_bytes = MAX_BYTES
@@ -68,6 +70,7 @@ class Batches:
     def begin_round(self) -> None:
         """Forget what was not certain in the round before."""
         self.is_carried = self.is_partial = False
+        self.skipped = set(filter(self.is_held, self._projects))
         self._lost.clear()
 
     def is_held(self, project: str) -> bool:
@@ -136,7 +139,7 @@ class Batches:
 
     def end_round(self, failed: dict[str, Unreachable]) -> None:
         """Hold back the projects that failed while others did not. Raises Unreachable if anything was not carried."""
-        self._projects = {name: held for name, held in self._projects.items() if name in failed or not held.is_due}
+        self._projects = {name: held for name, held in self._projects.items() if name in failed or name in self.skipped}
         in_trouble = self._projects.keys() | {held.project for held in self._events.values()}
         is_known = failed.keys() | {lost.project for lost in self._lost.values()} <= in_trouble
         self.is_partial = self.is_carried or is_known

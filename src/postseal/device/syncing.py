@@ -209,7 +209,7 @@ class Syncer:
             self._looked_in = self._store.identity
             self._looked_s.clear()
         self.batches.begin_round()
-        streams = [stream for stream in self._outbox.streams() if not self.batches.is_held(stream.project)]
+        streams = [stream for stream in self._outbox.streams() if stream.project not in self.batches.skipped]
         # Each is compared with the service's stream before its first batch.
         new = {stream.project: stream for stream in streams}
         turns, failed, fruitless = list(new), dict[str, Unreachable](), 0
