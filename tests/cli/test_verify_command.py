@@ -70,7 +70,7 @@ def test_a_login_that_may_not_read_is_told_in_one_line(
 def test_an_older_schema_is_named_and_not_migrated(on_database: Cli, access: Access):
     """Whoever only wants to know changes nothing."""
     with as_owner(access) as owner:
-        owner.execute("DELETE FROM schema_migrations WHERE version > 1")
+        owner.execute("DELETE FROM schema_migrations")
     ran = on_database("verify")
     assert (ran.code, ran.err) == (1, "")
     assert ran.out.startswith("schema: version 1, where this release has ")

@@ -106,57 +106,6 @@ def test_migrating_again_changes_nothing(empty: Access):
     empty.check()
 
 
-def test_devices_that_were_enrolled_before_can_pull(empty: Access, monkeypatch: pytest.MonkeyPatch):
-    """The outbound half gives each a destination in each of its projects, but for those that are retired."""
-    with monkeypatch.context() as patch:
-        patch.setattr(module, "migrations", lambda: migrations()[:1])
-        empty.migrate()
-    enrol(empty, "device-01")
-    retired = enrol(empty, "device-02")
-    with as_owner(empty) as owner:
-        owner.execute("UPDATE streams SET retired = true WHERE stream = %s", [retired.stream])
-    empty.migrate()
-    with as_owner(empty) as owner:
-        made = owner.execute(
-            "SELECT project, destination, mode, settled"
-            " FROM destinations JOIN destination_health USING (tenant, stream)"
-        ).fetchall()
-    assert made == [("apollo", "device-01", "pull", 0)]
-
-
-def test_uses_of_keys_are_known_from_what_was_retained(empty: Access, monkeypatch: pytest.MonkeyPatch):
-    """Each key's last envelope in each stream, and the last expiry of what is kept of it."""
-    with monkeypatch.context() as patch:
-        patch.setattr(module, "migrations", lambda: migrations()[:2])
-        empty.migrate()
-    device, other = enrol(empty, "device-01"), enrol(empty, "device-02")
-    with as_owner(empty) as owner:
-        for stream, sequence, keyid, day, kept in [
-            (device.stream, 1, "a", 1, None),
-            (device.stream, 2, "a", 3, 93),
-            (device.stream, 3, "a", 2, 95),
-            (device.stream, 4, "b", 4, None),
-            (other.stream, 1, "a", 9, 99),
-        ]:
-            owner.execute(
-                "INSERT INTO identities VALUES ('acme', %s, %s, gen_random_uuid(), gen_random_uuid(), '', %s,"
-                " date '2026-01-01' + %s)",
-                [stream, sequence, keyid, day],
-            )
-            if kept is not None:
-                owner.execute(
-                    "INSERT INTO payloads VALUES ('acme', %s, %s, date '2026-01-01' + %s, '', '')",
-                    [stream, sequence, kept],
-                )
-    empty.migrate()
-    with as_owner(empty) as owner:
-        uses = owner.execute(
-            "SELECT stream, keyid, last_at::date - date '2026-01-01', kept_until::date - date '2026-01-01'"
-            " FROM key_uses ORDER BY 1, 2"
-        ).fetchall()
-    assert uses == [(device.stream, "a", 3, 95), (device.stream, "b", 4, 4), (other.stream, "a", 9, 99)]
-
-
 def test_two_at_once_apply_each_migration_once(empty: Access):
     """The second waits for the first and then finds nothing to do."""
     together = threading.Barrier(2)
@@ -280,6 +229,17 @@ def test_a_newer_schema_is_refused(access: Access):
             require_current_schema(owner)
 
 
+@pytest.mark.parametrize("last", [1, 8])
+def test_a_database_from_before_the_merged_migration_is_refused(access: Access, last: int):
+    with as_owner(access) as owner:
+        owner.execute("DELETE FROM schema_migrations")
+        owner.execute("INSERT INTO schema_migrations SELECT generate_series(1, %s::int), '0001_inbound.sql'", [last])
+    for start in (access.migrate, access.check):
+    """Its version numbers mean something else."""
+        with pytest.raises(StartupError, match=r"development version.*Use a new database"):
+            start()
+
+
 def test_an_older_schema_is_refused_until_it_is_migrated(access: Access, monkeypatch: pytest.MonkeyPatch):
     """A release does not run on a schema that it does not know; what is stored stays."""
     enrol(access)
@@ -351,16 +311,21 @@ def test_an_index_that_was_cut_off_is_built_anew(access: Access, monkeypatch: py
 
 def test_an_index_is_nobodys_once_its_migration_was_killed(empty: Access, monkeypatch: pytest.MonkeyPatch):
     """The server gives it up within seconds, though it waits for a transaction still; the next migration builds it."""
-    with monkeypatch.context() as patch:
-        patch.setattr(module, "migrations", lambda: migrations()[:4])
-        empty.migrate()
+    empty.migrate()
+    script = f"""
+import postseal.cli, {module.__name__} as module
+more = [*module.migrations(), module.Migration({LATEST + 1}, "9999_more.sql", {ONE_MORE!r})]
+module.migrations = lambda: more
+postseal.cli.main()
+"""
     with as_owner(empty) as busy, busy.transaction():
         busy.execute(STORE, [1])
-        with subprocess.Popen([POSTSEAL, "migrate"], env=os.environ | environment(empty)) as killed:
+        with subprocess.Popen([sys.executable, "-c", script, "migrate"], env=os.environ | environment(empty)) as killed:
             until(lambda: waits_for_lock(empty))
             killed.kill()
         until(lambda: not waits_for_lock(empty))
-    assert [m.version for m in empty.migrate()] == list(range(5, LATEST + 1))
+    with another(monkeypatch, ONE_MORE):
+        assert [m.version for m in empty.migrate()] == [LATEST + 1]
 
 
 def test_a_migration_does_not_wait_for_ever_for_another(access: Access, monkeypatch: pytest.MonkeyPatch):

@@ -1,16 +1,13 @@
 """Each part's role can do its own work and nothing else, tried as that role and read from the catalogues."""
 
 import asyncio
-from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 from psycopg import errors
-from snapshots import require_same
 
 from fleet import as_owner, enrol
-from postseal.postgres import grants
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
 from postseal.postgres.grants import listed_grants, read_grants
@@ -24,15 +21,15 @@ def as_part(access: Access, part: Part) -> psycopg.Connection[tuple[Any, ...]]:
     return psycopg.connect(access.of(part), autocommit=True, options="-c search_path=postseal")
 
 
-def test_snapshot_of_all_grants(access: Access):
-    """Who may do what to which table, column, sequence, function and schema: the whole list, as it is shipped."""
+def test_the_grants_parsed_from_the_migrations_equal_those_in_the_database(access: Access):
+    """Fails if a migration uses a form of GRANT or REVOKE that `postseal verify` does not understand."""
 
     async def read() -> list[str]:
         connection = await connect(access.owner, prepare=False)
         async with connection:
             return await in_transaction(connection, read_grants)
 
-    require_same(Path(grants.__file__).with_name("grants.txt"), asyncio.run(read()))
+    assert asyncio.run(read()) == listed_grants()
 
 
 def test_nothing_is_granted_to_everybody(access: Access):

@@ -1,12 +1,9 @@
-"""Who may do what: the list of this release (`grants.txt`), and what a database's catalogues say.
+"""The grants that the migrations make, and the grants that a database has."""
 
-The list is made by a test from a database that was migrated, and read in review. Roles stand in it under the prefix
-`postseal`, whatever theirs is: it is told by the name of the role that owns the schema.
-"""
-
-from importlib import resources
+import re
 from typing import LiteralString
 
+from postseal.postgres.migrate import migrations
 from postseal.postgres.transaction import Connection
 
 LISTED_PREFIX = "postseal_"
@@ -56,8 +53,18 @@ ORDER BY r.rolname
 
 
 def listed_grants() -> list[str]:
-    """The grants of this release, one a line, in order."""
-    return resources.files("postseal.postgres").joinpath("grants.txt").read_text("utf-8").splitlines()
+    """Return the privileges and policies that the migrations create, as sorted lines of `object: role privilege`."""
+    text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
+    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", "postseal")
+    policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
+    lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
+    grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE )?(\S+) TO (\S+);", text)
+    for privileges, kind, name, roles in grants:
+        for privilege, columns in re.findall(r"(\w+)(?: \((.+?)\))?", privileges):
+            targets = [f"column {name}.{column}" for column in columns.split(",") if column]
+            for target in targets or [f"{kind.lower() or 'table'} {name}"]:
+                lines.update(f"{target}: {role} {privilege}" for role in roles.split(","))
+    return sorted(lines)
 
 
 async def read_grants(connection: Connection) -> list[str]:

@@ -69,6 +69,12 @@ def migrations() -> list[Migration]:
 def pending(connection: psycopg.Connection[Any]) -> list[Migration]:
     """The migrations that this database has not had. Raises StartupError if its schema is newer than this release."""
     current, known = schema_version(connection), migrations()
+    first = "SELECT name FROM postseal.schema_migrations WHERE version = 1"
+    if current and connection.execute(first).fetchone() != (known[0].name,):
+        raise StartupError(
+            "This database was created by a development version of postseal and cannot be migrated. "
+            "Use a new database or data directory."
+        )
     if current > known[-1].version:
         raise StartupError(
             f"the database's schema has version {current}, newer than {known[-1].version}: upgrade postseal"
@@ -183,20 +189,12 @@ def _apply(connection: psycopg.Connection[Any], migration: Migration, prefix: st
         connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS postseal AUTHORIZATION {}").format(owner))
         connection.execute(sql.SQL("SET LOCAL ROLE {}").format(owner))
         connection.execute("SET LOCAL search_path = postseal")
-        connection.execute(
-            "CREATE TABLE IF NOT EXISTS schema_migrations (version integer PRIMARY KEY, name text NOT NULL, "
-            "applied_at timestamptz NOT NULL DEFAULT clock_timestamp())"
-        )
         if not indexes:
             connection.execute(migration.text.replace("{prefix}", prefix).encode())
         connection.execute(
             "INSERT INTO schema_migrations (version, name) VALUES (%s, %s)",
             [migration.version, migration.name],
         )
-        for part in Part:
-            role = sql.Identifier(f"{prefix}_{part}")
-            connection.execute(sql.SQL("GRANT USAGE ON SCHEMA postseal TO {}").format(role))
-            connection.execute(sql.SQL("GRANT SELECT ON schema_migrations TO {}").format(role))
 
 
 IS_VALID: LiteralString = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%s)"

@@ -1,0 +1,536 @@
+-- The schema, by subject. Each table is followed by its indexes and grants.
+--
+-- * Every key starts with the tenant, so no key links two tenants. The schema test lists the exceptions.
+-- * Tables that are written for each envelope have no foreign keys, because each insert would lock the referenced row.
+-- * Tables with frequent updates leave half of each page free (fillfactor), which allows heap-only updates.
+-- * Some primary keys are added after the other indexes. When two indexes cost the same, as in a table that was never
+--   analysed, the planner takes the newer one.
+-- * `postseal verify` compares the database with the GRANT and CREATE POLICY statements of the migrations.
+--
+-- Roles: `ingest` accepts and reads events, `delivery` signs, claims and settles deliveries, `admin` runs operations and
+-- enrolment, `sweep` deletes expired payloads, and applications insert intents as members of `enqueue`.
+
+GRANT USAGE ON SCHEMA postseal TO {prefix}_admin, {prefix}_delivery, {prefix}_enqueue, {prefix}_ingest, {prefix}_sweep;
+
+CREATE TABLE schema_migrations (
+    version    integer PRIMARY KEY,
+    name       text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+GRANT SELECT ON schema_migrations
+    TO {prefix}_admin, {prefix}_delivery, {prefix}_enqueue, {prefix}_ingest, {prefix}_sweep;
+
+
+-- Tenants and projects
+
+CREATE TABLE tenants (
+    tenant            text COLLATE "C" PRIMARY KEY CHECK (tenant ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    payload_retention interval CHECK (payload_retention > interval '0'),
+    created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- Never written. The sweep locks this row, and PostgreSQL requires an UPDATE privilege for that.
+    sweep_lock        boolean
+);
+GRANT SELECT, INSERT, UPDATE (payload_retention) ON tenants TO {prefix}_admin;
+GRANT SELECT ON tenants TO {prefix}_ingest;
+GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
+GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
+
+CREATE TABLE projects (
+    tenant            text COLLATE "C" NOT NULL REFERENCES tenants,
+    project           text COLLATE "C" NOT NULL CHECK (project ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    payload_retention interval CHECK (payload_retention > interval '0'),
+    created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, project)
+);
+GRANT SELECT, INSERT, UPDATE (payload_retention) ON projects TO {prefix}_admin;
+GRANT SELECT ON projects TO {prefix}_ingest;
+
+
+-- Devices and credentials
+
+-- A retired device keeps its row, so its name is never reused.
+CREATE TABLE devices (
+    tenant     text COLLATE "C" NOT NULL REFERENCES tenants,
+    device     text COLLATE "C" NOT NULL
+               CHECK (device ~ '^[a-z0-9][a-z0-9._-]{0,62}$' AND device <> 'controlplane'),
+    account    text COLLATE "C" NOT NULL CHECK (account ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    retired_at timestamptz,
+    PRIMARY KEY (tenant, device)
+);
+GRANT SELECT, INSERT, UPDATE (retired_at) ON devices TO {prefix}_admin;
+GRANT SELECT ON devices TO {prefix}_ingest;
+
+-- One-time enrolment codes. A code is used once `keyid` is set. The response can be lost, so the device may repeat the
+-- request with the same key and proof until the code expires.
+CREATE TABLE invitations (
+    code_hash     bytea PRIMARY KEY CHECK (octet_length(code_hash) = 32),
+    tenant        text COLLATE "C" NOT NULL REFERENCES tenants,
+    device        text COLLATE "C" NOT NULL,
+    account       text COLLATE "C" NOT NULL,
+    projects      text[] NOT NULL CHECK (cardinality(projects) > 0),
+    adds_key      boolean NOT NULL,
+    -- All projects that the device may write to after enrolment. The inviting operator was authorised for these only.
+    reach         text[] NOT NULL,
+    created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    expires_at    timestamptz NOT NULL,
+    keyid         text COLLATE "C",
+    proof_hash    bytea,
+    credential_id uuid
+);
+GRANT SELECT, INSERT, UPDATE (expires_at, keyid, proof_hash, credential_id) ON invitations TO {prefix}_admin;
+
+-- Only the SHA-256 of a credential's 256 random bits is stored.
+CREATE TABLE credentials (
+    credential_id uuid PRIMARY KEY,
+    secret_hash   bytea NOT NULL CHECK (octet_length(secret_hash) = 32),
+    tenant        text COLLATE "C" NOT NULL REFERENCES tenants,
+    account       text COLLATE "C" NOT NULL CHECK (account ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    device        text COLLATE "C",
+    role          text NOT NULL CHECK (role IN ('device', 'consumer', 'sender', 'operator')),
+    projects      text[] NOT NULL,
+    created_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    expires_at    timestamptz NOT NULL,
+    revoked_at    timestamptz,
+    -- The credential with which a device requested this one.
+    renewed_from  uuid,
+    CHECK ((role = 'device') = (device IS NOT NULL))
+);
+CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
+CREATE INDEX credentials_renewed ON credentials (tenant, renewed_from) WHERE renewed_from IS NOT NULL;
+GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, renewed_from),
+    INSERT, UPDATE (expires_at, revoked_at) ON credentials TO {prefix}_admin;
+GRANT SELECT ON credentials TO {prefix}_ingest;
+
+
+-- Keys
+
+-- The public keys of devices.
+CREATE TABLE keys (
+    tenant        text COLLATE "C" NOT NULL,
+    keyid         text COLLATE "C" NOT NULL CHECK (length(keyid) = 43),
+    device        text COLLATE "C" NOT NULL,
+    public_key    bytea NOT NULL CHECK (octet_length(public_key) = 32),
+    state         text NOT NULL DEFAULT 'active'
+                  CHECK (state IN ('active', 'retiring', 'verify-only', 'revoked', 'removed')),
+    accept_until  timestamptz,
+    registered_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    changed_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, keyid),
+    FOREIGN KEY (tenant, device) REFERENCES devices,
+    CHECK ((state = 'retiring') = (accept_until IS NOT NULL))
+);
+CREATE INDEX keys_by_device ON keys (tenant, device);
+GRANT SELECT, INSERT, UPDATE (state, accept_until, changed_at) ON keys TO {prefix}_admin;
+GRANT SELECT ON keys TO {prefix}_ingest;
+
+-- When a device key last signed a new event of a stream, and when the last payload that it signed expires. Each process
+-- updates a row at most once a minute, in the group commit and under the stream's lock.
+CREATE TABLE key_uses (
+    tenant     text COLLATE "C" NOT NULL,
+    keyid      text COLLATE "C" NOT NULL,
+    stream     bigint NOT NULL,
+    last_at    timestamptz NOT NULL,
+    kept_until timestamptz NOT NULL,
+    PRIMARY KEY (tenant, keyid, stream)
+) WITH (fillfactor = 50);
+GRANT SELECT ON key_uses TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (last_at, kept_until) ON key_uses TO {prefix}_ingest;
+
+-- The public keys that verify a tenant's deliveries. Devices learn the `next` key before it signs anything.
+CREATE TABLE signing_keys (
+    tenant        text COLLATE "C" NOT NULL REFERENCES tenants,
+    keyid         text COLLATE "C" NOT NULL CHECK (length(keyid) = 43),
+    public_key    bytea NOT NULL CHECK (octet_length(public_key) = 32),
+    state         text NOT NULL DEFAULT 'active'
+                  CHECK (state IN ('next', 'active', 'retiring', 'verify-only', 'revoked', 'removed')),
+    registered_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    changed_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    accept_until  timestamptz,
+    PRIMARY KEY (tenant, keyid),
+    CHECK ((state = 'retiring') = (accept_until IS NOT NULL))
+);
+CREATE UNIQUE INDEX signing_keys_one_active ON signing_keys (tenant) WHERE state = 'active';
+CREATE UNIQUE INDEX signing_keys_one_next ON signing_keys (tenant) WHERE state = 'next';
+GRANT SELECT, INSERT, UPDATE (state, accept_until, changed_at) ON signing_keys TO {prefix}_admin;
+GRANT SELECT ON signing_keys TO {prefix}_delivery;
+
+-- The version of a tenant's set of signing keys. Every change of a signing key locks this row first.
+CREATE TABLE keysets (
+    tenant  text COLLATE "C" PRIMARY KEY REFERENCES tenants,
+    version bigint NOT NULL CHECK (version BETWEEN 1 AND 9007199254740991)
+);
+GRANT SELECT, INSERT, UPDATE (version) ON keysets TO {prefix}_admin;
+GRANT SELECT ON keysets TO {prefix}_delivery;
+
+
+-- Streams and events
+
+-- Shared by streams and destinations, because both store their envelopes in `payloads`.
+CREATE SEQUENCE stream_ids AS bigint;
+GRANT USAGE ON SEQUENCE stream_ids TO {prefix}_admin;
+
+-- A stream is the unit of ordering, locking and deduplication. No index contains a column that changes.
+CREATE TABLE streams (
+    tenant     text COLLATE "C" NOT NULL,
+    stream     bigint NOT NULL DEFAULT nextval('stream_ids'),
+    project    text COLLATE "C" NOT NULL,
+    producer   text COLLATE "C" NOT NULL,
+    retired    boolean NOT NULL DEFAULT false,
+    floor      bigint NOT NULL DEFAULT 0,
+    contiguous bigint NOT NULL DEFAULT 0,
+    highest    bigint NOT NULL DEFAULT 0,
+    -- A bitmap of the stored sequences above `contiguous`: least significant byte first, no trailing zero bytes.
+    above      bytea NOT NULL DEFAULT '',
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    UNIQUE (tenant, project, producer),
+    CHECK (0 <= floor AND floor <= contiguous AND contiguous <= highest AND highest <= 9007199254740991)
+) WITH (fillfactor = 50);
+ALTER TABLE streams ADD PRIMARY KEY (tenant, stream);
+GRANT SELECT, INSERT, UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;
+GRANT SELECT, UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
+
+-- One row for each stored event, never deleted. Event ids and idempotency keys are unique within their stream, so the
+-- stream's lock is the only lock needed.
+CREATE TABLE identities (
+    tenant           text COLLATE "C" NOT NULL,
+    stream           bigint NOT NULL,
+    sequence         bigint NOT NULL,
+    event_id         uuid NOT NULL,
+    -- The first 16 bytes of the idempotency key's SHA-256.
+    idempotency_hash uuid NOT NULL,
+    event_identity   bytea NOT NULL,
+    keyid            text COLLATE "C" NOT NULL,
+    accepted_at      timestamptz NOT NULL,
+    PRIMARY KEY (tenant, stream, sequence),
+    UNIQUE (tenant, stream, event_id),
+    UNIQUE (tenant, stream, idempotency_hash)
+);
+GRANT SELECT, INSERT ON identities TO {prefix}_ingest;
+
+
+-- Payloads and retention
+
+-- The signed bytes of events and deliveries. A payload without `expires_at` does not expire.
+CREATE TABLE payloads (
+    tenant     text COLLATE "C" NOT NULL,
+    stream     bigint NOT NULL,
+    sequence   bigint NOT NULL,
+    expires_at timestamptz,
+    payload    bytea NOT NULL,
+    signature  bytea NOT NULL,
+    -- Set for deliveries only, so that a claim finds the whole envelope in this row.
+    delivery   uuid,
+    keyid      text COLLATE "C",
+    PRIMARY KEY (tenant, stream, sequence)
+);
+-- By tenant, so that the sweep can skip a tenant under legal hold without reading its expired rows.
+CREATE INDEX payloads_by_tenant_and_expiry ON payloads (tenant, expires_at) WHERE expires_at IS NOT NULL;
+GRANT SELECT, INSERT ON payloads TO {prefix}_ingest, {prefix}_delivery;
+-- Operators set the expiry and the sweep deletes. Neither can read the content.
+GRANT SELECT (tenant, stream, sequence, expires_at), UPDATE (expires_at) ON payloads TO {prefix}_admin;
+GRANT SELECT (tenant, stream, sequence, expires_at), DELETE ON payloads TO {prefix}_sweep;
+
+-- Legal holds. The sweep deletes no payload of a tenant that has a hold. Releasing a hold deletes its row.
+CREATE TABLE holds (
+    tenant    text COLLATE "C" NOT NULL REFERENCES tenants,
+    hold      text COLLATE "C" NOT NULL CHECK (hold ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    reason    text NOT NULL,
+    account   text COLLATE "C" NOT NULL,
+    placed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, hold)
+);
+GRANT SELECT, INSERT, DELETE ON holds TO {prefix}_admin;
+GRANT SELECT (tenant, hold) ON holds TO {prefix}_sweep;
+-- Consumers can read expired payloads that a hold keeps.
+GRANT SELECT (tenant) ON holds TO {prefix}_ingest;
+
+
+-- Destinations
+
+-- A database loses commits when an asynchronous standby takes over or a backup is restored. Receivers remember the lost
+-- sequences, so they must not be assigned again. Each row is one history of this database and names the server on which
+-- it began (compare PostgreSQL's timelines). The service writes the first row.
+CREATE TABLE timelines (
+    timeline bigint PRIMARY KEY,
+    server   text NOT NULL,
+    began_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- The last time that the service read from the database's clock, which can be set back.
+    seen_at  timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+GRANT SELECT ON timelines TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (seen_at) ON timelines TO {prefix}_delivery;
+
+-- A destination is an outbound stream. A deleted destination keeps its row, so a new one with the same name continues
+-- after its last sequence.
+CREATE TABLE destinations (
+    tenant          text COLLATE "C" NOT NULL,
+    stream          bigint NOT NULL DEFAULT nextval('stream_ids'),
+    project         text COLLATE "C" NOT NULL,
+    destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    mode            text NOT NULL CHECK (mode IN ('push', 'pull')),
+    url             text CHECK (length(url) <= 2048),
+    max_pending     bigint NOT NULL CHECK (max_pending > 0),
+    disabled_at     timestamptz,
+    disabled_reason text CHECK (disabled_reason IN ('operator', 'gone', 'retired', 'deleted')),
+    created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- The last assigned sequence. It is read and incremented under this row's lock.
+    highest         bigint NOT NULL DEFAULT 0 CHECK (highest BETWEEN 0 AND 9007199254740991),
+    -- If this is not the newest timeline, `highest` skips ahead before the next sequence is assigned.
+    timeline        bigint NOT NULL DEFAULT 1,
+    UNIQUE (tenant, project, destination),
+    FOREIGN KEY (tenant, project) REFERENCES projects,
+    CHECK ((mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted') = (url IS NOT NULL)),
+    CHECK ((disabled_at IS NULL) = (disabled_reason IS NULL))
+) WITH (fillfactor = 50);
+CREATE INDEX destinations_disabled ON destinations (disabled_at) WHERE disabled_at IS NOT NULL;
+ALTER TABLE destinations ADD PRIMARY KEY (tenant, stream);
+GRANT SELECT, INSERT, UPDATE (mode, url, max_pending, disabled_at, disabled_reason, created_at, highest)
+    ON destinations TO {prefix}_admin;
+GRANT SELECT, UPDATE (disabled_at, disabled_reason, highest, timeline) ON destinations TO {prefix}_delivery;
+
+-- Transactions update this table last, in stream order. Assigning sequences never locks it.
+CREATE TABLE destination_health (
+    tenant          text COLLATE "C" NOT NULL,
+    stream          bigint NOT NULL,
+    -- `destinations.highest - settled` is the number of pending deliveries.
+    settled         bigint NOT NULL DEFAULT 0,
+    failing_since   timestamptz,
+    last_failure_at timestamptz,
+    last_code       text,
+    last_success_at timestamptz,
+    -- Workers claim nothing for the destination before this time.
+    paused_until    timestamptz,
+    PRIMARY KEY (tenant, stream)
+) WITH (fillfactor = 50);
+GRANT INSERT ON destination_health TO {prefix}_admin;
+GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until)
+    ON destination_health TO {prefix}_admin, {prefix}_delivery;
+
+-- Webhook secrets, encrypted with the deployment key. After a rotation the old secret also signs until `sign_until`.
+CREATE TABLE destination_secrets (
+    tenant     text COLLATE "C" NOT NULL,
+    stream     bigint NOT NULL,
+    secret     uuid NOT NULL DEFAULT gen_random_uuid(),
+    scheme     text NOT NULL CHECK (scheme IN ('v1', 'v1a')),
+    encrypted  bytea NOT NULL,
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    sign_until timestamptz,
+    PRIMARY KEY (tenant, stream, secret),
+    FOREIGN KEY (tenant, stream) REFERENCES destinations
+);
+GRANT SELECT (tenant, stream, secret, scheme, created_at, sign_until), INSERT, UPDATE (sign_until), DELETE
+    ON destination_secrets TO {prefix}_admin;
+GRANT SELECT ON destination_secrets TO {prefix}_delivery;
+
+-- The fingerprint of the deployment key. The only row is written with the first webhook secret.
+CREATE TABLE deployment_key (
+    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row),
+    fingerprint bytea NOT NULL
+);
+GRANT SELECT, INSERT ON deployment_key TO {prefix}_admin;
+GRANT SELECT ON deployment_key TO {prefix}_delivery;
+
+
+-- Intents
+
+-- The projects for which an application's database login may insert intents.
+CREATE TABLE enqueue_logins (
+    login    text COLLATE "C" NOT NULL,
+    tenant   text COLLATE "C" NOT NULL REFERENCES tenants,
+    projects text[] NOT NULL CHECK (cardinality(projects) > 0),
+    PRIMARY KEY (tenant, login)
+);
+GRANT SELECT, INSERT, DELETE ON enqueue_logins TO {prefix}_admin;
+
+-- An application inserts an intent in its own transaction, and the outbox relay turns it into a delivery with the same
+-- id. The relay reads in batches, so every value from the application is bounded (tenant and project by the policy).
+CREATE TABLE intents (
+    tenant          text COLLATE "C" NOT NULL,
+    delivery        uuid NOT NULL DEFAULT gen_random_uuid(),
+    project         text COLLATE "C" NOT NULL,
+    destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{8,128}$'),
+    data            json NOT NULL CHECK (octet_length(data::text) <= 8192),
+    attempt_limit   integer CHECK (attempt_limit BETWEEN 1 AND 100),
+    expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
+    created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
+    login           text COLLATE "C" NOT NULL DEFAULT session_user,
+    -- Infinity once the relay has given up.
+    due_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
+    tries           integer NOT NULL DEFAULT 0 CHECK (tries >= 0),
+    code            text,
+    -- Why the data was rejected. The text repeats none of the data.
+    detail          text
+);
+-- New intents and retries are read separately, so that retries cannot fill a batch.
+CREATE INDEX intents_fresh ON intents (tenant, due_at) WHERE tries = 0;
+CREATE INDEX intents_again ON intents (tenant, due_at) WHERE tries > 0;
+ALTER TABLE intents ADD PRIMARY KEY (tenant, delivery);
+GRANT INSERT (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at)
+    ON intents TO {prefix}_enqueue;
+GRANT SELECT, UPDATE (due_at, tries, code, detail), DELETE ON intents TO {prefix}_delivery;
+GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_at, created_at, due_at, tries, code,
+    detail), DELETE ON intents TO {prefix}_admin;
+
+-- An application reads nothing, and inserts only into its own projects.
+CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
+    LANGUAGE sql STABLE SECURITY DEFINER SET search_path = postseal, pg_temp
+    RETURN EXISTS (
+        SELECT FROM enqueue_logins
+        WHERE login = session_user AND tenant = wanted_tenant AND wanted_project = ANY (projects)
+    );
+REVOKE ALL ON FUNCTION may_enqueue FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION may_enqueue(text, text) TO {prefix}_enqueue;
+ALTER TABLE intents ENABLE ROW LEVEL SECURITY;
+CREATE POLICY intents_of_a_login ON intents FOR INSERT TO {prefix}_enqueue WITH CHECK (may_enqueue(tenant, project));
+CREATE POLICY intents_to_seal ON intents FOR ALL TO {prefix}_delivery USING (true) WITH CHECK (true);
+CREATE POLICY intents_to_see ON intents FOR SELECT TO {prefix}_admin USING (true);
+CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
+
+
+-- Deliveries
+
+-- A signed delivery never changes. It has a row in `queue` until it is settled, and then a row in `settlements`.
+CREATE TABLE deliveries (
+    tenant          text COLLATE "C" NOT NULL,
+    stream          bigint NOT NULL,
+    sequence        bigint NOT NULL,
+    delivery        uuid NOT NULL,
+    event_id        uuid NOT NULL,
+    idempotency_key text COLLATE "C" NOT NULL,
+    -- Shows whether a repeated idempotency key comes with the same content.
+    content_hash    bytea NOT NULL CHECK (octet_length(content_hash) = 32),
+    event_identity  bytea NOT NULL CHECK (octet_length(event_identity) = 32),
+    keyid           text COLLATE "C" NOT NULL,
+    sealed_at       timestamptz NOT NULL,
+    -- Set by the sender. It still applies after a redrive.
+    expires_at      timestamptz,
+    UNIQUE (tenant, delivery),
+    UNIQUE (tenant, stream, idempotency_key),
+    UNIQUE (tenant, stream, event_id)
+);
+ALTER TABLE deliveries ADD PRIMARY KEY (tenant, stream, sequence);
+GRANT SELECT ON deliveries TO {prefix}_admin;
+GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
+
+-- Deliveries that are pending or in flight.
+CREATE TABLE queue (
+    tenant           text COLLATE "C" NOT NULL,
+    stream           bigint NOT NULL,
+    sequence         bigint NOT NULL,
+    -- Keeps deliveries that workers must not claim out of the workers' index.
+    lane             text COLLATE "C" NOT NULL CHECK (lane IN ('push', 'pull', 'held')),
+    -- Each stage has its own range in the indexes. Retries have their own concurrency limit, and each finished lease
+    -- leaves a dead index entry that claims should not scan.
+    stage            text COLLATE "C" NOT NULL DEFAULT 'fresh' CHECK (stage IN ('fresh', 'retry', 'leased')),
+    -- The end of the lease, or the time of the next attempt. The next attempt is never later than `expires_at`, so a
+    -- claim finds an expired delivery and settles it.
+    due_at           timestamptz NOT NULL,
+    attempt          integer NOT NULL DEFAULT 0,
+    attempt_limit    integer NOT NULL,
+    token            uuid,
+    expires_at       timestamptz,
+    code             text,
+    -- The number of attempts before the retry schedule began. A redrive restarts the schedule.
+    schedule_attempt integer NOT NULL DEFAULT 0,
+    CHECK (attempt >= 0 AND attempt_limit >= 1),
+    CHECK ((stage = 'leased') = (token IS NOT NULL)),
+    CHECK (schedule_attempt BETWEEN 0 AND attempt)
+) WITH (fillfactor = 50);
+CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'push';
+CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
+CREATE INDEX queue_held ON queue (tenant, stream, stage, due_at) WHERE lane = 'held';
+ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
+CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
+GRANT SELECT, INSERT, UPDATE (lane, due_at, schedule_attempt), DELETE ON queue TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (lane, stage, due_at, attempt, attempt_limit, token, code, schedule_attempt), DELETE
+    ON queue TO {prefix}_delivery;
+
+-- The highest claim number that a device key has signed. A claim with a lower number is a replay. Each key counts
+-- separately, so a new key helps a device whose numbers are used up.
+CREATE TABLE claim_numbers (
+    tenant text COLLATE "C" NOT NULL,
+    device text COLLATE "C" NOT NULL,
+    keyid  text COLLATE "C" NOT NULL,
+    number bigint NOT NULL,
+    PRIMARY KEY (tenant, device, keyid)
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT, UPDATE (number) ON claim_numbers TO {prefix}_delivery;
+
+-- Failed attempts. A redrive keeps them.
+CREATE TABLE attempts (
+    tenant   text COLLATE "C" NOT NULL,
+    stream   bigint NOT NULL,
+    sequence bigint NOT NULL,
+    attempt  integer NOT NULL,
+    ended_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    code     text NOT NULL,
+    PRIMARY KEY (tenant, stream, sequence, attempt)
+);
+GRANT SELECT ON attempts TO {prefix}_admin;
+GRANT SELECT, INSERT ON attempts TO {prefix}_delivery;
+
+-- The final state of a delivery. Redriving a dead letter deletes its row. Dismissing it makes it `cancelled`.
+CREATE TABLE settlements (
+    tenant        text COLLATE "C" NOT NULL,
+    stream        bigint NOT NULL,
+    sequence      bigint NOT NULL,
+    state         text COLLATE "C" NOT NULL CHECK (state IN ('delivered', 'dead', 'expired', 'cancelled')),
+    code          text,
+    -- Set for dead letters only, which are listed by project.
+    project       text COLLATE "C",
+    attempt       integer NOT NULL,
+    attempt_limit integer NOT NULL,
+    settled_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- Whether the expiry of the delivery's payload has been set.
+    dated         boolean NOT NULL DEFAULT false,
+    CHECK ((state = 'dead') = (code IS NOT NULL)),
+    CHECK ((state = 'dead') = (project IS NOT NULL))
+);
+CREATE INDEX settlements_dead ON settlements (tenant, project, settled_at, stream, sequence) WHERE state = 'dead';
+CREATE INDEX settlements_dead_by_stream ON settlements (tenant, stream, settled_at, sequence) WHERE state = 'dead';
+ALTER TABLE settlements ADD PRIMARY KEY (tenant, stream, sequence);
+CREATE INDEX settlements_undated ON settlements (settled_at) WHERE NOT dated;
+GRANT SELECT, INSERT, UPDATE (state, code, project, dated), DELETE ON settlements TO {prefix}_admin;
+GRANT SELECT, INSERT ON settlements TO {prefix}_delivery;
+
+
+-- Audit events
+
+-- Append-only: no role may update or delete. `xid` and `salt` are for a transparency log, which needs the order of
+-- transactions and leaves that cannot be guessed.
+CREATE TABLE audit_events (
+    tenant         text COLLATE "C" NOT NULL,
+    id             bigint GENERATED ALWAYS AS IDENTITY,
+    at             timestamptz NOT NULL DEFAULT clock_timestamp(),
+    project        text COLLATE "C",
+    account        text COLLATE "C" NOT NULL,
+    device         text COLLATE "C",
+    action         text NOT NULL,
+    outcome        text NOT NULL,
+    reason         text,
+    event_identity bytea,
+    undecodable    boolean NOT NULL DEFAULT false,
+    occurrences    bigint NOT NULL DEFAULT 1,
+    detail         jsonb,
+    correlation_id uuid NOT NULL,
+    xid            xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    salt           bytea NOT NULL DEFAULT uuid_send(gen_random_uuid()),
+    PRIMARY KEY (tenant, id)
+);
+GRANT SELECT, INSERT ON audit_events TO {prefix}_admin;
+GRANT INSERT ON audit_events TO {prefix}_ingest, {prefix}_delivery;
+
+-- Operations on the whole deployment, which belong to no tenant.
+CREATE TABLE platform_audit_events (
+    id             bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    at             timestamptz NOT NULL DEFAULT clock_timestamp(),
+    account        text COLLATE "C" NOT NULL,
+    action         text NOT NULL,
+    detail         jsonb,
+    correlation_id uuid NOT NULL,
+    xid            xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    salt           bytea NOT NULL DEFAULT uuid_send(gen_random_uuid())
+);
+GRANT SELECT, INSERT ON platform_audit_events TO {prefix}_admin;
