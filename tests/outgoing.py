@@ -77,9 +77,6 @@ class Destination:
                 "UPDATE destinations SET disabled_at = now(), disabled_reason = %s WHERE tenant = %s AND stream = %s",
                 [reason, self.tenant, self.stream],
             )
-            owner.execute(
-                "UPDATE queue SET lane = 'held' WHERE tenant = %s AND stream = %s", [self.tenant, self.stream]
-            )
 
     def highest(self) -> int:
         """The last sequence that was given out."""

@@ -15,7 +15,6 @@ from postseal.admin.destinations import MAX_SKIPPED
 from postseal.admin.secrets import MAX_SECRETS, ShownSecret
 from postseal.envelope.canonical import MAX_INTEGER
 from postseal.errors import AdminError
-from postseal.outbound.holding import move_mail
 from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
@@ -52,26 +51,6 @@ def secrets_of(destination: Destination) -> list[tuple[str, str, bool]]:
             " WHERE tenant = %s AND stream = %s ORDER BY created_at",
             [destination.tenant, destination.stream],
         ).fetchall()
-
-
-def fill(destination: Destination, mode: str, count: int = 3) -> None:
-    """Queue so many deliveries, in the lane of an enabled destination."""
-    with as_owner(destination.access) as owner:
-        owner.execute(
-            "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit)"
-            " SELECT %s, %s, n, %s, clock_timestamp(), 8 FROM generate_series(1, %s) n",
-            [destination.tenant, destination.stream, mode, count],
-        )
-
-
-def lanes_of(destination: Destination) -> list[str]:
-    """Where its mail waits."""
-    with as_owner(destination.access) as owner:
-        rows = owner.execute(
-            "SELECT DISTINCT lane FROM queue WHERE tenant = %s AND stream = %s",
-            [destination.tenant, destination.stream],
-        ).fetchall()
-    return [lane for (lane,) in rows]
 
 
 async def refused(act: Awaitable[Any]) -> tuple[Reason, str]:
@@ -166,25 +145,22 @@ async def test_what_is_pulled_from_gets_other_room(database: Database, access: A
 
 
 @pytest.mark.parametrize(
-    ("act", "stands", "lane", "left"),
+    ("act", "stands"),
     [
-        (destinations.disable, "disabled_at = now(), disabled_reason = 'gone'", "push", "held"),
-        (destinations.enable, "disabled_at = NULL, disabled_reason = NULL", "held", "push"),
+        (destinations.disable, "disabled_at = now(), disabled_reason = 'gone'"),
+        (destinations.enable, "disabled_at = NULL, disabled_reason = NULL"),
     ],
     ids=["disable", "enable"],
 )
-async def test_a_switch_that_was_cut_off_is_turned_to_the_end(
-    database: Database, access: Access, act: Callable[..., Any], stands: str, lane: str, left: str
+async def test_disable_and_enable_are_idempotent(
+    database: Database, access: Access, act: Callable[..., Any], stands: str
 ) -> None:
-    """Where the destination stands so already, the act moves the mail that is left, and is no further act."""
-    orders = new_destination(access)
-    fill(orders, lane)
+    """Repeating the operation changes nothing and writes no audit event."""
+    new_destination(access)
     with as_owner(access) as owner:
         owner.execute(f"UPDATE destinations SET {stands}".encode())  # noqa: S608
     before = await do(database, destinations.require, *ORDERS)
-    found = await do(database, act, ADA, *ORDERS)
-    await move_mail(database, "acme", found.stream)
-    assert lanes_of(orders) == [left]
+    await do(database, act, ADA, *ORDERS)
     after = await do(database, destinations.require, *ORDERS)
     assert (after.disabled_at, after.disabled_reason) == (before.disabled_at, before.disabled_reason)
     assert trail(access, "acme") == []
@@ -196,11 +172,8 @@ async def test_a_retired_device_pulls_no_more(database: Database, access: Access
     enrol(access, "d2")
     mine = [new_destination(access, "d1", project=project, mode="pull") for project in ("apollo", "zeus")]
     other = new_destination(access, "d2", mode="pull")
-    for each in (*mine, other):
-        fill(each, "pull")
-    for stream in await do(database, devices.retire, ADA, "acme", "d1"):
-        await move_mail(database, "acme", stream)
-    assert [lanes_of(each) for each in (*mine, other)] == [["held"], ["held"], ["pull"]]
+    await do(database, devices.retire, ADA, "acme", "d1")
+    assert (await do(database, destinations.require, "acme", other.project, "d2")).disabled_at is None
     for each in mine:
         found = await do(database, destinations.require, "acme", each.project, "d1")
         assert found.disabled_reason == "retired"

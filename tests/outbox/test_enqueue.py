@@ -244,7 +244,7 @@ async def test_lanes(outbox: Outbox, access: Access, public_key: bytes, mode: st
     assert [row.lane for row in require_whole(made, public_key)] == [lane]
     made.disable()
     await sealed(outbox, wish("other"))
-    assert [row.lane for row in require_whole(made, public_key)] == ["held", "held"]
+    assert [row.lane for row in require_whole(made, public_key)] == [lane, lane]
 
 
 async def refuse() -> bytes:

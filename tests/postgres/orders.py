@@ -182,7 +182,7 @@ async def seal(connection: Connection, place: Place, count: int, **changes: Any)
     locked = await lock_destinations(connection, place.tenant, [(place.project, place.name)])
     destination = locked.destinations[place.project, place.name]
     rows = [
-        sealed_row(place, destination.highest + number, lane=destination.lane, **changes)
+        sealed_row(place, destination.highest + number, lane=destination.mode, **changes)
         for number in range(1, count + 1)
     ]
     await insert_sealed(connection, place.tenant, rows)

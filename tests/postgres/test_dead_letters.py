@@ -234,7 +234,7 @@ def test_the_lane_is_the_destinations_at_that_time(access: Access, mode: Any):
         each.settle(settled(each.lease(lane=mode), Verdict.DEAD, Code.REJECTED))
     disabled.disable()
     assert redriven(access) == 2
-    assert (enabled.rows("lane", "queue"), disabled.rows("lane", "queue")) == ([(mode,)], [("held",)])
+    assert (enabled.rows("lane", "queue"), disabled.rows("lane", "queue")) == ([(mode,)], [(mode,)])
 
 
 def test_an_expiry_outlives_the_redrive(access: Access):

@@ -1,15 +1,11 @@
 """Held mail, and which streams have something due."""
 
-from collections.abc import Awaitable, Callable
-
 import pytest
-from orders import Place, empty, place, settled, transact, transact_in_loop
+from orders import empty, place, settled, transact
 
 from postseal.postgres.access import Access
 from postseal.postgres.backlog import read_outbound_backlog
-from postseal.postgres.database import Part
 from postseal.postgres.destinations import Mode
-from postseal.postgres.lanes import hold, misplaced, unhold
 from postseal.postgres.transaction import Connection
 from postseal.postgres.turns import END, LAST_STREAM, START, Due, Position, due_turns, pending_turns
 from postseal.rules.delivery import Code, Verdict
@@ -22,53 +18,15 @@ def access(shared_access: Access) -> Access:
     return shared_access
 
 
-ROLES = [Part.DELIVERY, Part.ADMIN]
-
-
-Step = Callable[[Connection, str, int, int], Awaitable[int]]
-
-
-def moved(orders: Place, step: Step, part: Part = Part.DELIVERY, limit: int = 1000) -> int:
-    """Hold or let go so many."""
-
-    async def work(connection: Connection) -> int:
-        return await step(connection, orders.tenant, orders.stream, limit)
-
-    return transact(orders.access, work, part)
-
-
-@pytest.mark.parametrize("part", ROLES)
 @pytest.mark.parametrize("mode", ["push", "pull"])
-def test_held_mail_comes_back(access: Access, part: Part, mode: Mode):
-    """In bounded steps, until nothing is left to move; then each can be claimed once more."""
+def test_enabling_a_destination_shortens_the_wait_of_its_retries(access: Access, mode: Mode):
+    """The operator has repaired the receiver, so an hour of backoff is pointless."""
     orders = place(access, mode=mode)
-    orders.seal(5)
-    assert moved(orders, hold, part) == 0  # it is enabled
+    orders.seal()
+    orders.settle(settled(orders.lease(lane=mode), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
     orders.disable()
-    assert moved(orders, unhold, part) == 0
-    assert [moved(orders, hold, part, limit=2) for _ in range(4)] == [2, 2, 1, 0]
-    assert orders.rows("DISTINCT lane", "queue", "lane") == [("held",)]
     orders.enable()
-    assert orders.claim(lane=mode).leases == []
-    assert [moved(orders, unhold, part, limit=3) for _ in range(3)] == [3, 2, 0]
-    assert len(orders.claim(lane=mode).leases) == 5
-
-
-def test_held_mail_is_due_anew(access: Access):
-    """A claim that goes on from a mark finds it; what waits for a retry goes on waiting, and expiries hold."""
-    orders = place(access)
-    orders.seal(3)
-    later = orders.claim(fresh=1).leases[0]
-    orders.settle(settled(later, Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
-    mark = orders.claim(fresh=1).marks[orders.stream]
-    orders.disable()
-    moved(orders, hold)
-    orders.make_due()
-    orders.as_owner("UPDATE queue SET due_at = now() - interval '1 day' WHERE sequence = 3")
-    orders.as_owner("UPDATE queue SET due_at = now() + interval '1 hour' WHERE sequence = 1")
-    orders.enable()
-    moved(orders, unhold)
-    assert [lease.sequence for lease in orders.claim(since=mark.since).leases] == [3]
+    assert orders.rows("due_at <= now() + interval '20 seconds'", "queue") == [(True,)]
 
 
 def test_a_lease_outlives_the_holding(access: Access):
@@ -77,65 +35,8 @@ def test_a_lease_outlives_the_holding(access: Access):
     orders.seal(2)
     first, second = orders.claim().leases
     orders.disable()
-    assert moved(orders, hold) == 2
     assert orders.settle(settled(first, Verdict.DELIVERED), settled(second, Verdict.RETRY, Code.GONE)) == set()
-    assert orders.rows("lane, stage", "queue") == [("held", "retry")]
-
-
-def test_what_was_left_held_is_found(access: Access):
-    """Whoever enabled a destination and was cut off: another one lets its mail go."""
-    places = [place(access, f"destination-{n}", tenant=f"tenant-{n}") for n in range(3)]
-    for each in places:
-        each.disable()
-        each.seal(2)
-    for each in places[1:]:
-        each.enable()
-
-    async def work(connection: Connection) -> None:
-        left = [(each.tenant, each.stream) for each in places[1:]]
-        assert await misplaced(connection, limit=5) == left
-        assert await misplaced(connection, limit=1) == left[:1]
-        assert await unhold(connection, *left[0]) == 2
-        assert await misplaced(connection, limit=5) == left[1:]
-
-    transact(access, work)
-
-
-def test_nothing_is_enabled_or_disabled_while_it_is_moved(access: Access):
-    """So that no mail stays in the wrong lane: the step sees the destination as it is until it commits."""
-    orders = place(access)
-    orders.seal()
-    orders.disable()
-
-    async def work(connection: Connection) -> bool:
-        await hold(connection, "acme", orders.stream)
-
-        async def locked(other: Connection) -> bool:
-            cursor = await other.execute(
-                "SELECT FROM destinations WHERE stream = %s FOR NO KEY UPDATE SKIP LOCKED", [orders.stream]
-            )
-            return cursor.rowcount == 0
-
-        return await transact_in_loop(access, locked)
-
-    assert transact(access, work)
-
-
-@pytest.mark.parametrize("mode", ["push", "pull"])
-def test_what_was_left_in_its_lane_is_found(access: Access, mode: Mode):
-    """Whoever disabled a destination and was cut off: another one holds its mail. One without mail is left alone."""
-    left, empty_one, enabled = (place(access, f"destination-{n}", mode=mode) for n in range(3))
-    for each in (left, enabled):
-        each.seal(2)
-    for each in (left, empty_one):
-        each.disable()
-
-    async def work(connection: Connection) -> None:
-        assert await misplaced(connection, limit=5) == [("acme", left.stream)]
-        assert await hold(connection, "acme", left.stream) == 2
-        assert await misplaced(connection, limit=5) == []
-
-    transact(access, work)
+    assert orders.rows("lane, stage", "queue") == [("push", "retry")]
 
 
 def test_what_a_disabled_or_paused_destination_keeps_back_is_not_overdue(access: Access):

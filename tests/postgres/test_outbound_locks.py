@@ -14,7 +14,6 @@ from postseal.postgres.database import Part, connect
 from postseal.postgres.dead_letters import DeadFilter, redrive_some
 from postseal.postgres.deliveries import Claiming, Lease, Wanted, claim, claim_for_certain
 from postseal.postgres.fences import renew
-from postseal.postgres.lanes import hold, unhold
 from postseal.postgres.mail import cancel
 from postseal.postgres.sealing import lock_destinations
 from postseal.postgres.settles import Settle, settle, settle_for_certain
@@ -121,11 +120,9 @@ class Crowd:
 
         async def disable(connection: Connection) -> None:
             await destinations.disable(connection, "acme", each.stream, reason="operator")
-            await hold(connection, "acme", each.stream, 10)
 
         async def enable(connection: Connection) -> None:
             await destinations.enable(connection, "acme", each.stream)
-            await unhold(connection, "acme", each.stream)
 
         await in_transaction(connection, self.chance.choice((redrive, take_back, disable, enable)))
 

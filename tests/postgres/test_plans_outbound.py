@@ -20,7 +20,6 @@ from postseal.postgres.delivery_pages import PAGE as FOUND
 from postseal.postgres.delivery_pages import PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE
 from postseal.postgres.fences import READ_FENCES, RENEW
 from postseal.postgres.intents import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
-from postseal.postgres.lanes import HOLD, MISPLACED, UNHOLD
 from postseal.postgres.mail import CANCEL, SHOW
 from postseal.postgres.payloads import DATE_ENDED, DELETE_EXPIRED, LOCK_TENANTS
 from postseal.postgres.pending import CANCEL as CANCEL_ALL
@@ -150,20 +149,6 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("take intent", TAKE_INTENT, [INTENT]),
     ("drop intents", DROP_INTENTS, [INTENT]),
     ("refuse intents", REFUSE_INTENTS, [INTENT]),
-    ("hold", HOLD["push"], [("queue_push", NEXT_STREAM), QUEUE, QUEUE]),
-    ("unhold", UNHOLD, [("queue_held", NEXT_STREAM), QUEUE, QUEUE]),
-    (
-        "misplaced",
-        MISPLACED,
-        [
-            ("queue_held", set()),
-            ("queue_held", NEXT_STREAM),
-            DESTINATION,
-            ("destinations_disabled", set()),
-            ("queue_push", NEXT_STREAM),
-            ("queue_pull", NEXT_STREAM),
-        ],
-    ),
     ("page", PAGE[False], [DEAD, DELIVERY, DESTINATION]),
     ("page of one", PAGE[True], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
     ("count", COUNT, [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})]),
@@ -175,7 +160,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     (
         "found among leased",
         PAGE_OF_LEASED,
-        [*((f"queue_{lane}", {"tenant", "stream", "stage"}) for lane in ("push", "pull", "held")), *FOUND_IN],
+        [*((f"queue_{lane}", {"tenant", "stream", "stage"}) for lane in ("push", "pull")), *FOUND_IN],
     ),
     ("found by key", PAGE_BY_KEY, [KEY, *FOUND_IN]),
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT]),
@@ -262,8 +247,6 @@ def test_locks_are_taken_in_order(database: Access):
         (SETTLE, ["stream"]),
         (SETTLE_GONE, ["stream", "sequence"]),
         (RENEW, ["stream", "sequence"]),
-        (HOLD["push"], ["sequence"]),
-        (UNHOLD, ["sequence"]),
         (CLAIM["push"], ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
         (LOCK_GONE, ["stream"]),

@@ -64,7 +64,6 @@ def test_a_lock_tells_where_each_destination_stands(access: Access):
         ("apollo", "orders"): LockedDestination(orders.stream, "push", False, 3, 2, 1000),  # noqa: FBT003
         ("gemini", "device-01"): LockedDestination(device.stream, "pull", True, 0, 0, 7),  # noqa: FBT003
     }
-    assert [each.lane for each in locked.destinations.values()] == ["push", "held"]
     assert lock(access, "other", *names).destinations == {}
 
 
@@ -170,7 +169,7 @@ def test_the_lane_is_the_destinations(access: Access):
     for each in (orders, device, disabled):
         each.seal()
     lanes = [each.rows("lane", "queue") for each in (orders, device, disabled)]
-    assert lanes == [[("push",)], [("pull",)], [("held",)]]
+    assert lanes == [[("push",)], [("pull",)], [("push",)]]
 
 
 def test_a_sealed_row_shows_no_content(access: Access):

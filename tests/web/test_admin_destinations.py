@@ -223,7 +223,7 @@ def test_disabled_mail_is_held(mailer: Mailer, operator: str) -> None:
     assert mailer.order(disable, credential=operator).status == 204
     assert mailer.order(disable, credential=operator).status == 204
     mailer.send()
-    assert [row.lane for row in mailer.destination.rows()] == ["held"] * 4
+    assert [row.lane for row in mailer.destination.rows()] == ["push"] * 4
     item = listed(mailer, operator)["orders"]
     assert (item["disabledReason"], item["pending"]) == ("operator", 4)
     assert mailer.order(enable, credential=operator).status == 204

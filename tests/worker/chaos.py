@@ -24,7 +24,6 @@ from own_server import OwnServer
 from postseal.admin import deliveries, destinations
 from postseal.admin.actor import Actor
 from postseal.errors import AdminError, Unavailable
-from postseal.outbound.holding import move_mail
 from postseal.outbound.outbox import MAX_SEALED, Outbox
 from postseal.outbound.wishes import Unsealed
 from postseal.postgres.database import Database
@@ -224,7 +223,6 @@ class Chaos:
     async def _switch(self, box: Box, act: Callable[..., Awaitable[object]]) -> None:
         names = (OPERATOR, box.tenant, box.project, box.name)
         await _until_done(lambda: self.admin.transact(lambda connection: act(connection, *names), tenant=None))
-        await _until_done(lambda: move_mail(self.database, box.tenant, box.stream))
 
     async def cancel(self) -> None:
         """Somebody takes back what may wait."""

@@ -95,7 +95,6 @@ async def test_what_is_to_be_sent_is_told(access: Access, tmp_path: Path):
         owner.execute(
             "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE stream = %s", [held.stream]
         )
-        owner.execute("UPDATE queue SET lane = 'held' WHERE stream = %s", [held.stream])
         owner.execute("UPDATE destination_health SET failing_since = now() WHERE stream = %s", [box.stream])
         owner.execute("UPDATE destination_health SET settled = 1 WHERE stream = %s", [dead.stream])
         owner.execute(

@@ -375,17 +375,6 @@ async def test_a_database_that_goes_away_and_comes_back(monkeypatch: pytest.Monk
         assert len(sender.begun) == 40
 
 
-async def test_mail_that_stayed_held_is_let_go(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
-    """Whoever enabled its destination was cut off before the end: the worker mends that."""
-    monkeypatch.setattr(worker, "MEND_EVERY_S", 0.1)
-    box = make_box(access)
-    fill(access, box, 30)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE queue SET lane = 'held'")
-    async with make_worker(database, at_once()):
-        await until_async(lambda: stages(access, box) == {"delivered": 30})
-
-
 async def test_an_hour_between_the_clocks_changes_nothing(access: Access, database: Database):
     """Neither the machine's time of day nor its monotonic clock decides what is due, leased or expired.
 
@@ -406,3 +395,22 @@ async def test_an_hour_between_the_clocks_changes_nothing(access: Access, databa
             ).fetchone()
         assert rows == ((16,) if ahead_s < 0 else (20,))
     assert stages(access, box) == {"retry": 20, "fresh": 1}
+
+
+async def test_expiry_frees_room_without_a_claim(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
+    """Expired deliveries kept an offline device and a disabled destination full. A delivery in flight stays."""
+    monkeypatch.setattr(worker, "EXPIRE_EVERY_S", 0.05)
+    offline, disabled = make_box(access, "device-01", mode="pull"), make_box(access, tenant="other")
+    for box in (offline, disabled):
+        fill(access, box, 602)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE mode = 'push'")
+        owner.execute("UPDATE queue SET expires_at = now() + (sequence = 1)::int * interval '1 hour'")
+        owner.execute(
+            "UPDATE queue SET stage = 'leased', token = gen_random_uuid(), due_at = now() + interval '1 hour'"
+            " WHERE sequence = 2"
+        )
+    async with make_worker(database, at_once()):
+        await until_async(lambda: stages(access, offline, disabled) == {"expired": 1200, "fresh": 2, "leased": 2})
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT settled FROM destination_health").fetchall() == [(600,), (600,)]

@@ -181,9 +181,9 @@ async def change(
 
 
 async def disable(connection: Connection, actor: Actor, tenant: str, project: str, destination: str) -> Destination:
-    """Let nothing more of a destination be sent; its mail is held. Afterwards the caller calls `holding.move_mail`.
+    """Let nothing more of a destination be sent; its mail is held.
 
-    One that is disabled already stays as it is: whoever disabled it may have been cut off before its mail was moved.
+    One that is disabled already stays as it is.
     AdminError: no such destination.
     """
     found = await require(connection, tenant, project, destination)
@@ -193,7 +193,7 @@ async def disable(connection: Connection, actor: Actor, tenant: str, project: st
 
 
 async def enable(connection: Connection, actor: Actor, tenant: str, project: str, destination: str) -> Destination:
-    """Let a destination's mail be sent again, and end its pause. Afterwards the caller calls `holding.move_mail`.
+    """Let a destination's mail be sent again, and end its pause.
 
     One that is enabled already stays so. AdminError: no such destination, or its device is retired.
     """

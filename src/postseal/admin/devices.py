@@ -137,8 +137,8 @@ async def list_of_tenant(connection: Connection, tenant: str, part: ListPart = W
 async def retire(connection: Connection, actor: Actor, tenant: str, device: str) -> list[int]:
     """Retire a device: nothing new is taken from it, its duplicates are still answered, and it pulls no more.
 
-    Its streams are retired and its pull destinations disabled, for ever. Their streams are returned: afterwards the
-    caller calls `holding.move_mail` for each. Its credential stays valid until it expires; its id is never used
+    Its streams are retired and its pull destinations disabled, for ever. Their streams are returned.
+    Its credential stays valid until it expires; its id is never used
     again. AdminError: no such device, or it is retired.
     """
     found = await lock_quiet(connection, tenant, device)

@@ -20,7 +20,6 @@ from postseal.cli.arguments import (
 from postseal.cli.command import Session, command
 from postseal.cli.failures import confirm, fail
 from postseal.cli.output import print_json, print_record, print_table, record
-from postseal.outbound.holding import move_mail
 from postseal.outbound.probing import probe
 from postseal.postgres.database import Connection, Database, Part
 from postseal.postgres.deployment_key import read_fingerprint
@@ -290,10 +289,9 @@ def _switch(
     state: str,
 ) -> None:
     async def flow(database: Database) -> None:
-        found = await database.transact(
+        await database.transact(
             lambda connection: act(connection, session.actor, tenant, project, destination), tenant=tenant
         )
-        await move_mail(database, tenant, found.stream)
 
     session.run(Part.ADMIN, flow)
     if session.as_json:

@@ -17,7 +17,6 @@ from postseal.enrolment import Enrolled, enrol
 from postseal.envelope import ed25519
 from postseal.envelope.enrolment import prove
 from postseal.errors import AdminError, Refused, Unavailable
-from postseal.outbound.holding import move_mail
 from postseal.outcomes import Reason
 from postseal.postgres.database import Database, Part
 from postseal.private_files import write_private
@@ -140,11 +139,9 @@ def retire(session: Session, tenant: TenantName, device: DeviceName) -> None:
     """Take nothing new from a device, for ever. What is for it is held, and its id is never used again."""
 
     async def flow(database: Database) -> None:
-        pulled = await database.transact(
+        await database.transact(
             lambda connection: devices.retire(connection, session.actor, tenant, device), tenant=tenant
         )
-        for stream in pulled:
-            await move_mail(database, tenant, stream)
 
     session.run(Part.ADMIN, flow)
     if session.as_json:

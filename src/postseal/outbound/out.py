@@ -20,7 +20,6 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.errors import Unavailable
 from postseal.logs import where
-from postseal.outbound.holding import move_mail
 from postseal.outbound.means import Counts, Means
 from postseal.outbound.reports import Event
 from postseal.postgres.database import Connection
@@ -77,7 +76,6 @@ class Outs:
     """What was begun last to send; kept so that it is there until it runs."""
     _all_sent: asyncio.Event = field(default_factory=asyncio.Event)
     _renew_at_s: float = 0.0
-    _disabled: set[int] = field(default_factory=set[int])
     _recovered: set[int] = field(default_factory=set[int])
     """Destinations that changed their state with a settlement of this cycle."""
 
@@ -258,7 +256,6 @@ class Outs:
                         self._recovered.add(change.stream)
                 case "disabled":
                     self.means.reports.add(Event.DISABLED, lease.place, settle.code)
-                    self._disabled.add(change.stream)
                 case "failing":
                     self.means.reports.add(Event.FAILING, lease.place, settle.code)
 
@@ -305,8 +302,6 @@ class Outs:
 
     async def _follow_changes(self) -> None:
         """Hold the deliveries of disabled destinations, and send those of recovered ones sooner."""
-        for stream in self._disabled:
-            await move_mail(self.means.database, self.tenant, stream)
         for stream in self._recovered:
             await self._bring_forward(stream)
 

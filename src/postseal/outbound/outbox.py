@@ -175,7 +175,7 @@ class _Sealing:
             keyid,
             payload,
             signature,
-            destination.lane,
+            destination.mode,
             wish.attempt_limit or self.outbox.attempt_limit,
             wish.expires_at_ms,
             owned.project,

@@ -86,7 +86,7 @@ async def enqueue_signed(
             envelope.keyid,
             envelope.payload,
             envelope.signature,
-            destination.lane,
+            destination.mode,
             attempt_limit or outbox.attempt_limit,
             expires_at_ms,
             project,

@@ -26,14 +26,12 @@ from postseal.limits import RateLimiter
 from postseal.logs import where
 from postseal.outbound import out
 from postseal.outbound.cycle import Cycle, CycleReport
-from postseal.outbound.holding import move_mail
 from postseal.outbound.marks import Marks
 from postseal.outbound.means import Counts, Means, Pace
 from postseal.outbound.scheduler import LOOK_GAP_S, TenantScheduler, Turn
 from postseal.outbound.slots import Slots
 from postseal.outbound.targets import Targets
 from postseal.postgres.database import Database
-from postseal.postgres.lanes import misplaced
 from postseal.postgres.pending import expire, find_expired
 from postseal.postgres.turns import Due
 from postseal.senders import Sender
@@ -44,8 +42,6 @@ SLOTS_A_CYCLE = 256
 """More than two claims: one tenant, which gets half of them all, can fill every cycle."""
 AGAIN_S = 1.0
 """How long nothing is begun after the database was away."""
-MEND_EVERY_S = 60.0
-MENDED_STREAMS = 100
 EXPIRE_EVERY_S = 5.0
 EXPIRE_PAUSE_S = 0.1
 """Between batches while expired deliveries remain."""
@@ -124,7 +120,7 @@ class Worker:
         return self._slots.taken
 
     async def __aenter__(self) -> Self:
-        self._tasks = {asyncio.create_task(loop()) for loop in (self._take_turns, self._mend, self._expire)}
+        self._tasks = {asyncio.create_task(loop()) for loop in (self._take_turns, self._expire)}
         return self
 
     async def __aexit__(
@@ -267,16 +263,6 @@ class Worker:
                     with _reporting("expiry_failed"):
                         step = await database.transact(lambda c, found=found: expire(c, *found), tenant=None)
                         settled += step.changed
-
-    async def _mend(self) -> None:
-        """Move what stayed held, or in its lane, because whoever switched its destination did not come to the end."""
-        database = self._database
-        while not self._stopping.is_set():
-            await asyncio.sleep(MEND_EVERY_S * (1 - self._chance() / 2))
-            with _reporting("not_mended"):
-                for place in await database.transact(lambda c: misplaced(c, limit=MENDED_STREAMS), tenant=None):
-                    with _reporting("not_mended"):
-                        await move_mail(database, *place)
 
 
 @contextmanager

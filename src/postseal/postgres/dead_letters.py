@@ -175,7 +175,7 @@ _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), places AS MATERIALIZED (
-    SELECT d.tenant, d.stream, CASE WHEN d.disabled_at IS NULL THEN d.mode ELSE 'held' END AS lane
+    SELECT d.tenant, d.stream, d.mode AS lane
     FROM (SELECT DISTINCT tenant, stream FROM found ORDER BY stream) AS f
     CROSS JOIN LATERAL (
         SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream

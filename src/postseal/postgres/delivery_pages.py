@@ -135,7 +135,7 @@ PAGE_OF_LEASED: LiteralString = _PAGE.replace(
         SELECT w.sequence FROM queue w
         WHERE w.tenant = d.tenant AND w.stream = d.stream AND w.lane = '{lane}' AND w.stage = 'leased'
 """.replace("{lane}", lane)
-        for lane in ("push", "pull", "held")
+        for lane in ("push", "pull")
     ),
 )
 PAGE_BY_KEY: LiteralString = _PAGE.replace(

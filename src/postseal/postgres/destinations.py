@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any, Final, Literal, LiteralString
 from uuid import UUID
 
+from postseal.postgres.retries import bring_forward
 from postseal.postgres.transaction import Connection
 
 Mode = Literal["push", "pull"]
@@ -186,6 +187,7 @@ SELECT d.tenant, d.stream, d.project, d.destination, d.mode, d.url, d.max_pendin
                    ORDER BY q.due_at LIMIT 1
                )
            ) AS first
+           WHERE d.disabled_at IS NULL
        )
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
@@ -271,10 +273,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NULL
 
 
 async def disable(connection: Connection, tenant: str, stream: int, *, reason: Literal["operator", "gone"]) -> bool:
-    """Let nothing more of a destination be claimed; False if it was disabled already.
-
-    The caller then calls `lanes.hold` until it returns 0, in transactions of their own.
-    """
+    """Let nothing more of a destination be claimed; False if it was disabled already."""
     parameters = {"tenant": tenant, "stream": stream, "reason": reason}
     return (await connection.execute(DISABLE, parameters)).rowcount == 1
 
@@ -288,9 +287,12 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NOT NULL
 async def enable(connection: Connection, tenant: str, stream: int) -> bool:
     """Let mail go to a destination again; False if it was enabled already.
 
-    The caller then calls `lanes.unhold` until it returns 0, in transactions of their own.
+    The first 1,000 waiting retries become due within 20 seconds. The others follow once a push succeeds.
     """
-    return (await connection.execute(ENABLE, {"tenant": tenant, "stream": stream})).rowcount == 1
+    was_disabled = (await connection.execute(ENABLE, {"tenant": tenant, "stream": stream})).rowcount == 1
+    if was_disabled:
+        await bring_forward(connection, tenant, stream, from_s=0.0, to_s=20.0)
+    return was_disabled
 
 
 RESUME: LiteralString = """
@@ -338,7 +340,7 @@ WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
 async def retire_of_device(connection: Connection, tenant: str, device: str) -> dict[str, int]:
     """Disable all that a device pulls from, for ever; returns the streams by project.
 
-    What was disabled already keeps its time. The caller then calls `lanes.hold` as for `disable`.
+    What was disabled already keeps its time.
     """
     cursor = await connection.execute(LOCK_OF_DEVICE, {"tenant": tenant, "device": device})
     pulled: dict[str, int] = dict(await cursor.fetchall())

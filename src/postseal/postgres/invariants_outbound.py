@@ -105,7 +105,6 @@ CROSS JOIN LATERAL (
 WHERE h.settled IS DISTINCT FROM s.number + n.passed OR d.highest - h.settled IS DISTINCT FROM q.number
 """.replace("{skipped}", _SKIPPED)
 
-# Mail follows its destination, disabled or enabled, a little later: the lane may be either until then.
 QUEUE: LiteralString = """
 SELECT f.invariant, q.tenant, d.project, NULL, d.destination, q.sequence, f.detail
 FROM queue q
@@ -125,7 +124,7 @@ CROSS JOIN LATERAL (VALUES
      format('it waits for attempt %s of %s', q.attempt + 1, q.attempt_limit)),
     ('delivery_impossible', q.stage = 'leased' AND q.attempt = 0, 'it is out, and was never claimed'),
     ('delivery_impossible', q.stage NOT IN ('fresh', 'retry', 'leased'), format('stage %s', q.stage)),
-    ('delivery_impossible', q.lane NOT IN ('held', d.mode),
+    ('delivery_impossible', q.lane <> d.mode,
      format('it is in the lane %s of a destination in mode %s', q.lane, d.mode)),
     ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at, 'its expiry is not the one that was sealed'),
     ('delivery_impossible', q.stage <> 'leased' AND q.due_at > q.expires_at, 'it is due after its expiry')

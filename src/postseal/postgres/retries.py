@@ -13,10 +13,19 @@ MAX_MOVED = 1_000
 # A claim or a settlement may have the row by now: then it is left alone.
 BRING_FORWARD: LiteralString = """
 WITH found AS MATERIALIZED (
-    SELECT q.tenant, q.stream, q.sequence FROM queue q
-    WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'push' AND q.stage = 'retry'
-      AND q.due_at > clock_timestamp() + make_interval(secs => %(to_s)s)
-    ORDER BY q.due_at LIMIT %(limit)s
+    (
+        SELECT q.tenant, q.stream, q.sequence FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'push' AND q.stage = 'retry'
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+        ORDER BY q.due_at LIMIT %(limit)s
+    )
+    UNION ALL
+    (
+        SELECT q.tenant, q.stream, q.sequence FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'pull' AND q.stage = 'retry'
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+        ORDER BY q.due_at LIMIT %(limit)s
+    )
 ), mine AS MATERIALIZED (
     SELECT q.tenant, q.stream, q.sequence
     FROM found f

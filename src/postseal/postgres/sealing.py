@@ -26,7 +26,7 @@ from postseal.postgres.transaction import SET_PLANS, Connection
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-Lane = Literal["push", "pull", "held"]
+Lane = Literal["push", "pull"]
 
 
 class LockedDestination(Struct, frozen=True, gc=False):
@@ -39,11 +39,6 @@ class LockedDestination(Struct, frozen=True, gc=False):
     pending: int
     max_pending: int
     is_retired: bool = False
-
-    @property
-    def lane(self) -> Lane:
-        """Where what is sealed now has to wait."""
-        return "held" if self.disabled else self.mode
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from postseal.admin.secrets import MAX_OVERLAP_S, Schemes, ShownSecret, schemes_
 from postseal.envelope.canonical import MAX_INTEGER
 from postseal.envelope.names import ID
 from postseal.errors import Refused, StartupError, Unavailable
-from postseal.outbound.holding import move_mail
 from postseal.outbound.probing import probe
 from postseal.outcomes import Reason
 from postseal.postgres import destinations as rows
@@ -320,8 +319,7 @@ class DestinationCalls:
             operator.require_projects([project])
             return await act(connection, operator.actor, operator.tenant, project, destination)
 
-        found = await self._office.act(asked, work)
-        await move_mail(self._office.database, asked.caller.tenant, found.stream)
+        await self._office.act(asked, work)
 
     async def test(self, asked: Asked[Nothing, Nothing]) -> TestResult:
         """Send one signed request that is no delivery, and say how that went."""

@@ -7,7 +7,6 @@ from msgspec import Meta, Struct
 from postseal.admin import devices
 from postseal.admin.names import MAX_PROJECTS
 from postseal.admin.operator import Operator
-from postseal.outbound.holding import move_mail
 from postseal.outcomes import Reason
 from postseal.postgres.database import Connection
 from postseal.postgres.devices import ListedDevice
@@ -131,14 +130,13 @@ class DeviceCalls:
 
     async def retire(self, asked: Asked[Nothing, Nothing]) -> None:
         """Take nothing new from a device, for ever, and hold what is for it; its id is never used again."""
-        device, tenant = asked.path["device"], asked.caller.tenant
+        device = asked.path["device"]
 
         async def work(connection: Connection, operator: Operator) -> list[int]:
             await operator.require_device(connection, device)
             return await devices.retire(connection, operator.actor, operator.tenant, device)
 
-        for stream in await self._office.act(asked, work):
-            await move_mail(self._office.database, tenant, stream)
+        await self._office.act(asked, work)
 
 
 def _device(row: ListedDevice) -> Device:
