@@ -1,15 +1,12 @@
 """What somebody does by hand, and the slips that they make."""
 
 import json
-import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from ran import Cli
-from running import DEADLINE_S, POSTSEAL, started
 
 from fleet import add_key, as_owner, enrol
 from postseal.envelope import dsse, ed25519
@@ -99,42 +96,6 @@ def test_a_word_that_the_trail_does_not_know_is_wrong_usage(on_database: Cli, ac
         assert wrong.code == 2
         assert known in wrong.err
         assert on_database("audit", "list", device.tenant, option, known).code == 0
-
-
-def test_the_demo_in_json_is_one_document(run_folder: Path):
-    """For programs the demo prints one document: what was sent, answered and delivered; it runs twice in one home.
-
-    Without --once it stays up until it is interrupted, which is its good end.
-    """
-    demo = ("demo", "--json", "--port", "0", "--data-dir", str(run_folder / "demo-in-json"))
-    ran = subprocess.run([POSTSEAL, *demo, "--once"], capture_output=True, text=True, check=True, timeout=DEADLINE_S)
-    require_both_ways(json.loads(ran.stdout))
-    with started(*demo) as (process, out, err):
-        require_both_ways(json.loads(out.next()))
-        process.send_signal(signal.SIGINT)
-        assert process.wait(DEADLINE_S) == 0
-        assert (out.rest(), err.rest()) == ([], [])
-
-
-def require_both_ways(document: dict[str, Any]) -> None:
-    """The demo's document tells of every outcome, and of each way to a receiver."""
-    assert [step["answer"].get("outcome") for step in document["steps"][:4]] == [
-        "accepted",
-        "duplicate",
-        "gap",
-        "reordered",
-    ]
-    assert [item["sequence"] for item in document["readBack"]] == [1, 2, 3, 4]
-    pushed, pulled, tried, redriven = document["deliveries"]
-    assert [each["state"] for each in document["deliveries"]] == ["delivered"] * 4
-    assert pushed["sameKey"]["delivery"] == pushed["delivery"]
-    assert pulled["destination"] == document["device"]
-    codes = [[failed["code"] for failed in each["failedAttempts"]] for each in document["deliveries"]]
-    assert codes == [[], [], ["status_5xx"] * 2, ["connect_failed"] * 2]
-    assert [each["attempt"] for each in document["deliveries"]] == [1, 1, 3, 3]
-    assert [letter["delivery"] for letter in redriven["deadLetters"]] == [redriven["delivery"]]
-    verified = [each["verified"] for each in (pushed, tried, redriven)]
-    assert verified == ["both signatures verified"] * 3
 
 
 def test_what_waits_behind_a_hole_is_told(on_database: Cli, access: Access):

@@ -95,7 +95,6 @@ COMMANDS = {
     "restore": ["--from", "--sha256", "--despite-breaches"],
     "verify": ["--signatures"],
     "recover": ["--since", "--skip", "--dry-run"],
-    "demo": ["--once"],
     "tenant create": ["TENANT"],
     "tenant list": [],
     "project create": ["TENANT", "PROJECT"],

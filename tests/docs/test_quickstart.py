@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +29,6 @@ TYPED = (
     *("names", "address", "invite", "device", "look", "read", "enrol", "send", "again", "reorder"),
     *("port", "receiver", "push", "repeat", "fetch", "pull", "settle"),
 )
-
-TRIED = [
-    *(("1", "status_5xx"), ("2", "status_5xx"), ("3", "delivered")),
-    *(("1", "connect_failed"), ("2", "connect_failed"), ("3", "delivered")),
-]
 
 
 def environment(home: Path) -> dict[str, str]:
@@ -138,24 +134,22 @@ def test_quickstart(home: Path, said: dict[str, str]):
         assert re.search(rf"^{device} +pull +enabled +0 ", said["settle"], re.MULTILINE)
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(STARTED_S + DONE_S)
 def test_demo(home: Path):
-    """`make demo ARGS=--once` of the README: what that target runs shows both ways, and ends with exit code 0."""
+    """The demo shows both directions, ignores the user's deployment, and cleans up after Ctrl-C. CI runs `--once`."""
     assert "\n\t@$(BIN)/postseal demo $(ARGS)\n" in (tables.ROOT / "Makefile").read_text()
-    done = subprocess.run(
-        [BIN / "postseal", "demo", "--once"],
-        cwd=home,
-        env=environment(home),
-        capture_output=True,
-        text=True,
-        timeout=DONE_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert re.findall(r"-> (.*?)  +contiguous ", done.stdout) == ["accepted", "duplicate", "gap", "reordered"]
-    assert len(re.findall(r"(?:both signatures|envelope signature) verified +-> delivered\n", done.stdout)) == 4
-    assert re.findall(r"attempt (\d) .*-> (\w+)", done.stdout) == TRIED
+    variables = environment(home) | {"POSTSEAL_DATABASE_URL": "postgresql://127.0.0.1:9/production"}
+    with subprocess.Popen(
+        [BIN / "postseal", "demo"], cwd=home, env=variables, stdout=subprocess.PIPE, text=True
+    ) as demo:
+        assert demo.stdout is not None
+        output = "".join(takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
+        demo.send_signal(signal.SIGINT)
+        assert demo.wait(STARTED_S) == 0, output
+    results = " ".join(re.findall(r"-> (.*)", output))
+    assert "verified accepted duplicate gap reordered signature_invalid route_mismatch payload_invalid" in results
+    assert results.endswith("delivered status_5xx delivered dead delivered")
+    assert not list(home.iterdir())
 
 
 def test_every_block_of_the_quickstart_is_run():
