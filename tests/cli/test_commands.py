@@ -381,10 +381,7 @@ def test_migrate(on_database: Cli, access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("DROP SCHEMA postseal CASCADE")
     files = [migration.name for migration in migrations()]
-    indexes = ["payloads_by_tenant_and_expiry", "settlements_undated"]
-    later = ["credentials_renewed", "signing_keys_one_next", "queue_expiry"]
-    assert on_database("migrate", "--plan", "--json").document == {"pending": files, "indexes": indexes + later}
-    assert f"indexes.sql: builds {', '.join(indexes)}, which may take long\n" in on_database("migrate", "--plan").text
+    assert on_database("migrate", "--plan", "--json").document == {"pending": files, "indexes": []}
     assert "run `postseal migrate`" in on_database("tenant", "list").why
     assert on_database("migrate").text == "".join(f"applied {name}\n" for name in files)
     assert on_database("migrate", "--json").document == {"applied": []}

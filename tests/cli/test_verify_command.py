@@ -73,7 +73,7 @@ def test_an_older_schema_is_named_and_not_migrated(on_database: Cli, access: Acc
         owner.execute("DELETE FROM schema_migrations")
     ran = on_database("verify")
     assert (ran.code, ran.err) == (1, "")
-    assert ran.out.startswith("schema: version 1, where this release has ")
+    assert ran.out.startswith("schema: version 0, where this release has ")
 
 
 def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):

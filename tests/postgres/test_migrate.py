@@ -320,6 +320,8 @@ postseal.cli.main()
 """
     with as_owner(empty) as busy, busy.transaction():
         busy.execute(STORE, [1])
+        plan = [sys.executable, "-c", script, "migrate", "--plan"]
+        assert b"builds one_more" in subprocess.check_output(plan, env=os.environ | environment(empty))
         with subprocess.Popen([sys.executable, "-c", script, "migrate"], env=os.environ | environment(empty)) as killed:
             until(lambda: waits_for_lock(empty))
             killed.kill()
