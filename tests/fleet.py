@@ -15,6 +15,9 @@ from postseal.envelope.credential import NewToken, new_token
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.inbound.inbox import Inbound
 from postseal.postgres.access import Access
+from postseal.postgres.database import Database
+from postseal.registry.operation import Operator
+from postseal.settings import Settings
 
 PEER = "192.0.2.7"
 LIFETIME_S = 3600
@@ -227,3 +230,8 @@ def stored(access: Access, device: Device) -> Stored:
         {sequence for (sequence,) in payloads},
         [(outcome, reason) for outcome, reason in audits],
     )
+
+
+def local_operator(database: Database, tenant: str | None = "acme") -> Operator:
+    """An operator with direct access to the database."""
+    return Operator(database, Settings(), "os:ada", tenant)

@@ -24,6 +24,14 @@ _TYPES: Final = {
 _PATTERN: Final = re.compile(r"Expected `str` matching regex '\^(.*)\\\\Z'")
 
 
+def broken_rule(error: Exception, outer: str = "the body") -> str:
+    """Say which member of `outer` failed msgspec's validation and why, without repeating its value."""
+    rule, _, place = str(error).partition(" - at `$")
+    if rule.startswith(("Invalid enum value", "Object contains unknown field")):
+        rule = "nothing that is allowed there"
+    return f"{place.strip('`.') or outer}: {plain_rule(rule)}"
+
+
 def plain_rule(message: str) -> str:
     """The rule that a ValidationError of msgspec names, without the place."""
     rule = message.partition(" - at `")[0]

@@ -17,7 +17,7 @@ from postseal.broken_rules import plain_rule
 from postseal.errors import StartupError
 
 ENVIRONMENT_PREFIX = "POSTSEAL_"
-NO_SETTINGS = {"CONFIG", "DEVICE_CODE", "DEVICE_HOME", "PG_BIN", "PG_BUFFERS_MB", "URL"}
+NO_SETTINGS = {"CONFIG", "CREDENTIAL", "DEVICE_CODE", "DEVICE_HOME", "PG_BIN", "PG_BUFFERS_MB", "URL"}
 """Variables with that prefix that are something else: the settings file, what is a device's, PostgreSQL's programs and
 memory, and the address in the commands of the documentation."""
 TEST_PREFIX = "TEST_"

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from acts import do, scalar, trail
 
-from fleet import Device, as_owner, enrol, payload_of
-from postseal.admin import devices, holds, keys
+from fleet import Device, as_owner, enrol, local_operator, payload_of
+from postseal.admin import devices, keys
 from postseal.admin.actor import Actor
 from postseal.admin.removal import sentence
 from postseal.envelope import ed25519
@@ -16,6 +16,7 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.postgres.reading import list_keys
+from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.rules.keys import MAX_KEYS, ObstacleKind
 from postseal.service import running_service
 from postseal.settings import Settings
@@ -178,11 +179,11 @@ async def test_each_condition_of_a_removal(database: Database, access: Access, d
     assert await kinds(database, keyid) == [ObstacleKind.HOLES]
 
     with_hole(access, device, b"")
-    await do(database, holds.place, ADA, "acme", "case-17", reason="a claim")
+    await place_hold(local_operator(database), NewHold("case-17", reason="a claim"))
     assert await kinds(database, keyid) == [ObstacleKind.ON_HOLD]
     with pytest.raises(AdminError, match="on hold"):
         await do(database, keys.remove, ADA, "acme", keyid, **WINDOW)
-    await do(database, holds.release, ADA, "acme", "case-17", reason="settled")
+    await release_hold(local_operator(database), Release("case-17", reason="settled"))
     await do(database, keys.remove, ADA, "acme", keyid, **WINDOW)
     assert (await states(database))[keyid] == "removed"
     [removal] = [detail for _, action, detail in trail(access, "acme") if action == "key.remove"]

@@ -60,9 +60,9 @@ def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, de
     }
     assert on_database(*shown).text.splitlines()[0] == "tenant acme: 90 days (the default)"
     said = on_database("retention", "set", "acme", "--days", 30).text
-    assert said == "new payloads of tenant acme are kept 30 days\n"
+    assert said.startswith("tenant acme: 30 days\n")
     set_apollo = on_database("retention", "set", "acme", "--project", "apollo", "--days", 365, "--json")
-    assert set_apollo.document == {"tenant": "acme", "project": "apollo", "days": 365}
+    assert set_apollo.document == on_database(*shown, "--json").document
     first, header, *rows = on_database(*shown).text.splitlines()
     assert first == "tenant acme: 30 days"
     assert [header.split(), *map(str.split, rows)] == [
@@ -71,7 +71,7 @@ def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, de
         ["gemini", "30", "tenant"],
     ]
     said = on_database("retention", "set", "acme", "--project", "apollo", "--default").text
-    assert said == "new payloads of project apollo of tenant acme are kept as long as by default\n"
+    assert said.splitlines()[2].split() == ["apollo", "30", "tenant"]
     acts = [(project, detail) for action, project, detail in trail(access) if action == "retention.set"]
     assert acts == [
         (None, {"from": None, "to": 30}),
@@ -92,20 +92,20 @@ def test_retention_that_cannot_be_set(on_database: Cli, device: Device) -> None:
 def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: Access, device: Device) -> None:
     """By name and with a reason; a name is a tenant's once, and can be used again after the release."""
     place = ("hold", "place", "acme", "case-17", "--reason")
-    assert on_database(*place, "claim of 3 March").text == "payloads of tenant acme are on hold by case-17\n"
+    assert on_database(*place, "claim of 3 March").text == "hold case-17 of tenant acme placed\n"
     assert "tenant 'acme' has a hold 'case-17' already: " in on_database(*place, "again").why
     assert on_database("hold", "place", "acme", "case-18", "--reason", "x", "--json").document == {
         "tenant": "acme",
         "hold": "case-18",
     }
-    [first, second] = on_database("hold", "list", "--json").document["holds"]
+    [first, second] = on_database("hold", "list", "--json").document["items"]
     assert (first["tenant"], first["hold"], first["reason"]) == ("acme", "case-17", "claim of 3 March")
     assert first["account"].startswith("os:")
     assert first["placedAtMs"] == pytest.approx(time.time() * 1000, abs=60_000)
     assert second["hold"] == "case-18"
     assert on_database("hold", "list", "acme").text.splitlines()[1].endswith("claim of 3 March")
     shown = on_database("retention", "show", "acme").text.splitlines()
-    assert shown[1] == "on hold by case-17,case-18: nothing is deleted until that is released"
+    assert shown[1] == "nothing is deleted until these legal holds are released: case-17, case-18"
     assert on_database("retention", "show", "acme", "--json").document["holds"] == ["case-17", "case-18"]
     release = ("hold", "release", "acme", "case-17", "--reason", "settled")
     assert on_database(*release).text == "hold case-17 of tenant acme released\n"
@@ -123,9 +123,9 @@ def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: 
 def test_holds_that_cannot_be(on_database: Cli, device: Device) -> None:
     """No such tenant, a name that is no id, no reason."""
     assert "no tenant 'beta'" in on_database("hold", "place", "beta", "case", "--reason", "x").why
-    assert "cannot be a hold" in on_database("hold", "place", "acme", "Case!", "--reason", "x").why
+    assert "hold: expected 1 to 63" in on_database("hold", "place", "acme", "Case!", "--reason", "x").why
     for verb in ("place", "release"):
-        assert "the reason is one line" in on_database("hold", verb, "acme", "case", "--reason", " ").why
+        assert "reason: expected one line" in on_database("hold", verb, "acme", "case", "--reason", " ").why
     assert on_database("hold", "place", "acme", "case").code == 2
     assert "no tenant 'beta'" in on_database("hold", "list", "beta").why
 

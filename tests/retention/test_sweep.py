@@ -11,9 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fleet import ACCOUNT, Device, as_owner, enrol, stored
-from postseal.admin import holds
-from postseal.admin.actor import Actor
+from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.errors import Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.inbound.reading import ClosedRange, read_page
@@ -22,6 +20,7 @@ from postseal.postgres import payloads as sql
 from postseal.postgres.access import Access
 from postseal.postgres.payloads import Swept
 from postseal.postgres.reading import EnvelopeRow
+from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.retention import Counts, Sweeper, composed_sweep, running_sweep
 from postseal.service import Service
 from postseal.settings import Settings
@@ -133,19 +132,13 @@ async def test_a_hold_keeps_and_shows_what_has_expired(service: Service, device:
         await send(service, each, each.envelope(1))
     let_expire(access)
     for name in ("case-1", "case-2"):
-        await service.admin.transact(
-            lambda connection, name=name: holds.place(connection, Actor("os:ada"), "acme", name, reason="a claim"),
-            tenant=None,
-        )
+        await place_hold(local_operator(service.admin), NewHold(name, reason="a claim"))
     for name in ("case-1", "case-2"):
         assert (await sweep(access)).swept == (name == "case-1")
         [kept] = await read(service, device)
         assert kept.payload is not None
         assert (await read(service, other))[0].payload is None
-        await service.admin.transact(
-            lambda connection, name=name: holds.release(connection, Actor("os:ada"), "acme", name, reason="settled"),
-            tenant=None,
-        )
+        await release_hold(local_operator(service.admin), Release(name, reason="settled"))
     assert (await read(service, device))[0].payload is None
     assert (await sweep(access)).swept == 1
     assert payloads(access) == 0
@@ -156,9 +149,7 @@ async def test_a_hold_waits_for_the_batch_that_runs(service: Service, device: De
     stock(access, device, 5)
 
     async def place() -> None:
-        await service.admin.transact(
-            lambda connection: holds.place(connection, Actor("os:ada"), "acme", "case", reason="a claim"), tenant=None
-        )
+        await place_hold(local_operator(service.admin), NewHold("case", reason="a claim"))
 
     async with under_way(access) as batch:
         placing = asyncio.create_task(place())

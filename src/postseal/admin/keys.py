@@ -14,10 +14,11 @@ from postseal.admin.removal import require_no_obstacles
 from postseal.envelope import ed25519
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import devices, key_uses, keys, retention, signing_keys
+from postseal.postgres import devices, key_uses, keys, signing_keys
 from postseal.postgres.keys import RegisteredKey
 from postseal.postgres.page import WHOLE, ListPart
 from postseal.postgres.transaction import Connection
+from postseal.registry import retention
 from postseal.rules.keys import MAX_KEYS, KeyState, Obstacle, Use, free_at, may_become, obstacles_of_device_key
 
 

@@ -18,9 +18,10 @@ from postseal.admin.removal import require_no_obstacles
 from postseal.envelope import ed25519
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import keysets, retention, signing_keys
+from postseal.postgres import keysets, signing_keys
 from postseal.postgres.signing_keys import RegisteredSigningKey
 from postseal.postgres.transaction import Connection
+from postseal.registry import retention
 from postseal.rules.keys import (
     MAX_KEYS,
     KeyState,

@@ -38,11 +38,16 @@ class Session:
     @property
     def actor(self) -> Actor:
         """Whoever runs the command, as the operating system knows them."""
+        return Actor(self.account)
+
+    @property
+    def account(self) -> str:
+        """The operating system user, as named in the audit log."""
         uid = os.geteuid()
         try:
-            return Actor(f"os:{pwd.getpwuid(uid).pw_name}")
+            return f"os:{pwd.getpwuid(uid).pw_name}"
         except KeyError:
-            return Actor(f"os:{uid}")
+            return f"os:{uid}"
 
     @contextmanager
     def access(self, *, migrates: bool = True) -> Generator[Access]:

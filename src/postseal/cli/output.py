@@ -28,7 +28,7 @@ def print_json(document: Record) -> None:
 def print_table(rows: Sequence[Record], columns: Iterable[str]) -> None:
     """Print one line a row, below the names of the columns, which are members of each row."""
     names = list(columns)
-    lines = [[_header(name) for name in names], *([text(row[name]) for name in names] for row in rows)]
+    lines = [[_header(name) for name in names], *([_cell(name, row.get(name)) for name in names] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(names))]
     for line in lines:
         _print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
@@ -38,7 +38,7 @@ def print_record(document: Record) -> None:
     """Print one line a member."""
     width = max(len(_header(name)) for name in document)
     for name, value in document.items():
-        _print(f"{_header(name).ljust(width)}  {text(value)}")
+        _print(f"{_header(name).ljust(width)}  {_cell(name, value)}")
 
 
 def age(seconds: int) -> str:
@@ -72,6 +72,11 @@ def _json(value: object) -> object:
             return str(value)
         case _:
             raise TypeError(f"{type(value).__name__} has no form in JSON")
+
+
+def _cell(name: str, value: object) -> str:
+    is_time = name.endswith("Ms") and isinstance(value, int)
+    return text(datetime.fromtimestamp(cast("int", value) // 1000, UTC) if is_time else value)
 
 
 def _header(name: str) -> str:

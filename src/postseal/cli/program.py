@@ -4,11 +4,13 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Annotated
 
 from typer import Option, Typer
 
 from postseal.cli import ON_DEVICE
+from postseal.registry import OPERATION_MODULES
 
 VERBS = {
     "serve": "Run the service until it is stopped.",
@@ -80,8 +82,16 @@ def _device() -> Typer:
 
 
 def _commands(name: str) -> Typer:
+    """Load a group's hand-written commands, if it has any, and those of its operations."""
     _import_structlog()
-    return import_module(f"postseal.cli.{name.replace('-', '_')}").app
+    module = f"postseal.cli.{name.replace('-', '_')}"
+    app: Typer = import_module(module).app if find_spec(module) else Typer()
+    if not any(name in groups for groups in OPERATION_MODULES.values()):
+        return app
+    group = Typer()
+    import_module("postseal.cli.operations").add_operations(group, name)
+    group.registered_commands += app.registered_commands
+    return group
 
 
 def _import_structlog() -> None:

@@ -17,6 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from postseal.broken_rules import broken_rule
 from postseal.door import BYTES_A_PERMIT, CALL_PERMITS, Door, require_role
 from postseal.errors import Refused
 from postseal.identity.verified import Role, VerifiedIdentity
@@ -27,7 +28,7 @@ from postseal.web.body import HeldBytes, receive_body
 from postseal.web.documents import Nothing, json_response
 from postseal.web.head import read_head
 from postseal.web.peer import TrustedProxies
-from postseal.web.query import broken_rule, read_path, read_query
+from postseal.web.query import read_path, read_query
 from postseal.web.refusals import CALLER
 
 JSON: Final = "application/json"
@@ -133,7 +134,7 @@ class Reception:
     ) -> Call:
         """A GET that answers one document."""
         answers = {200: (Content(JSON, answer),)}
-        return self._call("GET", path, work, json_response, roles, query, _no_body, answers=answers, reasons=reasons)
+        return self.call("GET", path, work, json_response, roles, query, _no_body, answers=answers, reasons=reasons)
 
     def change(
         self,
@@ -148,7 +149,7 @@ class Reception:
         is_signed: bool = False,
     ) -> Call:
         """A POST of one document, answered with another."""
-        return self._call(
+        return self.call(
             "POST",
             path,
             work,
@@ -177,7 +178,7 @@ class Reception:
         is_signed: bool = False,
     ) -> Call:
         """A POST of a document that has one of several forms, of at most `cap_bytes`; the work chooses the status."""
-        return self._call(
+        return self.call(
             "POST",
             path,
             work,
@@ -204,7 +205,7 @@ class Reception:
     ) -> Call:
         """A POST without a body, answered with a document that says how it went."""
         answers = {200: (Content(JSON, answer),)}
-        return self._call("POST", path, work, json_response, roles, Nothing, _no_body, answers=answers, reasons=reasons)
+        return self.call("POST", path, work, json_response, roles, Nothing, _no_body, answers=answers, reasons=reasons)
 
     def order(
         self,
@@ -219,9 +220,9 @@ class Reception:
         def done(_nothing: None) -> Response:
             return Response(status_code=204, headers={"cache-control": "no-store"})
 
-        return self._call("POST", path, work, done, roles, Nothing, _no_body, answers={204: ()}, reasons=reasons)
+        return self.call("POST", path, work, done, roles, Nothing, _no_body, answers={204: ()}, reasons=reasons)
 
-    def _call(
+    def call(
         self,
         method: str,
         path: str,
@@ -238,7 +239,7 @@ class Reception:
         reasons: tuple[Reason, ...],
         is_signed: bool = False,
     ) -> Call:
-        """Where it takes nothing no body is read, and `decode` gets none."""
+        """Build a route. Without `takes`, no body is read and `decode` gets empty bytes."""
 
         async def endpoint(request: Request) -> Response:
             async with self._ask(

@@ -3,7 +3,7 @@
 Their types and docstrings are what /openapi.json says of them.
 """
 
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -17,11 +17,11 @@ from postseal.inbound.reading import Page
 from postseal.outbound.wishes import LATEST_MS
 from postseal.postgres.reading import EnvelopeRow, KeyRow
 from postseal.postgres.streams import Stream
+from postseal.registry.fields import EPOCH, milliseconds
 
 SCHEMAS: Final = "#/components/schemas/"
 """Where /openapi.json keeps the schemas of documents, each under its type's name."""
 
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 MAX_RANGES_IN_LISTS: Final = 100
 MAX_RANGES_OF_A_PAGE: Final = 2000
@@ -200,11 +200,6 @@ def of_enrolled(enrolled: Enrolled) -> EnrolledDevice:
 
 TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 """Milliseconds since 1970."""
-
-
-def milliseconds(at: datetime) -> int:
-    """Milliseconds since 1970."""
-    return int(at.timestamp() * 1000)
 
 
 def time_of(at_ms: int | UnsetType) -> datetime | None:

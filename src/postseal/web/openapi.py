@@ -97,8 +97,14 @@ def _path_parameters(path: str) -> Iterator[Json]:
 
 
 def _parameters(known: type[Struct], place: str) -> Iterator[Json]:
-    schema = msgspec.json.schema(known)["$defs"][known.__name__]
+    definitions = msgspec.json.schema(known)["$defs"]
+    schema = definitions[known.__name__]
     for name, rule in schema["properties"].items():
+        if rule.get("default", ...) is None:  # A parameter can be absent, but not null.
+            del rule["default"]
+            rule.update(next(choice for choice in rule.pop("anyOf") if choice != {"type": "null"}))
+        if "$ref" in rule:
+            rule.update(definitions[rule.pop("$ref").rpartition("/")[2]])
         yield {"name": name, "in": place, "required": name in schema["required"], "schema": rule}
 
 

@@ -11,27 +11,23 @@ import msgspec
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from postseal.broken_rules import plain_rule
+from postseal.broken_rules import broken_rule
 from postseal.envelope.canonical import MAX_INTEGER
 from postseal.envelope.names import ID, IDEMPOTENCY_KEY, KEYID
 from postseal.errors import Refused
 from postseal.outcomes import Reason
+from postseal.registry.fields import Id, Keyid, Uuid
 
 Q = TypeVar("Q", bound=Struct)
 
 MAX_ID_CHARACTERS: Final = 63
 
-# In Python `$` also matches before a last newline, and `\Z` does not. The OpenAPI description says `$` (`openapi.py`).
-Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z", max_length=MAX_ID_CHARACTERS)]
 IdOrEmpty = Annotated[str, Meta(pattern=rf"^({ID.pattern})?\Z", max_length=MAX_ID_CHARACTERS)]
-Keyid = Annotated[str, Meta(pattern=rf"^{KEYID.pattern}\Z", max_length=43)]
 KeyidOrEmpty = Annotated[str, Meta(pattern=rf"^({KEYID.pattern})?\Z", max_length=43)]
-Uuid = Annotated[str, Meta(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\Z", max_length=36)]
 UuidOrEmpty = Annotated[str, Meta(pattern=r"^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?\Z", max_length=36)]
 IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
 Word = Annotated[str, Meta(pattern=r"^[a-z_]*\Z", max_length=40)]
 Sequence = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
-Limit = Annotated[int, Meta(ge=1, le=1000)]
 
 IN_PATHS: Final[dict[str, Any]] = {
     "project": Id,
@@ -44,9 +40,6 @@ IN_PATHS: Final[dict[str, Any]] = {
     "hold": Id,
 }
 """The type of each parameter that stands in a path."""
-
-_NOT_TOLD = ("Invalid enum value", "Object contains unknown field")
-"""Beginnings of msgspec's messages that would repeat what was sent."""
 
 
 def read_path(request: Request) -> dict[str, str]:
@@ -74,13 +67,16 @@ def read_headers(request: Request, headers: type[Q]) -> Q:
 def read_query(request: Request, query: type[Q]) -> Q:
     """The parameters of the query that a call knows. Refused `request_invalid`."""
     given = _given(query, request.query_params.getlist)
+    if "" in given.values():  # An empty filter or cursor is the same as none.
+        optional = {field.encode_name for field in msgspec.structs.fields(query) if field.default is None}
+        given = {name: value for name, value in given.items() if value or name not in optional}
     try:
         read = msgspec.convert(given, query, strict=False)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error)) from None
     for name, attribute in zip(query.__struct_encode_fields__, query.__struct_fields__, strict=True):
-        # msgspec takes 1.0 and 1e0 for whole numbers too.
-        if isinstance(getattr(read, attribute), int) and not given.get(name, "0").isdecimal():
+        # msgspec takes 1.0 and 1e0 for whole numbers too, and "null" for None.
+        if type(getattr(read, attribute)) in (int, type(None)) and not given.get(name, "0").isdecimal():
             raise Refused(Reason.REQUEST_INVALID, f"{name}: expected a whole number")
     return read
 
@@ -95,11 +91,3 @@ def _given(known: type[Struct], values_of: Callable[[str], list[str]]) -> dict[s
         if values:
             given[name] = values[0]
     return given
-
-
-def broken_rule(error: msgspec.ValidationError, outer: str = "the body") -> str:
-    """Which member of `outer` breaks which rule, without anything that was sent."""
-    rule, _, place = str(error).partition(" - at `$")
-    if rule.startswith(_NOT_TOLD):
-        rule = "nothing that is allowed there"
-    return f"{place.strip('`.') or outer}: {plain_rule(rule)}"

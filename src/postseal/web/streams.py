@@ -10,12 +10,13 @@ from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.inbound.reading import Page, read_keys, read_page, read_stream, read_streams
 from postseal.inbound.waiting import Place, Waiting
 from postseal.postgres.database import Database
+from postseal.registry.fields import Limit
 from postseal.web import documents
 from postseal.web.calls import Asked, Call, Reception
 from postseal.web.documents import EnvelopePage, Nothing, ProducerKeyList, StreamList, StreamStanding
 from postseal.web.head import read_head
 from postseal.web.peer import TrustedProxies
-from postseal.web.query import IdOrEmpty, Limit, Sequence
+from postseal.web.query import IdOrEmpty, Sequence
 
 STREAMS = "/v1/projects/{project}/streams"
 READERS = (Role.DEVICE, Role.CONSUMER)

@@ -18,6 +18,7 @@ from postseal.web.envelopes import EnvelopeCalls
 from postseal.web.health import HealthCalls
 from postseal.web.keys import KeyCalls
 from postseal.web.metrics import MetricsCalls
+from postseal.web.operations import operation_calls
 from postseal.web.peer import TrustedProxies
 from postseal.web.published import PublishedCalls
 from postseal.web.pulls import PullCalls
@@ -71,6 +72,7 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
         *pulls.calls(reception),
         *renewals.calls(reception),
         *KeyCalls(service.delivery, Keysets(service.delivery, service.outbox.keys)).calls(reception),
+        *operation_calls(service, reception),
         *admin.calls(office, Outbound(settings, service.delivery, service.sender)),
         *health.calls(),
         *MetricsCalls(service.metrics, service.sampler).calls(),

@@ -10,10 +10,11 @@ from postseal.envelope.canonical import MAX_INTEGER
 from postseal.outcomes import Reason
 from postseal.postgres.audit import AuditEvent, AuditFilter, AuditPage
 from postseal.postgres.database import Connection
+from postseal.registry.fields import Limit
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, TimeMs, milliseconds, time_of
-from postseal.web.query import IdOrEmpty, Limit, Word
+from postseal.web.query import IdOrEmpty, Word
 
 AUDIT = f"{ADMIN}/audit"
 

@@ -13,10 +13,11 @@ from postseal.identity.verified import Role
 from postseal.outcomes import Reason
 from postseal.postgres.credentials import ListedCredential
 from postseal.postgres.database import Connection
+from postseal.registry.fields import Limit
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office, page_of
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, milliseconds
-from postseal.web.query import Id, Limit, UuidOrEmpty
+from postseal.web.query import Id, UuidOrEmpty
 
 CREDENTIALS = f"{ADMIN}/credentials"
 

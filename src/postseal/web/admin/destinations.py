@@ -22,6 +22,7 @@ from postseal.outcomes import Reason
 from postseal.postgres import destinations as rows
 from postseal.postgres.database import Connection, Database
 from postseal.postgres.deployment_key import read_fingerprint
+from postseal.registry.fields import Limit
 from postseal.senders import Scheme, Sender
 from postseal.senders.addresses import MAX_URL_CHARACTERS
 from postseal.senders.secrets import DeploymentKey
@@ -29,7 +30,7 @@ from postseal.settings import Settings
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office, given
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, milliseconds
-from postseal.web.query import Id, IdOrEmpty, Limit
+from postseal.web.query import Id, IdOrEmpty
 from postseal.worker_service import deployment_key
 
 DESTINATIONS = f"{ADMIN}/projects/{{project}}/destinations"

@@ -10,10 +10,11 @@ from postseal.admin.operator import Operator
 from postseal.outcomes import Reason
 from postseal.postgres.database import Connection
 from postseal.postgres.devices import ListedDevice
+from postseal.registry.fields import Limit
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office, page_of
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, milliseconds
-from postseal.web.query import Id, IdOrEmpty, Limit
+from postseal.web.query import Id, IdOrEmpty
 
 DEVICES = f"{ADMIN}/devices"
 

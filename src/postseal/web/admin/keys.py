@@ -11,10 +11,11 @@ from postseal.envelope import base64url
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.postgres.database import Connection
+from postseal.registry.fields import Limit
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office, page_of
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, milliseconds
-from postseal.web.query import Id, IdOrEmpty, KeyidOrEmpty, Limit
+from postseal.web.query import Id, IdOrEmpty, KeyidOrEmpty
 
 KEYS = f"{ADMIN}/keys"
 MAX_OVERLAP_S = 365 * 86_400

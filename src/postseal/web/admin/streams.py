@@ -11,10 +11,11 @@ from postseal.envelope.canonical import MAX_INTEGER
 from postseal.outcomes import Reason
 from postseal.postgres.database import Connection
 from postseal.postgres.streams import Stream
+from postseal.registry.fields import Limit
 from postseal.web.admin.office import ADMIN, DEFAULT_PAGE_ITEMS, OPERATORS, Office
 from postseal.web.calls import Asked, Call
 from postseal.web.documents import Nothing, StreamList, StreamStanding, of_stream, of_streams
-from postseal.web.query import IdOrEmpty, Limit
+from postseal.web.query import IdOrEmpty
 
 STREAMS = f"{ADMIN}/projects/{{project}}/streams"
 

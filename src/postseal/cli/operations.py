@@ -1,0 +1,318 @@
+"""Builds commands from operations, and runs them on the database or on a remote service."""
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from inspect import Parameter, Signature
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
+
+import msgspec
+from msgspec import inspect
+from typer import Argument, BadParameter, Option, Typer
+
+from postseal.cli.command import Session, command
+from postseal.cli.failures import confirm, fail
+from postseal.cli.output import print_json, print_record, print_table
+from postseal.ending import run_until_asked
+from postseal.postgres.access import Access
+from postseal.postgres.database import Database, Part
+from postseal.registry.fields import Field, Request
+from postseal.registry.operation import Document, Operation, Operator, Table, View, load_operations
+
+AnyOperation = Operation[Any, Any]
+Runner = Callable[[AnyOperation, Request], Any]
+
+TENANT: Final = Field(
+    "tenant", "tenant", str, inspect.StrType(), is_required=False, default=None, description="The tenant."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The command-line syntax of one operation. Its parameters are named like the request's fields."""
+
+    operation: AnyOperation
+    arguments: dict[str, Field]
+    options: dict[str, Field]
+    flags: dict[str, str]
+    """Flags that are not fields, with their help texts."""
+    required: set[str]
+
+    @classmethod
+    def of(cls, operation: AnyOperation) -> "Usage":
+        """Parse `operation.command`."""
+        by_metavar = {_metavar(field): field for field in (TENANT, *operation.fields.values())}
+        usage = cls(operation, {}, {}, {}, set())
+        for word in operation.command.split()[2:]:
+            if word.startswith("--"):
+                name = _flag_name(word)
+                usage.flags[name] = operation.description
+            else:
+                field = by_metavar[word.strip("[]")]
+                name = field.name
+                usage.arguments[name] = field
+            if not word.startswith("["):
+                usage.required.add(name)
+        for name, field in operation.fields.items():
+            if name in usage.arguments or (name in ("after", "limit") and not operation.paged):
+                continue
+            usage.options[name] = field
+            if field.null_option:
+                usage.flags[_flag_name(field.null_option)] = f"Remove the value set with {_option(field)}."
+            elif field.is_required:
+                usage.required.add(name)
+        return usage
+
+    def accepts(self, given: dict[str, Any]) -> bool:
+        """Whether `given` has all required parameters and none of another operation."""
+        return self.required <= given.keys() <= {*self.arguments, *self.options, *self.flags}
+
+    def __str__(self) -> str:
+        options = (
+            _option(field) if name in self.required else f"[{_option(field)}]" for name, field in self.options.items()
+        )
+        return " ".join([self.operation.command, *options])
+
+
+def add_operations(app: Typer, group: str) -> None:
+    """Add the commands of a group's operations to `app`."""
+    commands: dict[str, list[Usage]] = {}
+    for operation in load_operations(group):
+        commands.setdefault(operation.command.split()[1], []).append(Usage.of(operation))
+    for name, usages in commands.items():
+        command(app, name, takes_keyid=any("keyid" in usage.arguments for usage in usages))(_callback(usages))
+
+
+def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
+    def callback(
+        session: Session,
+        *,
+        service_url: str | None = None,
+        credential_file: Path | None = None,
+        yes: bool = False,
+        **parameters: Any,
+    ) -> None:
+        given = {name: value for name, value in parameters.items() if value not in (None, []) and value is not False}
+        usage = next((usage for usage in usages if usage.accepts(given)), None)
+        if usage is None:
+            raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
+        operation = usage.operation
+        request = _request(operation, given)
+        tenant = None if "tenant" in operation.fields else given.get("tenant")
+        arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
+        run = _runner(session, operation, tenant, service_url, credential_file)
+
+        # Text output and questions can also use the options.
+        inputs = {"tenant": tenant} | _document(request)
+        if yes or _is_confirmed(operation, request, inputs, run):
+            result = _document(run(operation, request))
+        else:
+            result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
+
+        if session.as_json:
+            print_json(arguments | result)
+        elif operation.show:
+            _print(_render(operation.show, inputs | result))
+        else:
+            _print(Table(result["items"], _columns(operation)) if "items" in result else arguments | result)
+        if not session.as_json and result.get("next") is not None and "before" not in operation.fields:
+            _print(f"continue with --after {result['next']}")
+        if operation.failure and (message := operation.failure(inputs | result)):
+            fail(message)
+
+    callback.__doc__ = "\n\n".join(
+        [
+            usages[0].operation.description,
+            *(f"{each.operation.command}: {each.operation.description}" for each in usages[1:]),
+        ]
+    )
+    session = Parameter("session", Parameter.POSITIONAL_ONLY)
+    callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
+    return callback
+
+
+def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
+    """Declare the arguments and options of all usages to Typer. Defaults are left to the request type."""
+
+    def declare(name: str, kind: Any, info: Any) -> Parameter:
+        default = Parameter.empty if all(name in usage.required for usage in usages) else None
+        return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
+
+    for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
+        kind, attributes = _typer_type(field)
+        yield declare(name, kind, Argument(**attributes))
+    options = {name: field for usage in usages for name, field in usage.options.items()}
+    for name, field in options.items():
+        kind, attributes = _typer_type(field)
+        yield declare(name, kind, Option(_option(field), **attributes))
+    for name, text in {name: text for usage in usages for name, text in usage.flags.items()}.items():
+        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", help=text))
+    if any(usage.operation.confirm for usage in usages):
+        yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
+    if any(usage.operation.paths for usage in usages):
+        names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
+        yield declare("service_url", str, Option(*names, metavar="URL", help="Use this service, not the database."))
+        text = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
+        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=text))
+
+
+def _typer_type(field: Field) -> tuple[Any, dict[str, Any]]:
+    """Return a field's type and the attributes of its Argument or Option."""
+    has_default = not field.is_required and field.default and not field.parse
+    plain = {"help": field.description + (f" Default: {field.default}." if has_default else ""), "show_default": False}
+    named = plain | {"metavar": _metavar(field)}
+    literal: Any = Literal
+    match None if field.parse else field.type:
+        case inspect.BoolType():
+            return bool, plain
+        case inspect.IntType(ge=lowest, le=highest):
+            return int, named | {"min": lowest, "max": highest}
+        case inspect.LiteralType(values=values):
+            return literal[values], plain
+        case inspect.EnumType(cls=enum):
+            return enum, plain
+        case inspect.ListType():
+            return list[str], named | {"help": f"{field.description} Repeat the option for each."}
+        case _:
+            return str, named
+
+
+def _metavar(field: Field) -> str:
+    return field.metavar or field.name.upper()
+
+
+def _option(field: Field) -> str:
+    return field.option or "--" + field.name.removesuffix("_ms").replace("_", "-")
+
+
+def _flag_name(flag: str) -> str:
+    return flag.removeprefix("--").replace("-", "_")
+
+
+def _request(operation: AnyOperation, given: dict[str, Any]) -> Request:
+    values: dict[str, Any] = {}
+    for name, field in operation.fields.items():
+        if field.null_option:
+            if (name in given) == (_flag_name(field.null_option) in given):
+                raise BadParameter(f"use either {_option(field)} or {field.null_option}")
+            values[name] = None
+        if name in given:
+            try:
+                values[name] = field.parse(given[name]) if field.parse else given[name]
+            except ValueError as error:
+                raise BadParameter(str(error), param_hint=_option(field)) from None
+    try:
+        return operation.validate(operation.request_type(**values))
+    except ValueError as error:
+        raise BadParameter(str(error)) from None
+
+
+def _runner(
+    session: Session, operation: AnyOperation, tenant: str | None, url: str | None, credential_file: Path | None
+) -> Runner:
+    """Choose between the database and a remote service."""
+    if url is None:
+        if credential_file is not None:
+            raise BadParameter("--credential-file requires --service-url")
+        return lambda operation, request: _run_locally(session, tenant, operation, request)
+    if not operation.paths:
+        fail(f"`{operation.command}` needs direct access to the database: run it without --url")
+
+    from postseal.cli.remote import RemoteService  # noqa: PLC0415 - local commands start faster without an HTTP client
+
+    service = RemoteService(url, credential_file, tenant)
+
+    def run(operation: AnyOperation, request: Request) -> Any:
+        pager = Pager(operation, request)
+        while pager.request is not None:
+            pager.add(service.run(operation, pager.request))
+        return pager.result
+
+    return run
+
+
+def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
+    async def run(access: Access) -> Any:
+        async with AsyncExitStack() as stack:
+
+            def connect(part: Part) -> Awaitable[Database]:
+                pool = Database(access.of(part), prepare=session.settings.prepared_statements, size=1)
+                return stack.enter_async_context(pool)
+
+            delivery = await connect(Part.DELIVERY) if operation.sends else None
+            operator = Operator(
+                await connect(Part.ADMIN), session.settings, session.account, tenant, delivery_database=delivery
+            )
+            pager = Pager(operation, request)
+            while pager.request is not None:
+                pager.add(await operation(operator, pager.request))
+            return pager.result
+
+    with session.access() as access:
+        access.check()
+        return run_until_asked(run(access))
+
+
+class Pager:
+    """Joins the pages of a list, to its end or to `--limit`. Any other result is complete after one request."""
+
+    def __init__(self, operation: AnyOperation, request: Any) -> None:
+        self._limit: int | None = request.limit if operation.paged else None
+        limit = operation.fields.get("limit")
+        if limit and not operation.paged and isinstance(limit.type, inspect.IntType):
+            request = msgspec.structs.replace(request, limit=limit.type.le)
+        self.request: Any = request
+        """The next request, or None when the result is complete."""
+        self.result: Any = None
+
+    def add(self, page: Any) -> None:
+        """Take the response to `request`."""
+        is_backward = hasattr(self.request, "before") and self.request.after is None
+        if self.result is not None:
+            page.items = page.items + self.result.items if is_backward else self.result.items + page.items
+        self.result = page
+        if getattr(page, "next", None) is None or len(page.items) == self._limit:
+            self.request = None
+            return
+        limit = self.request.limit if self._limit is None else self._limit - len(page.items)
+        self.request = msgspec.structs.replace(
+            self.request, limit=limit, **{"before" if is_backward else "after": page.next}
+        )
+
+
+def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> bool:
+    """Ask the operation's question, and end the command on a no. Return False if there is nothing to change."""
+    if preview := operation.preview:
+        shared = {name: getattr(request, name) for name in preview.fields.keys() & operation.fields.keys()}
+        inputs = inputs | _document(run(preview, preview.request_type(**shared)))
+        if inputs.get("count") == 0:
+            return False  # Rows that arrive after the count must not be changed without asking.
+    if operation.confirm:
+        confirm(str(_render(operation.confirm, inputs)))
+    return True
+
+
+def _document(value: msgspec.Struct | None) -> Document:
+    return msgspec.json.decode(msgspec.json.encode(value)) or {}
+
+
+def _columns(operation: AnyOperation) -> Sequence[str]:
+    return operation.columns or get_args(get_type_hints(operation.result_type)["items"])[0].__struct_encode_fields__
+
+
+def _render(template: str | Callable[[Document], View], document: Document) -> View:
+    return template.format_map(document) if isinstance(template, str) else template(document)
+
+
+def _print(view: View) -> None:
+    match view:
+        case str():
+            print(view, flush=True)
+        case dict():
+            print_record(view)
+        case Table():
+            print_table(view.rows, view.columns)
+        case list():
+            for part in view:
+                _print(part)

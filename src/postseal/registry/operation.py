@@ -1,0 +1,374 @@
+"""Administrative operations, each defined once for the HTTP API and the command line.
+
+    @operation("POST", "/v1/admin/holds", command="hold place TENANT HOLD", status=201)
+    async def place_hold(operator: Operator, request: NewHold) -> PlacedHold: ...
+
+Calling an operation validates the request, starts a transaction, authorises the operator and runs the function.
+Projects that the request names in `project` or `projects` must be the operator's. A request that names none needs an
+operator of all the tenant's projects, unless the operation declares `checks_projects`.
+"""
+
+import json
+import re
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+from importlib import import_module
+from inspect import getdoc
+from typing import Any, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
+from uuid import UUID
+
+import msgspec
+from msgspec import Struct
+
+from postseal.broken_rules import broken_rule
+from postseal.correlation import new_correlation_id
+from postseal.errors import AdminError, Refused
+from postseal.outcomes import Reason
+from postseal.postgres.database import Connection, Database
+from postseal.registry import OPERATION_MODULES
+from postseal.registry.fields import Field, Request, fields_of, from_milliseconds, milliseconds
+from postseal.settings import Settings
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Row = TypeVar("Row", bound=Struct)
+In = TypeVar("In", bound=Request)
+Out = TypeVar("Out", bound=Struct | None)
+
+TENANT_HEADER: Final = "Postseal-Tenant"
+"""Names the tenant that an HTTP client intends to act on, so that a mixed-up credential changes nothing."""
+
+INSERT_EVENT: LiteralString = """
+INSERT INTO audit_events (tenant, project, account, device, action, outcome, detail, correlation_id)
+VALUES (%s, %s, %s, %s, %s, 'done', %s::jsonb, %s)
+"""
+INSERT_PLATFORM_EVENT: LiteralString = """
+INSERT INTO platform_audit_events (account, action, detail, correlation_id) VALUES (%s, %s, %s::jsonb, %s)
+"""
+
+
+async def record_event(
+    connection: Connection,
+    *,
+    tenant: str | None,
+    account: str,
+    action: str,
+    detail: Mapping[str, Any],
+    project: str | None = None,
+    device: str | None = None,
+    correlation_id: UUID | None = None,
+) -> None:
+    """Write an audit event to a tenant's log, or without a tenant to the platform's.
+
+    `account` and `device` say who acted. `detail` must not contain secrets.
+    """
+    event = (action, json.dumps(detail), correlation_id or UUID(bytes=new_correlation_id()))
+    if tenant is None:
+        await connection.execute(INSERT_PLATFORM_EVENT, (account, *event))
+    else:
+        await connection.execute(INSERT_EVENT, (tenant, project, account, device, *event))
+
+
+class Operator:
+    """Who runs an operation, what they may access, and the transaction that they are in.
+
+    Over HTTP, `tenant` and `projects` come from the credential. A local operator has direct access to the database:
+    `projects` is None, and `tenant` is None for commands that cover all tenants.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        settings: Settings,
+        account: str,
+        tenant: str | None = None,
+        projects: Collection[str] | None = None,
+        *,
+        delivery_database: Database | None = None,
+        sender: Any = None,
+    ) -> None:
+        self.database = database
+        self.settings = settings
+        self.account = account
+        self.tenant_filter = tenant
+        self.projects = None if projects is None else frozenset(projects)
+        self.delivery_database = delivery_database
+        """The pool of the delivery role, for operations that declare `sends`."""
+        self.sender = sender
+        """The service's shared push sender. A command has none."""
+        self.events_written = 0
+        self._connection: Connection | None = None
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the operator has direct access to the database, not a credential."""
+        return self.projects is None
+
+    @property
+    def tenant(self) -> str:
+        """The tenant. Operations that can cover all tenants use `tenant_filter`."""
+        if self.tenant_filter is None:
+            raise AdminError(Reason.REQUEST_INVALID, "this operation needs a tenant")
+        return self.tenant_filter
+
+    @property
+    def connection(self) -> Connection:
+        """The connection of the current transaction."""
+        if self._connection is None:
+            raise RuntimeError("no transaction is open: use Operator.transact")
+        return self._connection
+
+    def for_tenant(self, tenant: str) -> "Operator":
+        """Narrow an operator of all tenants to one, in the same transaction."""
+        if self.tenant_filter not in (None, tenant):
+            raise _not_found()
+        narrowed = copy(self)
+        narrowed.tenant_filter = tenant
+        return narrowed
+
+    async def transact(
+        self, step: Callable[Concatenate["Operator", P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Run `step(operator, ...)` in the current transaction, or else in a new one. Raises Unavailable."""
+        if self._connection is not None:
+            return await step(self, *args, **kwargs)
+
+        async def work(connection: Connection) -> T:
+            operator = copy(self)
+            operator._connection = connection  # noqa: SLF001 - a copy of self
+            return await step(operator, *args, **kwargs)
+
+        work.__qualname__ = step.__qualname__  # The pool counts repeated failures by this name.
+        return await self.database.transact(work, tenant=self.tenant_filter)
+
+    async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
+        """Run a statement and return its row count.
+
+        The named parameters are the request's fields (`since_ms` also as the timestamp `since`), `values`, `tenant`
+        and `allowed_projects`. The last two are NULL if the operator is not restricted.
+        """
+        return (await self.connection.execute(query, self._parameters(request, values))).rowcount
+
+    async def fetch(
+        self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
+    ) -> list[Row]:
+        """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`."""
+        cursor = await self.connection.execute(query, self._parameters(request, values))
+        columns = [column.name for column in cursor.description or ()]
+        names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
+        return [row_type(**dict(zip(names, map(_from_sql, row), strict=True))) for row in await cursor.fetchall()]
+
+    def _parameters(self, request: Request | None, values: dict[str, Any]) -> dict[str, Any]:
+        fields = {} if request is None else msgspec.structs.asdict(request)
+        times = {name[:-3]: from_milliseconds(value) for name, value in fields.items() if name.endswith("_ms")}
+        allowed = None if self.projects is None else sorted(self.projects)
+        return fields | times | values | {"tenant": self.tenant_filter, "allowed_projects": allowed}
+
+    async def audit(self, action: str, /, project: str | None = None, **detail: Any) -> None:
+        """Write an audit event in the current transaction. `detail` must not contain secrets."""
+        tenant, account = self.tenant_filter, self.account
+        await record_event(
+            self.connection, tenant=tenant, project=project, account=account, action=action, detail=detail
+        )
+        self.events_written += 1
+
+    async def covers_tenant(self) -> bool:
+        """Whether the operator has every project of the tenant."""
+        return self.is_local or not await self.execute(
+            "SELECT 1 FROM projects WHERE tenant = %(tenant)s AND project <> ALL(%(allowed_projects)s) LIMIT 1"
+        )
+
+    def require_any(self, projects: Collection[str]) -> None:
+        """Authorise reading an object that belongs to `projects`. Raises `not_found` if the operator has none."""
+        if self.projects is not None and self.projects.isdisjoint(projects):
+            raise _not_found()
+
+    def require_all(self, projects: Collection[str]) -> None:
+        """Authorise changing such an object. Also raises `role_forbidden` if the operator has only some."""
+        self.require_any(projects)
+        if self.projects is not None and not self.projects.issuperset(projects):
+            raise _forbidden()
+
+
+Document = dict[str, Any]
+"""A command's arguments and its result, by their JSON names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """Rows for people to read."""
+
+    rows: Sequence[Document]
+    columns: Sequence[str]
+
+
+View = str | Document | Table | list["View"]
+"""Output for people: a line, a record, a table, or several of these."""
+
+
+@dataclass(frozen=True)
+class Operation(Generic[In, Out]):
+    """The definition of an operation. `await definition(operator, request)` runs it."""
+
+    function: Callable[[Operator, In], Awaitable[Out]]
+    method: Literal["GET", "POST"]
+    """GET reads and POST writes."""
+    paths: tuple[str, ...]
+    """Fields that no path names form the query or the body. Without a path, only local operators are allowed."""
+    status: int = 200
+    """The HTTP status of a success. It is 204 if the function returns None."""
+    errors: Sequence[Reason] = ()
+    """Reasons that the function raises, for the OpenAPI document."""
+
+    checks_projects: bool = False
+    """The function restricts itself to the operator's projects, by `allowed_projects` or `require_all`."""
+    atomic: bool = True
+    """If False, the function opens its own transactions with `Operator.transact`."""
+    may_do_nothing: bool = False
+    """Otherwise an atomic POST that wrote no audit event is rolled back as a bug."""
+    sends: bool = False
+    """The function needs `Operator.delivery_database`."""
+
+    command: str = ""
+    """The usage, such as `credential revoke TENANT ID` or `hold list [TENANT]`. All other fields become options.
+
+    Operations can share a command if their arguments or a flag tell them apart: `credential revoke TENANT --all`.
+    """
+    show: str | Callable[[Document], View] | None = None
+    """A format string or a function for the text output. The default is a table of `items`, or else a record."""
+    columns: Sequence[str] = ()
+    """The columns of the default table, if not all."""
+    paged: bool = False
+    """The command has `--after` and `--limit`. Otherwise it follows `next` to the end of the list."""
+    confirm: str | Callable[[Document], str] | None = None
+    """The question that the command asks unless it gets `--yes`."""
+    preview: "Operation[Any, Any] | None" = None
+    """A read whose result the question can use. If that has a `count` of 0, the command changes nothing."""
+    failure: Callable[[Document], str | None] | None = None
+    """Returns an error message if the result should make the command fail."""
+
+    @property
+    def description(self) -> str:
+        """The function's docstring."""
+        return getdoc(self.function) or ""
+
+    @property
+    def request_type(self) -> type[In]:
+        """The type of the function's second parameter."""
+        return self.function.__annotations__[self.function.__code__.co_varnames[1]]
+
+    @property
+    def result_type(self) -> type[Struct] | None:
+        """The function's return type."""
+        return self.function.__annotations__["return"]
+
+    @cached_property
+    def fields(self) -> dict[str, Field]:
+        """The request's fields, by name."""
+        return fields_of(self.request_type)
+
+    @cached_property
+    def path_fields(self) -> set[str]:
+        """The fields that any of the paths names."""
+        return {name for path in self.paths for name in path_parameters(path)}
+
+    def validate(self, request: In) -> In:
+        """Check the constraints of all fields. Raises `request_invalid`, which never repeats a value."""
+        try:
+            request = msgspec.json.decode(msgspec.json.encode(request), type=self.request_type)
+        except msgspec.ValidationError as error:
+            raise AdminError(Reason.REQUEST_INVALID, broken_rule(error)) from None
+        for field in self.fields.values():
+            if field.check and (value := getattr(request, field.name)) is not None:
+                try:
+                    field.check(value)
+                except ValueError as error:
+                    raise AdminError(Reason.REQUEST_INVALID, f"{field.json_name}: {error}") from None
+        return request
+
+    async def __call__(self, operator: Operator, request: In) -> Out:
+        """Validate, authorise and run. Raises AdminError, Refused and Unavailable."""
+        request = self.validate(request)
+        if not self.atomic:
+            await operator.transact(self._authorise, request)
+            return await self.function(operator, request)
+
+        async def run(operator: Operator) -> Out:
+            await self._authorise(operator, request)
+            before = operator.events_written
+            result = await self.function(operator, request)
+            if self.method == "POST" and not self.may_do_nothing and operator.events_written == before:
+                raise RuntimeError(f"{self.function.__name__} wrote no audit event")
+            return result
+
+        run.__qualname__ = self.function.__qualname__
+        return await operator.transact(run)
+
+    async def _authorise(self, operator: Operator, request: In) -> None:
+        named: set[str] = set(getattr(request, "projects", None) or ())
+        if project := getattr(request, "project", None):
+            named.add(project)
+
+        if operator.projects is not None:
+            if not self.paths:
+                raise Refused(Reason.ROLE_FORBIDDEN, "this operation needs direct access to the database")
+            if not named <= operator.projects:
+                raise _not_found()
+            if not (named or self.checks_projects or await operator.covers_tenant()):
+                raise _forbidden()
+        elif operator.tenant_filter is not None and not await operator.execute(
+            "SELECT 1 FROM tenants WHERE tenant = %(tenant)s"
+        ):
+            raise AdminError(Reason.NOT_FOUND, f"there is no tenant {operator.tenant!r}: see `postseal tenant list`")
+
+        if named:
+            cursor = await operator.connection.execute(
+                "SELECT project FROM projects WHERE tenant = %s AND project = ANY(%s)", (operator.tenant, list(named))
+            )
+            if missing := named - {project for (project,) in await cursor.fetchall()}:
+                raise AdminError(
+                    Reason.NOT_FOUND,
+                    f"tenant {operator.tenant!r} has no project {min(missing)!r}: see `postseal project list`",
+                )
+
+
+def operation(
+    method: Literal["GET", "POST"], *paths: str, **attributes: Any
+) -> Callable[[Callable[[Operator, In], Awaitable[Out]]], Operation[In, Out]]:
+    """Turn a function into an `Operation` with these attributes. Its module must be listed in OPERATION_MODULES."""
+    return lambda function: Operation(function, method, paths, **attributes)
+
+
+def load_operations(group: str | None = None) -> list[Operation[Any, Any]]:
+    """Import and return the operations of a command group, or all operations."""
+    found: list[Operation[Any, Any]] = []
+    for module, groups in OPERATION_MODULES.items():
+        if group is None or group in groups:
+            members = vars(import_module(module)).values()
+            found += [each for each in members if type(each) is Operation and each.function.__module__ == module]
+    return [each for each in found if group is None or each.command.startswith(f"{group} ")]
+
+
+def path_parameters(path: str) -> list[str]:
+    """Return the names in braces."""
+    return re.findall(r"\{(\w+)\}", path)
+
+
+def _from_sql(value: object) -> object:
+    if isinstance(value, datetime):
+        return milliseconds(value)
+    return str(value) if isinstance(value, UUID) else value
+
+
+def _not_found() -> AdminError:
+    return AdminError(Reason.NOT_FOUND, "not found in the projects of this credential")
+
+
+def _forbidden() -> Refused:
+    return Refused(
+        Reason.ROLE_FORBIDDEN,
+        "the credential lacks some of the projects that this changes: use one that has all of them",
+    )
