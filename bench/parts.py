@@ -27,7 +27,7 @@ from postseal.postgres.ingest import LockedStream, LookupNames, OpenGroup, Strea
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor
 from postseal.verdicts import Receipt
-from postseal.web import answers
+from postseal.web import responses
 
 ENVELOPES = 2_000
 REPEATS = 7
@@ -66,7 +66,7 @@ def steps(device: Device) -> dict[str, float]:
         "verify (Ed25519)": each_us(lambda each: ed25519.verify(public_key, each.signed_bytes, each.signature), opened),
         "correlation id": each_us(lambda _: new_correlation_id(), bodies),
         "judge": each_us(lambda several: judged(several, group), [arrivals[:256]] * 4) / 256,
-        "answer": each_us(answers.of_batch, [receipts[:100]] * 10) / 100,
+        "answer": each_us(responses.from_batch, [receipts[:100]] * 10) / 100,
     }
 
 

@@ -16,14 +16,14 @@ from postseal.settings import Settings
 from until import until
 
 PROGRAM = """
-import sys, msgspec, structlog
+import sys, msgspec
 from postseal.settings import Settings
-from postseal.web import port, processes
-processes.MEMORY_FOLDER = sys.argv[2]
+from postseal.web import server
+server.MEMORY_FOLDER = sys.argv[2]
 settings = msgspec.json.decode(sys.argv[1], type=Settings)
-listener = port.bind("127.0.0.1", 0)
+listener = server.bind("127.0.0.1", 0)
 number = listener.getsockname()[1]
-processes.Family(settings, listener, 2, structlog.get_logger()).run(lambda: print(number, flush=True))
+server.Supervisor(settings, listener, 2).run(lambda: print(number, flush=True))
 """
 ENDED_S = 30.0
 

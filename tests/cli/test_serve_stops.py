@@ -20,7 +20,7 @@ from own_server import own_server
 from postseal.ending import ENDED_AT_ONCE
 from postseal.postgres.access import Access
 from postseal.settings import Settings
-from postseal.web import process
+from postseal.web.server import SHUTDOWN_S, shutdown_timeout_s
 from sender import ENVELOPE, require_each_once, sending
 from until import until, waits_for_lock
 
@@ -138,7 +138,7 @@ def test_a_signal_ends_a_family_that_waits_to_restart_a_child(access: Access) ->
     with serving(access, 2) as (service, _, _, err):
         children = children_of(service)
         os.kill(children[0], signal.SIGKILL)
-        err.until("is started again")
+        err.until("exited, restarting")
         service.send_signal(signal.SIGTERM)
         assert service.wait(DEADLINE_S) == 0
         assert not lives(children[1])
@@ -165,7 +165,7 @@ def test_a_child_that_cannot_start_is_told_in_one_line(access: Access) -> None:
         lines = err.rest()
     assert len(lines) == 3
     assert all(line.startswith("postseal: cannot read ") for line in lines[:2])
-    assert lines[2] == "postseal: a process of the service could not start: see the lines before\n"
+    assert lines[2] == "postseal: A server process failed to start. See the errors above.\n"
 
 
 def test_children_finish_when_their_parent_was_killed(access: Access) -> None:
@@ -195,7 +195,7 @@ def test_a_killed_child_is_replaced_under_load(access: Access) -> None:
             for _ in range(2):
                 victim = children_of(service)[0]
                 os.kill(victim, signal.SIGKILL)
-                assert '"status": -9' in err.until("is started again")
+                assert '"status": -9' in err.until("exited, restarting")
                 until(lambda: len(children_of(service)) == 2)
             time.sleep(LOAD_S)
         service.send_signal(signal.SIGTERM)
@@ -205,8 +205,8 @@ def test_a_killed_child_is_replaced_under_load(access: Access) -> None:
 
 def test_only_a_worker_gets_its_grace() -> None:
     """The end is cut after END_S; with a worker, as long after that as its pushes may take to end."""
-    assert process.end_s(Settings(worker=False, stop_grace_s=7)) == process.END_S
-    assert process.end_s(Settings(stop_grace_s=7)) == process.END_S + 7
+    assert shutdown_timeout_s(Settings(worker=False, stop_grace_s=7)) == SHUTDOWN_S
+    assert shutdown_timeout_s(Settings(stop_grace_s=7)) == SHUTDOWN_S + 7
 
 
 @pytest.mark.soak
@@ -221,10 +221,10 @@ def test_a_database_that_answers_nothing_does_not_hold_up_the_end() -> None:
                 time.sleep(WATCHED_S)
                 begun_s = time.monotonic()
                 service.send_signal(signal.SIGTERM)
-                code = service.wait(process.END_S + DEADLINE_S)
+                code = service.wait(SHUTDOWN_S + DEADLINE_S)
                 took_s = time.monotonic() - begun_s
                 envelope.join()
             print(f"exit code {code} after {took_s:.1f} s")
-            assert took_s < process.END_S + 2
+            assert took_s < SHUTDOWN_S + 2
             assert code in (0, ENDED_AT_ONCE)
             assert "Traceback" not in "".join(err.rest())

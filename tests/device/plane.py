@@ -29,8 +29,7 @@ from postseal.postgres.transaction import Connection
 from postseal.service import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.web.port import bind
-from postseal.web.server import listening
+from postseal.web.server import bind, listening
 
 T = TypeVar("T")
 Opened = Callable[..., Device]

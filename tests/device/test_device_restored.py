@@ -14,7 +14,7 @@ from fleet import as_owner
 from postseal.device import Device, DeviceError, Received, outbox
 from postseal.errors import Unreachable
 from postseal.postgres.access import Access
-from postseal.web.port import bind
+from postseal.web.server import bind
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
 

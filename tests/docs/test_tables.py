@@ -5,7 +5,7 @@ import tables
 from postseal.outcomes import Outcome, Reason
 from postseal.postgres.invariants import Invariant
 from postseal.verdicts import Receipt, Refusal
-from postseal.web import answers
+from postseal.web import responses
 
 VERIFYING = list(tables.rows((tables.DOCS / "verifying.md").read_text()))
 SETTINGS = (tables.DOCS / "settings.md").read_text()
@@ -27,9 +27,9 @@ def test_statuses():
     """The tables give the HTTP status that the service gives."""
     correlation_id = bytes(16)
     given = {
-        outcome.value: answers.of_verdict(Receipt(outcome, bytes(32), 1, 1, 1, correlation_id)).status
+        outcome.value: responses.from_verdict(Receipt(outcome, bytes(32), 1, 1, 1, correlation_id)).status
         for outcome in Outcome
-    } | {reason.value: answers.of_verdict(Refusal(reason, correlation_id)).status for reason in Reason}
+    } | {reason.value: responses.from_verdict(Refusal(reason, correlation_id)).status for reason in Reason}
     assert {row[0]: int(row[1]) for row in REASONS} == given
 
 

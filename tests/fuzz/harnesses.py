@@ -28,8 +28,7 @@ from postseal.limits import peer_key
 from postseal.outcomes import Reason
 from postseal.web import enrolments
 from postseal.web.calls import decode_body
-from postseal.web.head import read_head
-from postseal.web.peer import NOBODY, TrustedProxies
+from postseal.web.request import UNKNOWN_PEER, TrustedProxies, read_head
 
 T = TypeVar("T")
 
@@ -150,7 +149,7 @@ def peer(raw: bytes) -> None:
     found = PROXIES.peer(socket_peer, forwarded)
     assert peer_key(found)
     assert PROXIES.peer(socket_peer, [b",".join(forwarded)]) == found
-    if found == (socket_peer or NOBODY):
+    if found == (socket_peer or UNKNOWN_PEER):
         return
     assert socket_peer in OUR_SOCKETS, "a stranger was believed"
     address = ipaddress.ip_address(found)

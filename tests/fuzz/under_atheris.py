@@ -16,8 +16,7 @@ INSTRUMENTED = [
     "postseal.identity.codes",
     "postseal.web.calls",
     "postseal.web.enrolments",
-    "postseal.web.head",
-    "postseal.web.peer",
+    "postseal.web.request",
 ]
 
 if __name__ == "__main__":

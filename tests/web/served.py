@@ -13,8 +13,7 @@ from fleet import Device, as_owner, enrol
 from postseal.postgres.access import Access
 from postseal.service import running_service
 from postseal.settings import Settings
-from postseal.web.port import bind
-from postseal.web.server import listening
+from postseal.web.server import bind, listening
 
 STARTED_S = 30.0
 

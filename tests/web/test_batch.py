@@ -13,7 +13,7 @@ from fleet import Device, as_owner, enrol
 from postseal.envelope import dsse
 from postseal.postgres.access import Access
 from postseal.settings import Settings
-from postseal.web.connection import MAX_HEAD_BYTES
+from postseal.web.guard import MAX_HEAD_BYTES
 from until import until
 
 BURST = 200

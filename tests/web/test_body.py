@@ -14,7 +14,7 @@ from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, r
 from fleet import enrol
 from postseal.postgres.access import Access
 from postseal.settings import Settings
-from postseal.web.body import HeldBytes
+from postseal.web.request import HeldBytes
 from until import until
 
 DEADLINE_S = 0.5
@@ -121,6 +121,7 @@ def test_a_body_longer_than_declared_is_no_second_success(site: Site) -> None:
     with site.client() as client:
         client.send(post(device.token.reveal(), body + b"extra", content_length=str(len(body))))
         assert client.answer().status == 201
+        assert client.answer().reason == "request_invalid"
         assert client.is_closed()
     with site.client() as client:
         client.send(post(device.token.reveal(), body, content_length=str(len(body) - 1)))

@@ -14,8 +14,8 @@ from wire import ENVELOPE, Client, get, post, request
 
 from fleet import as_owner, enrol
 from postseal.settings import Settings
-from postseal.web import answers, connection
-from postseal.web.connection import MAX_HEAD_BYTES, MAX_HEADERS, MAX_PIPELINED
+from postseal.web import guard, responses
+from postseal.web.guard import MAX_HEAD_BYTES, MAX_HEADERS
 
 DEADLINE_S = 0.5
 
@@ -72,7 +72,7 @@ def test_a_body_that_nobody_reads_is_cut_off(site: Site) -> None:
 
 def test_an_idle_connection_is_closed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """A connection over which nothing was ever sent does not stay."""
-    monkeypatch.setattr(connection, "IDLE_S", 0.1)
+    monkeypatch.setattr(guard, "IDLE_S", 0.1)
     with site.client() as client:
         assert client.is_closed()
 
@@ -87,14 +87,14 @@ def test_a_connection_is_kept_between_requests(site: Site) -> None:
 
 def test_too_many_connections_are_told_so(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the bound a connection is answered 503 and closed, not reset; the others are served on."""
-    sent, of_refusal = threading.Event(), answers.of_refusal
+    sent, from_refusal = threading.Event(), responses.from_refusal
 
-    def once_sent(*args: Any, **changes: Any) -> answers.Answer:
+    def once_sent(*args: Any, **changes: Any) -> responses.Response:
         assert sent.wait(DEADLINE_S + 5)
-        return of_refusal(*args, **changes)
+        return from_refusal(*args, **changes)
 
-    monkeypatch.setattr(answers, "of_refusal", once_sent)
-    monkeypatch.setattr(connection, "EVICTABLE_S", 600.0)
+    monkeypatch.setattr(responses, "from_refusal", once_sent)
+    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as first, small.client() as second:
         assert (first.ask(get("/healthz")).status, second.ask(get("/healthz")).status) == (200, 200)
         with small.client() as third:
@@ -173,6 +173,10 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         HEAD.replace(b"HTTP/1.1", b"HTTP/1.0") + b"host: y\r\ncontent-length: 2\r\n\r\n{}",
         HEAD.replace(b"host: x\r\n", b"") + b"content-length: 2\r\n\r\n{}",
         HEAD + b"host: x\r\ncontent-length: 2\r\n\r\n{}",
+        HEAD + b"transfer-encoding:\r\ncontent-length: 2\r\n\r\n{}",
+        HEAD + b"transfer-encoding:\r\n\r\n",
+        HEAD + b"content-length : 2\r\n\r\n{}",
+        b"GET /healthz\n\r\n" + get("/healthz"),
         b"GET /healthz HTTP/9.9\r\n\r\n",
         b"GET /health\xffz HTTP/1.1\r\n\r\n",
         b"GET /health\0z HTTP/1.1\r\n\r\n",
@@ -230,32 +234,29 @@ def test_pipelined_requests_are_answered_in_order(site: Site) -> None:
         assert client.answer().status == 200
 
 
-def test_garbage_behind_a_request_is_not_its_answer(site: Site) -> None:
-    """The request before it gets its own answer, and then the connection ends."""
-    device = enrol(site.access, "garbage")
+@pytest.mark.parametrize("garbage", [bytes(4), CHUNKED + b"\r\nzz\r\n"])
+def test_invalid_pipelined_request_is_rejected_after_the_earlier_response(site: Site, garbage: bytes) -> None:
+    device = enrol(site.access, f"garbage-{len(garbage)}")
     with site.client() as client:
-        client.send(post(device.token.reveal(), device.envelope(1)) + b"\0\0\0\0")
-        answer = client.answer()
-        assert (answer.status, answer.headers["connection"]) == (201, "close")
+        assert client.ask(post(device.token.reveal(), device.envelope(1)) + garbage + get("/healthz")).status == 201
+        assert client.answer().reason == "request_invalid"
         assert client.is_closed()
 
 
-def test_broken_chunks_behind_a_request_are_not_its_answer(site: Site) -> None:
-    """Where a later request breaks in its body, no answer can be mistaken for that to the earlier one."""
-    device = enrol(site.access, "broken-behind")
+def test_pipelined_input_is_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "MAX_PIPELINED_BYTES", 1000)
     with site.client() as client:
-        client.send(post(device.token.reveal(), device.envelope(1)) + CHUNKED + b"\r\nzz\r\n")
+        assert client.ask(get("/healthz") * 100).headers["connection"] == "close"
         assert client.is_closed()
-    assert site.ask(post(device.token.reveal(), device.envelope(2))).status == 201
 
 
-def test_pipelines_are_short(site: Site) -> None:
-    """Thousands of requests in one packet do not become thousands of waiting requests."""
-    with site.client() as client:
-        client.send(get("/healthz") * (MAX_PIPELINED + 10))
-        for _ in range(MAX_PIPELINED + 1):
-            assert client.answer().status == 200
-        assert client.is_closed()
+@pytest.mark.parametrize("raw", [get("/"), post(None, get("/")), CHUNKED + b"\r\n4;x=y\r\n\r\n\r\n\r\n0\r\n\r\n"])
+def test_request_boundary_does_not_depend_on_read_size(raw: bytes) -> None:
+    framing, stream = guard._Framing(), raw + get("/next")
+    for size in range(1, len(stream) + 1):
+        assert sum(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == len(raw)
+        assert framing.is_complete
+        framing.reset()
 
 
 def test_the_rest_of_a_refused_request_is_no_request(site: Site) -> None:
@@ -289,29 +290,29 @@ def test_nothing_is_said_about_the_server(site: Site) -> None:
 
 def test_who_does_not_read_is_cut_off_beyond_a_number(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Unread answers fill no memory: the client that waits longest is cut off, and the others get all of theirs."""
-    monkeypatch.setattr(connection, "MAX_UNREAD", 2)
-    unread, add = queue.Queue[str](), connection.Unread.add
+    monkeypatch.setattr(guard, "MAX_UNREAD", 2)
+    unread, add = queue.Queue[str](), guard.Guard.add_unread
 
-    def note(self: connection.Unread, one: connection.BoundedHttp, peer: str) -> None:
-        add(self, one, peer)
-        unread.put(peer)
+    def note(self: guard.Guard, one: guard.Connection) -> None:
+        add(self, one)
+        unread.put(one.peer)
 
-    monkeypatch.setattr(connection.Unread, "add", note)
+    monkeypatch.setattr(guard.Guard, "add_unread", note)
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(site.port, buffer_bytes=4096)) for _ in range(3)]
         for client in clients:
-            client.send(get("/openapi.json") * MAX_PIPELINED)
+            client.send(get("/openapi.json") * 64)
             assert unread.get(timeout=DEADLINE_S * 20) == "127.0.0.1"
         first, *others = clients
         for client in others:
-            assert {client.answer().status for _ in range(MAX_PIPELINED)} == {200}
+            assert {client.answer().status for _ in range(64)} == {200}
         with pytest.raises((EOFError, ConnectionResetError)):
             collections.deque(iter(first.answer, None), maxlen=0)
 
 
 def test_idle_connections_make_room_for_new_ones(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stranger's idle connections turned away all other clients, and the health check too."""
-    monkeypatch.setattr(connection, "EVICTABLE_S", 0.0)
+    monkeypatch.setattr(guard, "EVICTABLE_S", 0.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as oldest, small.client() as other:
         assert other.ask(get("/healthz")).status == 200
         assert small.ask(get("/healthz")).status == 200

@@ -26,12 +26,12 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres.access import Access
 from postseal.sampler import Sampler
 from postseal.settings import Settings
-from postseal.web import metrics, refusals
+from postseal.web import metrics, responses
 from until import until
 
 Series = dict[str, float]
 
-LINES_A_SECOND = 2
+LOG_LINES_PER_S = 2
 """So few that fifty refusals are too many for them however slow the machine is."""
 
 
@@ -291,7 +291,7 @@ def test_each_refusal_is_told(fresh: Site) -> None:
 
 def test_a_flood_of_refusals_does_not_flood_the_log(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of one reason so many lines are told a second, then how many were not; another reason is told all the same."""
-    monkeypatch.setattr(refusals, "LINES_A_SECOND", LINES_A_SECOND)
+    monkeypatch.setattr(responses, "LOG_LINES_PER_S", LOG_LINES_PER_S)
     began_s = time.monotonic()
     with capture_logs() as events:
         with fresh.client() as client:
@@ -303,8 +303,8 @@ def test_a_flood_of_refusals_does_not_flood_the_log(fresh: Site, monkeypatch: py
     assert statuses == [404] * 50
     assert counted == 50
     told = [event["event"] for event in events if event.get("reason") == "not_found"]
-    assert told.count("refused") <= LINES_A_SECOND * seconds_begun
-    assert "refused, not told one by one" in told
+    assert told.count("refused") <= LOG_LINES_PER_S * seconds_begun
+    assert "refusal log lines suppressed" in told
     assert [event["event"] for event in events if event.get("reason") == "unauthenticated"] == ["refused"]
 
 

@@ -9,7 +9,7 @@ from wire import post
 from postseal.errors import StartupError
 from postseal.postgres.access import Access
 from postseal.settings import Settings
-from postseal.web.peer import NOBODY, TrustedProxies
+from postseal.web.request import UNKNOWN_PEER, TrustedProxies
 
 PROXIES = ("10.0.0.0/8", "fd00::/8", "127.0.0.1/32")
 
@@ -38,7 +38,7 @@ PROXIES = ("10.0.0.0/8", "fd00::/8", "127.0.0.1/32")
         ("fd00::1", [b"203.0.113.5"], "203.0.113.5"),
         ("203.0.113.9", [b"203.0.113.5"], "203.0.113.9"),
         ("203.0.113.9", [b"10.1.1.1"], "203.0.113.9"),
-        (None, [b"203.0.113.5"], NOBODY),
+        (None, [b"203.0.113.5"], UNKNOWN_PEER),
     ],
 )
 def test_the_rightmost_hop_that_is_no_proxy(socket_peer: str | None, forwarded: list[bytes], peer: str) -> None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import http.client
-import socket
 import threading
 from collections.abc import Sequence
 
@@ -22,9 +21,7 @@ from postseal.postgres.reading import read_contiguous
 from postseal.postgres.transaction import Connection
 from postseal.service import running_service
 from postseal.settings import Settings
-from postseal.web.dealing import Channel
-from postseal.web.port import address_of, bind
-from postseal.web.server import listening, serve
+from postseal.web.server import address_of, bind, serve
 from until import until, waits_for_lock
 
 PATIENCE_S = 20.0
@@ -111,29 +108,6 @@ def test_what_is_in_flight_at_the_end_is_answered(access: Access, monkeypatch: p
         for thread in [*threads, release]:
             thread.join()
     assert sorted(status for status, _ in answers) == [200, 201]
-
-
-def test_what_was_dealt_before_the_end_is_answered(access: Access) -> None:
-    """A request that lies in a channel when the end comes is taken out, read and answered."""
-    answers: list[bytes] = []
-
-    async def run() -> None:
-        ours, theirs = socket.socketpair()
-        with (
-            ours,
-            socket.create_server(("127.0.0.1", 0)) as listener,
-            socket.create_connection(listener.getsockname(), PATIENCE_S) as client,
-        ):
-            async with running_service(Settings(), access) as service, listening(service, Channel(theirs)):
-                client.sendall(get("/healthz"))
-                with listener.accept()[0] as accepted:
-                    socket.send_fds(ours, [b"."], [accepted.fileno()])
-            while part := client.recv(4096):
-                answers.append(part)
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(run())
-    assert b"".join(answers).startswith(b"HTTP/1.1 200")
 
 
 def test_without_a_database_everything_is_unavailable_and_comes_back(access: Access) -> None:

@@ -1,10 +1,7 @@
 """What a stop does to each connection: answered, closed, or cut at the grace's end; and the bounds of a process."""
 
-import asyncio
 import resource
-import socket
 import threading
-from typing import Any
 
 import pytest
 from served import running_site
@@ -16,7 +13,6 @@ from postseal.outbound import out
 from postseal.postgres.access import Access
 from postseal.settings import Settings
 from postseal.web import server
-from postseal.web.lingering import LingeringTransport
 from postseal.worker_service import worker_files
 
 REQUESTS = 30
@@ -25,7 +21,7 @@ HOLD_S = 0.3
 
 def test_a_process_ends_before_docker_kills_it() -> None:
     """After 10 s, with whatever it has in flight: requests and pushes have their graces beside each other."""
-    assert server.GRACE_S + server.CUT_S < 10
+    assert server.GRACE_S + server.CANCEL_S < 10
     assert Settings().stop_grace_s + out.CUT_S + out.HAND_BACK_S < 10
 
 
@@ -86,35 +82,11 @@ def test_the_last_groups_are_committed(access: Access) -> None:
     assert stored(access, device).payloads == set(range(1, REQUESTS + 1))
 
 
-def test_what_is_written_while_a_connection_closes_is_ignored() -> None:
-    """An answer that comes late, in the middle of a request, finds our side closed."""
-    faults: list[dict[str, Any]] = []
-
-    async def write_late() -> bytes:
-        loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _loop, context: faults.append(context))
-        ours, theirs = socket.socketpair()
-        with theirs:
-            inner, _ = await loop.connect_accepted_socket(asyncio.Protocol, ours)
-            transport = LingeringTransport(inner, loop, is_mid_request=lambda: True)
-            transport.write(b"answer")
-            transport.close()
-            transport.write(b"late")
-            await asyncio.sleep(0)
-            transport.lost()
-            inner.close()
-            await asyncio.sleep(0)
-            return theirs.recv(100)
-
-    assert asyncio.run(write_late()) == b"answer"
-    assert faults == []
-
-
 def test_a_process_may_open_as_many_files_as_it_needs() -> None:
     """The soft limit rises to what it and its worker need, within the hard one; it is never lowered."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = server.files(Settings())
-    assert wanted == server.files(Settings(worker=False)) + worker_files(Settings())
+    wanted = server.files_needed(Settings())
+    assert wanted == server.files_needed(Settings(worker=False)) + worker_files(Settings())
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, before[1]))
         allow_open_files(wanted)

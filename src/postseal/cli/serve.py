@@ -1,14 +1,6 @@
-"""`postseal serve`: run the service until it is stopped.
-
-1. take the port, so that one that is taken is told before anything is started
-2. reach the database: an embedded one is started or joined and brought up to date, any other must be so already
-3. check roles, schema and durability
-4. run the service, its worker and its sweep, and listen, here or in several processes
-5. on SIGTERM or SIGINT: answer what has come in, then release the database
-"""
+"""`postseal serve`: run the service until SIGTERM or SIGINT."""
 
 from contextlib import ExitStack
-from importlib import import_module
 from typing import Annotated
 
 import msgspec
@@ -23,12 +15,11 @@ from postseal.postgres.connections import connections_a_process
 from postseal.postgres.home import home_of
 from postseal.postgres.postmaster import MAX_CONNECTIONS
 from postseal.settings import MAX_PORT, Settings
-from postseal.web.port import address_of, bind
-from postseal.web.processes import Family
+from postseal.web.server import Supervisor, address_of, bind, run
 
 MAX_PROCESSES = 64
 SPARE_CONNECTIONS = 20
-"""For commands beside the service, and what PostgreSQL keeps for its superuser."""
+"""Database connections reserved for other commands and the superuser."""
 
 app = Typer()
 
@@ -60,8 +51,9 @@ def serve(
     folder = home_of(settings)
     log.info("starting", data_folder=str(folder), embedded=settings.database_url is None, processes=processes)
 
-    with ExitStack() as held:
-        listener = held.enter_context(bind(settings.host, settings.port))
+    with ExitStack() as stack:
+        # Bind first, so that a port conflict is reported before the database starts.
+        listener = stack.enter_context(bind(settings.host, settings.port))
         url = address_of(listener)
 
         def announce() -> None:
@@ -70,20 +62,19 @@ def serve(
             else:
                 echo(f"postseal listens on {url}")
 
-        access = held.enter_context(session.access())
+        access = stack.enter_context(session.access())
         access.check()
         if processes == 1:
-            # A parent that only deals connections does without a third of the memory.
-            import_module("postseal.web.process").run(settings, access, listener, ready=announce)
+            run(settings, access, listener, announce)
         else:
-            Family(settings, listener, processes, log).run(announce)
+            Supervisor(settings, listener, processes).run(announce)
     log.info("stopped")
 
 
 def _require_connections(settings: Settings, processes: int) -> None:
-    """Raise StartupError if the processes could want more connections than the embedded database takes.
+    """Raise StartupError if the processes could exceed the embedded database's connection limit.
 
-    Another database's number says little: a pooler may stand before it.
+    An external database is not checked, because it may be behind a connection pooler.
     """
     most = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
     if settings.database_url is None and processes > most:

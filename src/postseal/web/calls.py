@@ -24,12 +24,9 @@ from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.postgres.database import Database
 from postseal.request_signatures import verify
-from postseal.web.body import HeldBytes, receive_body
 from postseal.web.documents import Nothing, json_response
-from postseal.web.head import read_head
-from postseal.web.peer import TrustedProxies
 from postseal.web.query import read_path, read_query
-from postseal.web.refusals import CALLER
+from postseal.web.request import CALLER, HeldBytes, TrustedProxies, read_head, receive_body
 
 JSON: Final = "application/json"
 MAX_BODY_BYTES: Final = 16 * 1024

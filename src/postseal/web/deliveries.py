@@ -27,11 +27,11 @@ from postseal.postgres.shares import Shares
 from postseal.rules.delivery import SealCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.verdicts import Refusal
-from postseal.web import answers
+from postseal.web import responses
 from postseal.web.calls import Asked, Call, Reception, decode_body
 from postseal.web.documents import SCHEMAS, Nothing, TimeMs, milliseconds
 from postseal.web.query import Id, IdempotencyKey, read_headers, uuid_in
-from postseal.web.refusals import Refusals
+from postseal.web.responses import Refusals
 
 DELIVERIES = "/v1/projects/{project}/deliveries"
 SENDERS = (Role.SENDER,)
@@ -235,7 +235,7 @@ class DeliveryCalls:
             return _sealed(result, _status(result))
         refusal = Refusal(result.reason, new_correlation_id(), result.detail)
         self._refusals.audit(refusal, asked.caller, asked.peer, asked.path["project"])
-        return answers.problem(refusal)
+        return responses.problem(refusal)
 
 
 def _decode(raw: bytes) -> NewDelivery | NewDeliveries:

@@ -18,10 +18,8 @@ from postseal.errors import Refused, Unavailable
 from postseal.outcomes import Reason
 from postseal.postgres.database import Database
 from postseal.web import documents
-from postseal.web.body import HeldBytes, receive_body
 from postseal.web.calls import JSON, Call, Content, decode_body, responding, said
-from postseal.web.head import read_head
-from postseal.web.peer import TrustedProxies
+from postseal.web.request import HeldBytes, TrustedProxies, read_head, receive_body
 
 MAX_ENROLMENT_BYTES = 4096
 

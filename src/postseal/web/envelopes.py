@@ -19,13 +19,11 @@ from postseal.inbound.inbox import MAX_BATCH_BYTES, Inbound, Inbox
 from postseal.limits import EventLoopTurn, peer_key
 from postseal.outcomes import REASONS_OF_ENVELOPES, Reason
 from postseal.verdicts import Refusal
-from postseal.web import answers
-from postseal.web.body import BodyRefused, HeldBytes, receive_body
+from postseal.web import responses
 from postseal.web.calls import JSON, Call, Content, said
 from postseal.web.documents import SCHEMAS
-from postseal.web.head import Head, read_head
-from postseal.web.peer import TrustedProxies
-from postseal.web.refusals import CALLER, Refusals
+from postseal.web.request import CALLER, BodyRefused, Head, HeldBytes, TrustedProxies, read_head, receive_body
+from postseal.web.responses import Refusals
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"})
 LINES = Content(
@@ -42,7 +40,7 @@ WHOLE_BATCH_REASONS = (Reason.SYNC_RATE_LIMITED, Reason.ENVELOPE_MALFORMED)
 class _Kind:
     media_type: bytes
     cap_bytes: int
-    receive: Callable[[Inbound, str], Awaitable[answers.Answer]]
+    receive: Callable[[Inbound, str], Awaitable[responses.Response]]
     """Given the request and its peer."""
 
 
@@ -71,7 +69,7 @@ class EnvelopeCalls:
 
     def calls(self) -> list[Call]:
         """Both of them."""
-        acknowledged = (Content(JSON, answers.Acknowledgement),)
+        acknowledged = (Content(JSON, responses.Acknowledgement),)
         return [
             Call(
                 "POST",
@@ -118,7 +116,7 @@ class EnvelopeCalls:
                 scope, receive, head, media_type=kind.media_type, cap_bytes=kind.cap_bytes, held=held
             )
         except BodyRefused as refused:
-            await answers.send_answer(send, await self._refuse(head, caller, refused))
+            await responses.send_response(send, await self._refuse(head, caller, refused))
             return
         try:
             if not isinstance(caller, VerifiedIdentity):
@@ -128,7 +126,7 @@ class EnvelopeCalls:
             answer = await kind.receive(Inbound(caller, body), head.peer)
         finally:
             held.release(len(body))
-        await answers.send_answer(send, answer)
+        await responses.send_response(send, answer)
 
     async def _identify(self, head: Head) -> VerifiedIdentity | Refused | Unavailable:
         """The caller, or why there is none."""
@@ -137,30 +135,30 @@ class EnvelopeCalls:
         except (Refused, Unavailable) as fault:
             return fault
 
-    async def _receive_single(self, inbound: Inbound, peer: str) -> answers.Answer:
+    async def _receive_single(self, inbound: Inbound, peer: str) -> responses.Response:
         verdict = await self._inbox.receive(inbound)
         if isinstance(verdict, Refusal):
             self._refusals.note(verdict, inbound.caller, peer)
-        return answers.of_verdict(verdict)
+        return responses.from_verdict(verdict)
 
-    async def _receive_batch(self, inbound: Inbound, peer: str) -> answers.Answer:
+    async def _receive_batch(self, inbound: Inbound, peer: str) -> responses.Response:
         verdicts = await self._inbox.receive_batch(inbound)
         if isinstance(verdicts, Refusal):  # of the whole
             self._refusals.note(verdicts, inbound.caller, peer)
-            return answers.of_refusal(verdicts)
+            return responses.from_refusal(verdicts)
         # One commit can end the wait of many batches of a tenant at once.
         turn = EventLoopTurn(inbound.caller.tenant)
         await turn.begin()
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, inbound.caller, peer)
-        answer = answers.of_batch(verdicts)
+        answer = responses.from_batch(verdicts)
         turn.end_step()
         return answer
 
     async def _refuse(
         self, head: Head, caller: VerifiedIdentity | Refused | Unavailable, refused: BodyRefused
-    ) -> answers.Answer:
+    ) -> responses.Response:
         """Audited where the caller is known."""
         if isinstance(caller, Unavailable):
             raise caller
@@ -171,4 +169,4 @@ class EnvelopeCalls:
         else:
             refusal = Refusal(refused.reason, new_correlation_id(), refused.detail)
             self._refusals.note(refusal, None, head.peer)
-        return answers.of_refusal(refusal)
+        return responses.from_refusal(refusal)

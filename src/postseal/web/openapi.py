@@ -14,10 +14,10 @@ import msgspec
 from msgspec import Struct
 
 from postseal.outcomes import Reason
-from postseal.web.answers import Problem, status_of
 from postseal.web.calls import Call, Content
 from postseal.web.documents import ITEM_TYPES, SCHEMAS
 from postseal.web.query import IN_PATHS
+from postseal.web.responses import Problem, status_of
 
 Json = dict[str, Any]
 

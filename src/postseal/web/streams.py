@@ -14,9 +14,8 @@ from postseal.registry.fields import Limit
 from postseal.web import documents
 from postseal.web.calls import Asked, Call, Reception
 from postseal.web.documents import EnvelopePage, Nothing, ProducerKeyList, StreamList, StreamStanding
-from postseal.web.head import read_head
-from postseal.web.peer import TrustedProxies
 from postseal.web.query import IdOrEmpty, Sequence
+from postseal.web.request import TrustedProxies, read_head
 
 STREAMS = "/v1/projects/{project}/streams"
 READERS = (Role.DEVICE, Role.CONSUMER)

@@ -8,7 +8,6 @@ from postseal.service import Service
 from postseal.web import admin
 from postseal.web.admin.destinations import Outbound
 from postseal.web.admin.office import Office
-from postseal.web.body import HeldBytes
 from postseal.web.calls import Call, Reception
 from postseal.web.deliveries import DeliveryCalls
 from postseal.web.delivery_pages import DeliveryPageCalls
@@ -19,10 +18,10 @@ from postseal.web.health import HealthCalls
 from postseal.web.keys import KeyCalls
 from postseal.web.metrics import MetricsCalls
 from postseal.web.operations import operation_calls
-from postseal.web.peer import TrustedProxies
 from postseal.web.published import PublishedCalls
 from postseal.web.pulls import PullCalls
-from postseal.web.refusals import Refusals
+from postseal.web.request import HeldBytes, TrustedProxies
+from postseal.web.responses import Refusals
 from postseal.web.streams import StreamCalls
 
 

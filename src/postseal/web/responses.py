@@ -1,23 +1,28 @@
-"""What is written back: acknowledgements, problems, and the fields that say when to come again.
+"""Builds acknowledgements and error responses, and records refusals.
 
-Each outcome and reason has its usual HTTP status here (protocol section 5); what only HTTP can break, as a head that is
-too large, is given its own where it is refused. A problem is RFC 9457 `application/problem+json`; its `type` is the URI
-reference `/problems/<reason>`, which stays as it is for as long as the reason does. RateLimit and RateLimit-Policy
-follow draft-ietf-httpapi-ratelimit-headers-10: `"sync";q=10000;w=5` and `"sync";r=0;t=1`.
+Errors are RFC 9457 problem documents with the stable type `/problems/<reason>`. The RateLimit and RateLimit-Policy
+headers follow draft-ietf-httpapi-ratelimit-headers-10.
 """
 
+import asyncio
 import math
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
+import structlog
 from msgspec import UNSET, Struct, UnsetType
 from starlette.types import Send
+from structlog.typing import FilteringBoundLogger
 
 from postseal import correlation
 from postseal.door import RateLimited
 from postseal.errors import Refused
+from postseal.identity.verified import VerifiedIdentity
+from postseal.inbound.refusal_audit import RefusalAudit
 from postseal.limits import Quota
+from postseal.metrics import Metrics
 from postseal.outbound.pulling import ClaimRepeated
 from postseal.outbound.wishes import DestinationFull
 from postseal.outcomes import Outcome, Reason
@@ -25,14 +30,14 @@ from postseal.verdicts import Receipt, Refusal, Verdict
 
 Header = tuple[bytes, bytes]
 
+LOG_LINES_PER_S = 20  # Per reason and process.
 RETRY_S = {
-    # A lost connection is made anew within a second; a longer outage only costs the caller one more try.
-    Reason.UNAVAILABLE: 1,
-    # What a key or a full destination lacks takes somebody's doing.
+    Reason.UNAVAILABLE: 1,  # A lost database connection is replaced within a second.
     Reason.SIGNING_UNAVAILABLE: 5,
     Reason.DESTINATION_FULL: 5,
 }
-"""After how many seconds it is worth trying again."""
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.web")
 
 _STATUS_OF_OUTCOME = {
     Outcome.DUPLICATE: 200,
@@ -83,7 +88,7 @@ _NO_STORE: Final[Header] = (b"cache-control", b"no-store")
 
 
 class Acknowledgement(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The body of an acknowledgement; `status` is there in the lines of a batch only."""
+    """Confirms that an envelope is committed. Only batch lines include `status`."""
 
     status: int | UnsetType = UNSET
     outcome: Outcome
@@ -95,7 +100,7 @@ class Acknowledgement(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class Problem(Struct, frozen=True, rename="camel"):
-    """The body of a refusal (RFC 9457). The cursors are there for faults of the stream, `highest` also for a claim."""
+    """An error (RFC 9457). Stream errors include both cursors; a repeated claim includes `highest`."""
 
     type: str
     title: str
@@ -109,8 +114,8 @@ class Problem(Struct, frozen=True, rename="camel"):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """A whole answer, its length left to be counted."""
+class Response:
+    """A complete response, without Content-Length."""
 
     status: int
     headers: tuple[Header, ...]
@@ -118,25 +123,25 @@ class Answer:
 
 
 def status_of(reason: Reason) -> int:
-    """The usual HTTP status of a reason."""
+    """Return the default HTTP status for a reason."""
     return _STATUS_AND_TITLE_OF_REASON[reason][0]
 
 
-def of_verdict(verdict: Verdict) -> Answer:
-    """The answer to one envelope."""
+def from_verdict(verdict: Verdict) -> Response:
+    """Build the response for one envelope."""
     if isinstance(verdict, Refusal):
-        return of_refusal(verdict)
+        return from_refusal(verdict)
     body = msgspec.json.encode(_acknowledgement(verdict, UNSET))
-    return Answer(_STATUS_OF_OUTCOME[verdict.outcome], (_JSON,), body)
+    return Response(_STATUS_OF_OUTCOME[verdict.outcome], (_JSON,), body)
 
 
 def problem(refusal: Refusal, status: int | None = None) -> Problem:
-    """The body of a refusal."""
-    usual_status, title = _STATUS_AND_TITLE_OF_REASON[refusal.reason]
+    """Build the problem document for a refusal."""
+    default_status, title = _STATUS_AND_TITLE_OF_REASON[refusal.reason]
     return Problem(
         f"/problems/{refusal.reason}",
         title,
-        status or usual_status,
+        status or default_status,
         refusal.reason,
         refusal.reason.retryable,
         correlation.text(refusal.correlation_id),
@@ -146,8 +151,8 @@ def problem(refusal: Refusal, status: int | None = None) -> Problem:
     )
 
 
-def of_batch(verdicts: list[Verdict]) -> Answer:
-    """The answer to a batch: 200 and, a line each and in order, what a single answer would have said."""
+def from_batch(verdicts: list[Verdict]) -> Response:
+    """Build a 200 response with one line per envelope, in request order."""
     lines = [
         msgspec.json.encode(
             problem(verdict)
@@ -157,37 +162,40 @@ def of_batch(verdicts: list[Verdict]) -> Answer:
         for verdict in verdicts
     ]
     lines.append(b"")
-    return Answer(200, (_NDJSON,), b"\n".join(lines))
+    return Response(200, (_NDJSON,), b"\n".join(lines))
 
 
-def of_refusal(refusal: Refusal, *headers: Header, status: int | None = None) -> Answer:
-    """The problem of a refusal. `status` is for the few faults of HTTP that share a reason with others."""
+def from_refusal(refusal: Refusal, *headers: Header, status: int | None = None) -> Response:
+    """Build an error response. `status` overrides the reason's default."""
     body = problem(refusal, status)
     fields: tuple[Header, ...] = (_PROBLEM, _NO_STORE, *headers)
-    if body.status == 401:  # noqa: PLR2004 - the status is the name here
+    if body.status == HTTPStatus.UNAUTHORIZED:
         fields += ((b"www-authenticate", b"Bearer"),)
     if refusal.reason in RETRY_S:
         fields += ((b"retry-after", b"%d" % RETRY_S[refusal.reason]),)
-    return Answer(body.status, fields, msgspec.json.encode(body))
+    return Response(body.status, fields, msgspec.json.encode(body))
 
 
-def of_refused(refused: Refused, correlation_id: bytes, *headers: Header) -> Answer:
-    """The problem of what a flow raised."""
+def from_refused(refused: Refused, correlation_id: bytes, *headers: Header) -> Response:
+    """Build the error response for an exception, with rate limit headers where they apply."""
     highest = refused.highest if isinstance(refused, ClaimRepeated) else None
     refusal = Refusal(refused.reason, correlation_id, refused.detail, highest=highest)
     if isinstance(refused, RateLimited):
         name = b"peer" if refused.reason is Reason.PEER_RATE_LIMITED else b"sync"
         headers += _rate_limit(name, refused.quota)
     if isinstance(refused, DestinationFull):
-        headers += _full(refused.max_pending)
-    return of_refusal(refusal, *headers)
+        headers += (
+            (b"ratelimit-policy", b'"pending";q=%d' % refused.max_pending),
+            (b"ratelimit", b'"pending";r=0;t=%d' % RETRY_S[Reason.DESTINATION_FULL]),
+        )
+    return from_refusal(refusal, *headers)
 
 
-async def send_answer(send: Send, answer: Answer) -> None:
-    """Write an answer."""
-    headers = [*answer.headers, (b"content-length", b"%d" % len(answer.body))]
-    await send({"type": "http.response.start", "status": answer.status, "headers": headers})
-    await send({"type": "http.response.body", "body": answer.body})
+async def send_response(send: Send, response: Response) -> None:
+    """Send a response over ASGI."""
+    headers = [*response.headers, (b"content-length", b"%d" % len(response.body))]
+    await send({"type": "http.response.start", "status": response.status, "headers": headers})
+    await send({"type": "http.response.body", "body": response.body})
 
 
 def _acknowledgement(receipt: Receipt, status: int | UnsetType) -> Acknowledgement:
@@ -212,8 +220,40 @@ def _rate_limit(name: bytes, quota: Quota) -> tuple[Header, ...]:
     )
 
 
-def _full(max_pending: int) -> tuple[Header, ...]:
-    return (
-        (b"ratelimit-policy", b'"pending";q=%d' % max_pending),
-        (b"ratelimit", b'"pending";r=0;t=%d' % RETRY_S[Reason.DESTINATION_FULL]),
-    )
+class Refusals:
+    """Counts, audits and logs refusals. Logging is rate limited, because anyone can cause a refusal."""
+
+    def __init__(self, metrics: Metrics, audit: RefusalAudit) -> None:
+        self._metrics = metrics
+        self._audit = audit
+        self._in_this_second: dict[Reason, int] = {}
+
+    def audit(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str, project: str | None) -> None:
+        """Like `note`, and also record an audit event if the caller is authenticated."""
+        if caller is not None:
+            self._audit.count(caller, refusal.reason, refusal.correlation_id, action="request", project=project)
+        self.note(refusal, caller, peer)
+
+    def note(self, refusal: Refusal, caller: VerifiedIdentity | None, peer: str) -> None:
+        """Count and log a refusal. `caller` is None if the request is not authenticated."""
+        reason = refusal.reason
+        self._metrics.refusals[reason].inc()
+        before = self._in_this_second.get(reason, 0)
+        if not before:
+            asyncio.get_running_loop().call_later(1, self._log_suppressed, reason)
+        self._in_this_second[reason] = before + 1
+        if before < LOG_LINES_PER_S:
+            _log.info(
+                "refused",
+                reason=reason.value,
+                correlation_id=correlation.text(refusal.correlation_id),
+                tenant=caller.tenant if caller else None,
+                device=caller.device if caller else None,
+                event_identity=refusal.event_identity.hex() if refusal.event_identity else None,
+                peer=peer,
+            )
+
+    def _log_suppressed(self, reason: Reason) -> None:
+        suppressed = self._in_this_second.pop(reason) - LOG_LINES_PER_S
+        if suppressed > 0:
+            _log.info("refusal log lines suppressed", reason=reason.value, refusals=suppressed)
