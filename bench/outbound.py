@@ -22,13 +22,12 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from bench.rig import HERE
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
 from postseal.envelope import ed25519
 from postseal.envelope.dsse import ENVELOPE_MEDIA_TYPE
 from postseal.garbage import collect_rarely
 from postseal.outbound.marks import Marks
-from postseal.outbound.outbox import Outbox
 from postseal.outbound.scheduler import LANE
-from postseal.outbound.wishes import Sealed, Wish
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database, Part
 from postseal.postgres.deliveries import Claimed, Claiming, Wanted, claim_for_certain
@@ -200,7 +199,7 @@ class Outbound:
                 destination, tenant = places[act % len(places)]
                 wishes = [self._wish(destination) for _ in range(intents)]
                 results = await outbox.enqueue(tenant, PROJECT, wishes, "bench")
-                if not all(isinstance(result, Sealed) for result in results):
+                if not all(isinstance(result, Enqueued) for result in results):
                     raise RuntimeError(f"not all were sealed: {results}")
 
         async with composed_worker(self._settings, self._access) as composed:
@@ -210,7 +209,7 @@ class Outbound:
                     group.create_task(call(composed.outbox))
             return time.perf_counter() - began
 
-    def _wish(self, destination: str) -> Wish:
+    def _wish(self, destination: str) -> DeliveryRequest:
         data = {
             "kind": "task-status",
             "taskId": str(uuid.uuid4()),
@@ -220,7 +219,9 @@ class Outbound:
             "errorCode": "resource-exhausted",
             "resultDigest": "sha256:" + os.urandom(32).hex(),
         }
-        return Wish(destination=destination, data=data, idempotency_key=f"{next(self._numbers):0{KEY_CHARACTERS}}")
+        return DeliveryRequest(
+            destination=destination, data=data, idempotency_key=f"{next(self._numbers):0{KEY_CHARACTERS}}"
+        )
 
     async def claim_settle(self, jobs: int) -> float:
         """By the worker, with a sender that returns at once, until all are settled."""

@@ -10,9 +10,8 @@ from fleet import Device, as_owner, enrol
 from outgoing import Destination, new_destination, signing_key, wish
 from postseal.admin import destinations, streams
 from postseal.admin.actor import Actor
+from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.envelope.kinds import NO_KINDS
-from postseal.outbound.outbox import Outbox
-from postseal.outbound.wishes import Sealed
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.dead_letters import redrive_one
@@ -133,7 +132,7 @@ async def _order(database: Database, outbox: Outbox, orders: Destination) -> Non
 async def _seal(outbox: Outbox, destination: Destination, *options: dict[str, Any]) -> None:
     wishes = [wish(destination.name, **each) for each in options or ({},)]
     for result in await outbox.enqueue(destination.tenant, destination.project, wishes, ACCOUNT):
-        assert isinstance(result, Sealed)
+        assert isinstance(result, Enqueued)
 
 
 def dump(access: Access) -> dict[str, list[tuple[Any, ...]]]:

@@ -8,8 +8,8 @@ from uuid import UUID, uuid4
 import msgspec
 
 from fleet import as_owner
+from postseal.delivery.enqueue import DeliveryRequest
 from postseal.envelope import dsse, ed25519, v1
-from postseal.outbound.wishes import Wish
 from postseal.postgres.access import Access
 from postseal.signing.pem_folder import write_key
 
@@ -172,9 +172,11 @@ def decision(**changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def wish(destination: str = DESTINATION, /, **members: Any) -> Wish:
+def wish(destination: str = DESTINATION, /, **members: Any) -> DeliveryRequest:
     """A wish of a decision under a fresh key; `members` replaces what it has."""
-    return Wish(**({"destination": destination, "data": decision(), "idempotency_key": str(uuid4())} | members))
+    return DeliveryRequest(
+        **({"destination": destination, "data": decision(), "idempotency_key": str(uuid4())} | members)
+    )
 
 
 def require_whole(destination: Destination, public_key: bytes) -> list[Kept]:

@@ -13,10 +13,9 @@ from fleet import as_owner
 from healthy import Healthy, dump, populate
 from outgoing import wish
 from postseal.admin.actor import Actor
+from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.envelope.kinds import NO_KINDS
 from postseal.inbound.inbox import Inbound
-from postseal.outbound.outbox import Outbox
-from postseal.outbound.wishes import Sealed
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.deliveries import Wanted, claim
@@ -180,7 +179,7 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
         async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as database:
             outbox = Outbox(database, PemFolder(signing), kinds=NO_KINDS, attempt_limit=8)
             sealed = await outbox.enqueue("acme", "apollo", [wish("orders") for _ in range(number)], "owner-1")
-            return [each.sequence for each in sealed if isinstance(each, Sealed)]
+            return [each.sequence for each in sealed if isinstance(each, Enqueued)]
 
     before_ms = time.time_ns() // 1_000_000
     first = asyncio.run(enqueue(2))

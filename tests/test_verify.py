@@ -17,9 +17,9 @@ from databases import copied
 from fleet import Device, as_owner, enrol
 from healthy import Healthy, dump, populate
 from outgoing import new_destination, signing_key, wish
+from postseal.delivery.enqueue import Outbox
 from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import StartupError
-from postseal.outbound.outbox import Outbox
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part, connect
 from postseal.postgres.deliveries import Wanted, claim

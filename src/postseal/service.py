@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.door import Door
 from postseal.envelope.kinds import Kinds
 from postseal.identity.tokens import TokenVerifier
@@ -21,9 +22,7 @@ from postseal.inbound.lane import Lane
 from postseal.inbound.waiting import Waiting
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
-from postseal.outbound.outbox import Outbox
 from postseal.outbound.pulling import Pulling
-from postseal.outbound.wishes import Sealed
 from postseal.postgres.access import Access
 from postseal.postgres.database import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
 from postseal.postgres.timelines import watched_database
@@ -156,10 +155,10 @@ def _outbound(
         most_waiting=settings.max_waiting_reads,
     )
 
-    def told(tenant: str, new: Sequence[Sealed]) -> None:
+    def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
         if new:
             sealed()
         for each in new:
             pulling.wake(tenant, each.destination)
 
-    return outbox_of(settings, database, signing_keys, told=told), pulling
+    return outbox_of(settings, database, signing_keys, on_commit=on_commit), pulling

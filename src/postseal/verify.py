@@ -27,9 +27,9 @@ import msgspec
 import psycopg
 from msgspec import Struct
 
+from postseal.delivery.enqueue import PRODUCER
 from postseal.envelope import dsse, ed25519
 from postseal.errors import StartupError
-from postseal.outbound.wishes import PRODUCER
 from postseal.postgres.access import first_line
 from postseal.postgres.contents import Content, read_contents
 from postseal.postgres.database import connect

@@ -11,16 +11,15 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
 from postseal.kinds_folder import kinds_of
 from postseal.limits import Rate
 from postseal.outbound.cycle import CycleReport
 from postseal.outbound.means import Pace
-from postseal.outbound.outbox import Outbox
 from postseal.outbound.scheduler import RoundRobin, TenantScheduler
-from postseal.outbound.sealer import Sealer
 from postseal.outbound.targets import Targets
-from postseal.outbound.wishes import Sealed
 from postseal.outbound.worker import SLOTS_A_CYCLE, Worker
 from postseal.postgres.access import Access
 from postseal.postgres.connections import worker_connections
@@ -47,7 +46,7 @@ class Delivery:
 
     database: Database
     outbox: Outbox
-    sealer: Sealer
+    sealer: Relay
     worker: Worker
 
     async def once(self) -> CycleReport | None:
@@ -97,7 +96,7 @@ async def composed_worker(
             pace_of(settings),
             clock=clock,
         )
-        sealer = Sealer(outbox, database, poll_s=settings.poll_s, sealed=worker.wake)
+        sealer = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake)
         yield Delivery(database, outbox, sealer, worker)
 
 
@@ -142,7 +141,7 @@ def outbox_of(
     database: Database,
     signing_keys: SigningKeys | None = None,
     *,
-    told: Callable[[str, Sequence[Sealed]], None] = lambda _tenant, _sealed: None,
+    on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _sealed: None,
 ) -> Outbox:
     """An outbox as the settings want it, with the shipped signing keys unless there are others. Raises StartupError."""
     return Outbox(
@@ -150,7 +149,7 @@ def outbox_of(
         signing_keys or PemFolder(folder_of(settings)),
         kinds=kinds_of(settings),
         attempt_limit=settings.attempt_limit,
-        told=told,
+        on_commit=on_commit,
     )
 
 

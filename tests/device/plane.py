@@ -16,13 +16,12 @@ from fleet import as_owner
 from outgoing import signing_key, wish
 from postseal.admin import devices, keys, streams
 from postseal.admin.actor import Actor
+from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.device import Device
 from postseal.device.enrolling import enrol
 from postseal.device.home import Home
 from postseal.device.keys import key_place
 from postseal.envelope.kinds import NO_KINDS
-from postseal.outbound.outbox import Outbox
-from postseal.outbound.wishes import Sealed
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.transaction import Connection
@@ -110,7 +109,7 @@ class Plane:
             )
         )
 
-    def deliver(self, name: str, count: int = 1, **members: Any) -> list[Sealed]:
+    def deliver(self, name: str, count: int = 1, **members: Any) -> list[Enqueued]:
         """Seal mail for a device."""
 
         async def run() -> list[Any]:

@@ -24,11 +24,10 @@ from outgoing import (
     signing_key,
     wish,
 )
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
 from postseal.envelope import ed25519
 from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import Unavailable
-from postseal.outbound.outbox import Outbox
-from postseal.outbound.wishes import OwnedWish, Sealed, Unsealed, Wish
 from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
@@ -41,22 +40,24 @@ pytestmark = pytest.mark.anyio
 NOW_MS = 1_000
 
 
-async def one(outbox: Outbox, wanted: Wish, project: str = PROJECT, tenant: str = TENANT) -> Sealed | Unsealed:
+async def one(
+    outbox: Outbox, wanted: DeliveryRequest, project: str = PROJECT, tenant: str = TENANT
+) -> Enqueued | NotEnqueued:
     """The result of one wanted."""
     [result] = await outbox.enqueue(tenant, project, [wanted], "owner-1")
     return result
 
 
-async def sealed(outbox: Outbox, wanted: Wish) -> Sealed:
+async def sealed(outbox: Outbox, wanted: DeliveryRequest) -> Enqueued:
     """The delivery of one that is sealed."""
     result = await one(outbox, wanted)
-    assert isinstance(result, Sealed)
+    assert isinstance(result, Enqueued)
     return result
 
 
-def code(result: Sealed | Unsealed) -> SealCode:
+def code(result: Enqueued | NotEnqueued) -> SealCode:
     """Why it was not sealed."""
-    assert isinstance(result, Unsealed)
+    assert isinstance(result, NotEnqueued)
     return result.code
 
 
@@ -80,7 +81,9 @@ async def test_a_delivery_is_whole(outbox: Outbox, destination: Destination, pub
     before_ms = time.time() * 1000
     made = await sealed(outbox, wanted)
     [row] = require_whole(destination, public_key)
-    assert made == Sealed(wanted.delivery, DESTINATION, 1, row.event_identity, State.PENDING, new=True)
+    assert made == Enqueued(
+        wanted.delivery, DESTINATION, wanted.idempotency_key, 1, row.event_identity, State.PENDING, new=True
+    )
     assert row.event["data"] == wanted.data
     assert abs(row.event["issuedAtMs"] - before_ms) < 60_000
     assert (row.lane, row.attempt_limit, row.expires_at.timestamp()) == ("push", 3, 4_000_000_000)
@@ -93,7 +96,7 @@ async def test_many_are_numbered_in_order(outbox: Outbox, access: Access, public
     wishes = [wish(), wish("parts"), wish("nowhere"), wish(data={"kind": "proposal-decision"}), wish(), wish("parts")]
     results = await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
     assert [result.delivery for result in results] == [wanted.delivery for wanted in wishes]
-    assert [result.sequence if isinstance(result, Sealed) else result.code for result in results] == [
+    assert [result.sequence if isinstance(result, Enqueued) else result.code for result in results] == [
         1,
         1,
         SealCode.DESTINATION_UNKNOWN,
@@ -108,7 +111,7 @@ async def test_a_key_that_comes_again_brings_the_same(outbox: Outbox, destinatio
     """The original, whatever its options are now: no second envelope, no number."""
     wanted = wish()
     first = await sealed(outbox, wanted)
-    again = Wish(
+    again = DeliveryRequest(
         destination=DESTINATION,
         data=dict(reversed(wanted.data.items())),
         idempotency_key=wanted.idempotency_key,
@@ -119,7 +122,9 @@ async def test_a_key_that_comes_again_brings_the_same(outbox: Outbox, destinatio
     assert (
         results[0]
         == results[2]
-        == Sealed(first.delivery, DESTINATION, 1, first.event_identity, State.PENDING, new=False)
+        == Enqueued(
+            first.delivery, DESTINATION, wanted.idempotency_key, 1, first.event_identity, State.PENDING, new=False
+        )
     )
     assert len(require_whole(destination, public_key)) == 2
 
@@ -127,11 +132,11 @@ async def test_a_key_that_comes_again_brings_the_same(outbox: Outbox, destinatio
 async def test_a_key_in_one_call_twice(outbox: Outbox, destination: Destination, public_key: bytes):
     """The second is the first; with other content it conflicts."""
     first = wish()
-    same = Wish(destination=DESTINATION, data=first.data, idempotency_key=first.idempotency_key)
-    other = Wish(destination=DESTINATION, data=decision(), idempotency_key=first.idempotency_key)
+    same = DeliveryRequest(destination=DESTINATION, data=first.data, idempotency_key=first.idempotency_key)
+    other = DeliveryRequest(destination=DESTINATION, data=decision(), idempotency_key=first.idempotency_key)
     made, again, conflict = await outbox.enqueue(TENANT, PROJECT, [first, same, other], "owner-1")
-    assert isinstance(made, Sealed)
-    assert isinstance(again, Sealed)
+    assert isinstance(made, Enqueued)
+    assert isinstance(again, Enqueued)
     assert (made.new, again.new, again.delivery) == (True, False, made.delivery)
     assert code(conflict) is SealCode.IDEMPOTENCY_CONFLICT
     assert len(require_whole(destination, public_key)) == 1
@@ -217,7 +222,7 @@ async def test_an_expiry_in_the_past(outbox: Outbox, destination: Destination, p
     """By the database's clock: it is refused, and the next one takes its number."""
     results = await outbox.enqueue(TENANT, PROJECT, [wish(expires_at_ms=NOW_MS), wish()], "owner-1")
     assert code(results[0]) is SealCode.EXPIRED
-    assert isinstance(results[1], Sealed)
+    assert isinstance(results[1], Enqueued)
     assert results[1].sequence == 1
 
 
@@ -226,8 +231,8 @@ async def test_a_full_destination(outbox: Outbox, access: Access, public_key: by
     small = new_destination(access, "small", max_pending=2)
     wishes = [wish("small") for _ in range(3)]
     results = await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
-    assert [type(result) for result in results] == [Sealed, Sealed, Unsealed]
-    assert results[2] == Unsealed(
+    assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
+    assert results[2] == NotEnqueued(
         wishes[2].delivery, SealCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
     )
     assert not (await sealed(outbox, wishes[0])).new
@@ -283,7 +288,7 @@ async def test_a_failed_signature_uses_no_number(
     monkeypatch: pytest.MonkeyPatch,
 ):
     """Refused, late, broken or not the key's own: nothing is sealed in that call, and the next one begins at 1."""
-    monkeypatch.setattr("postseal.outbound.signer.SIGN_S", 0.05)
+    monkeypatch.setattr("postseal.delivery.enqueue.SIGN_TIMEOUT_S", 0.05)
     outbox = Outbox(database, Failing(folder, fail), kinds=NO_KINDS, attempt_limit=8)
     with capture_logs() as logs:
         results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")
@@ -302,7 +307,7 @@ async def test_a_failed_signature_in_the_middle(
     """What was signed before it is sealed; it and what is behind it are not, and leave no hole."""
     outbox = Outbox(database, Failing(folder, refuse, call=2), kinds=NO_KINDS, attempt_limit=8)
     results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish(), wish()], "owner-1")
-    assert [type(result) for result in results] == [Sealed, Unsealed, Unsealed]
+    assert [type(result) for result in results] == [Enqueued, NotEnqueued, NotEnqueued]
     assert len(require_whole(destination, public_key)) == 1
 
 
@@ -310,21 +315,21 @@ async def test_signatures_that_take_too_long(
     outbox: Outbox, database: Database, destination: Destination, public_key: bytes
 ):
     """What is signed when their time is over is sealed; the rest was not tried, and the same call again goes on."""
-    wishes = [OwnedWish(PROJECT, "owner-1", wish()) for _ in range(3)]
+    wishes = [(PROJECT, "owner-1", wish()) for _ in range(3)]
 
-    async def seal() -> list[Sealed | Unsealed]:
+    async def seal() -> list[Enqueued | NotEnqueued]:
         return await database.transact(
-            lambda connection: outbox.seal(connection, TENANT, wishes, signing_s=0.0), tenant=None
+            lambda connection: outbox.enqueue_in(connection, TENANT, wishes, budget_s=0.0), tenant=None
         )
 
     first = await seal()
-    assert [isinstance(result, Sealed) for result in first] == [True, False, False]
-    assert [(result.tried, result.reason) for result in first if isinstance(result, Unsealed)] == [
+    assert [isinstance(result, Enqueued) for result in first] == [True, False, False]
+    assert [(result.tried, result.reason) for result in first if isinstance(result, NotEnqueued)] == [
         (False, Reason.SIGNING_UNAVAILABLE)
     ] * 2
-    assert [isinstance(result, Sealed) for result in await seal()] == [True, True, False]
+    assert [isinstance(result, Enqueued) for result in await seal()] == [True, True, False]
     assert [row.delivery for row in require_whole(destination, public_key)] == [
-        owned.wish.delivery for owned in wishes[:2]
+        request.delivery for _, _, request in wishes[:2]
     ]
 
 
@@ -338,15 +343,15 @@ async def test_concurrent_enqueues_leave_no_hole(
     }
     keys = [(name, f"key:{name}:{number:04}", decision()) for name in destinations for number in range(25)]
 
-    def batch() -> list[Wish]:
+    def batch() -> list[DeliveryRequest]:
         picked = chance.sample(keys, chance.randint(1, 20))
-        good = [Wish(destination=name, data=data, idempotency_key=key) for name, key, data in picked]
+        good = [DeliveryRequest(destination=name, data=data, idempotency_key=key) for name, key, data in picked]
         bad = [wish(data={"kind": "none"}), wish("nowhere")][: chance.randint(0, 2)]
         mixed = good + bad
         chance.shuffle(mixed)
         return mixed
 
-    async def enqueue(wishes: list[Wish]) -> list[Sealed | Unsealed]:
+    async def enqueue(wishes: list[DeliveryRequest]) -> list[Enqueued | NotEnqueued]:
         return await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
 
     batches = [batch() for _ in range(40)]
@@ -355,7 +360,7 @@ async def test_concurrent_enqueues_leave_no_hole(
     new = 0
     for wishes, answers in zip(batches, results, strict=True):
         for wanted, answer in zip(wishes, answers, strict=True):
-            if isinstance(answer, Sealed):
+            if isinstance(answer, Enqueued):
                 place = (answer.sequence, answer.event_identity)
                 told.setdefault((wanted.destination, wanted.idempotency_key), set()).add(place)
                 new += answer.new

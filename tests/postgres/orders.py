@@ -10,11 +10,11 @@ from uuid import UUID, uuid4
 import psycopg
 
 from fleet import as_owner
+from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
 from postseal.postgres.deliveries import Claimed, Lease, Wanted, WorkLane, claim
-from postseal.postgres.sealing import SealedRow, insert_sealed, lock_destinations
 from postseal.postgres.settles import Settle, settle
 from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict
@@ -185,11 +185,11 @@ async def seal(connection: Connection, place: Place, count: int, **changes: Any)
         sealed_row(place, destination.highest + number, lane=destination.mode, **changes)
         for number in range(1, count + 1)
     ]
-    await insert_sealed(connection, place.tenant, rows)
+    await insert_deliveries(connection, place.tenant, rows)
     return [row.delivery for row in rows]
 
 
-def sealed_row(place: Place, sequence: int, **changes: Any) -> SealedRow:
+def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
     """A delivery under fresh names; `changes` replaces members."""
     delivery = uuid4()
     members: dict[str, Any] = {
@@ -210,7 +210,7 @@ def sealed_row(place: Place, sequence: int, **changes: Any) -> SealedRow:
         "account": "billing",
         "correlation_id": uuid4(),
     }
-    return SealedRow(**members | changes)
+    return DeliveryRow(**members | changes)
 
 
 def settled(lease: Lease, verdict: Verdict, code: Code | None = None, **more: Any) -> Settle:

@@ -19,12 +19,12 @@ from orders import (
 )
 
 from fleet import as_owner
+from postseal.delivery.enqueue import insert_deliveries, lock_destinations
 from postseal.envelope import dsse
 from postseal.errors import Unavailable
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.deliveries import Claimed, Claiming, Lease, Wanted, claim, claim_for_certain
-from postseal.postgres.sealing import insert_sealed, lock_destinations
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 
@@ -60,7 +60,7 @@ def test_a_lease_carries_the_envelope(access: Access):
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
-        await insert_sealed(connection, "acme", [row])
+        await insert_deliveries(connection, "acme", [row])
 
     transact(access, work)
     now = moment(access)

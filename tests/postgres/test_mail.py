@@ -9,11 +9,11 @@ from orders import Place, empty, moment, place, require_whole, seal, settled, tr
 
 from fleet import as_owner
 from postseal.admin.deliveries import why
+from postseal.delivery.relay import drop_intents, take_intents
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part
 from postseal.postgres.dead_letters import redrive_one
 from postseal.postgres.destinations import Scope
-from postseal.postgres.intents import drop_intents, take_intents
 from postseal.postgres.mail import (
     Cancelled,
     FailedAttempt,

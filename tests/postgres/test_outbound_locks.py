@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from orders import Place, empty, place, require_whole, seal, settled
 
+from postseal.delivery.enqueue import lock_destinations
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
@@ -15,7 +16,6 @@ from postseal.postgres.dead_letters import DeadFilter, redrive_some
 from postseal.postgres.deliveries import Claiming, Lease, Wanted, claim, claim_for_certain
 from postseal.postgres.fences import renew
 from postseal.postgres.mail import cancel
-from postseal.postgres.sealing import lock_destinations
 from postseal.postgres.settles import Settle, settle, settle_for_certain
 from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict

@@ -13,19 +13,18 @@ from orders import Place, place
 from test_plans import Plan, collect
 
 from fleet import as_owner
+from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
+from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.postgres.access import Access
 from postseal.postgres.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
 from postseal.postgres.deliveries import CLAIM
 from postseal.postgres.delivery_pages import PAGE as FOUND
 from postseal.postgres.delivery_pages import PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE
 from postseal.postgres.fences import READ_FENCES, RENEW
-from postseal.postgres.intents import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.postgres.mail import CANCEL, SHOW
 from postseal.postgres.payloads import DATE_ENDED, DELETE_EXPIRED, LOCK_TENANTS
 from postseal.postgres.pending import CANCEL as CANCEL_ALL
 from postseal.postgres.pending import SEND_NOW
-from postseal.postgres.sealed import FIND_SEALED
-from postseal.postgres.sealing import INSERT_SEALED, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.postgres.settles import LOCK_GONE, SETTLE, SETTLE_GONE
 from postseal.postgres.transaction import SET_BOUNDS, SET_BOUNDS_AND_PLANS
 from postseal.postgres.turns import DUE_TURNS, PENDING_TURNS, SET_WALK
@@ -135,7 +134,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
         "find sealed",
-        FIND_SEALED,
+        FIND_EXISTING,
         [
             ID,
             ("deliveries_tenant_stream_event_id_key", {"tenant", "stream", "event_id"}),
@@ -144,7 +143,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
             SETTLEMENT,
         ],
     ),
-    ("insert sealed", INSERT_SEALED, [DESTINATION]),
+    ("insert sealed", INSERT_DELIVERIES, [DESTINATION]),
     ("take intents", TAKE_INTENTS, [("intents_fresh", {"tenant", "due_at"}), ("intents_again", {"tenant", "due_at"})]),
     ("take intent", TAKE_INTENT, [INTENT]),
     ("drop intents", DROP_INTENTS, [INTENT]),

@@ -20,17 +20,19 @@ from orders import (
 from psycopg import errors
 
 from fleet import as_owner
+from postseal.delivery.enqueue import (
+    DeliveryRow,
+    Found,
+    Locked,
+    LockedDestination,
+    Lookup,
+    find_existing,
+    insert_deliveries,
+    lock_destinations,
+)
 from postseal.errors import Unavailable
 from postseal.postgres.access import Access
 from postseal.postgres.mail import cancel
-from postseal.postgres.sealed import Found, SealedNames, find_sealed
-from postseal.postgres.sealing import (
-    Locked,
-    LockedDestination,
-    SealedRow,
-    insert_sealed,
-    lock_destinations,
-)
 from postseal.postgres.signing_keys import SigningKey, find_active, list_signing
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, State, Verdict
@@ -61,8 +63,8 @@ def test_a_lock_tells_where_each_destination_stands(access: Access):
     names = [("apollo", "orders"), ("gemini", "device-01"), ("gemini", "orders"), ("apollo", "orders")]
     locked = lock(access, "acme", *names)
     assert locked.destinations == {
-        ("apollo", "orders"): LockedDestination(orders.stream, "push", False, 3, 2, 1000),  # noqa: FBT003
-        ("gemini", "device-01"): LockedDestination(device.stream, "pull", True, 0, 0, 7),  # noqa: FBT003
+        ("apollo", "orders"): LockedDestination(orders.stream, "push", 3, 2, 1000),
+        ("gemini", "device-01"): LockedDestination(device.stream, "pull", 0, 0, 7),
     }
     assert lock(access, "other", *names).destinations == {}
 
@@ -88,7 +90,7 @@ def test_sequences_have_no_holes_whoever_seals(access: Access, seed: int):
                 for number in range(1, chance.randint(1, 4))
             ]
             if rows:
-                await insert_sealed(connection, "acme", rows)
+                await insert_deliveries(connection, "acme", rows)
 
         for _ in range(10):
             await transact_in_loop(access, work)
@@ -110,7 +112,7 @@ def test_a_hole_is_never_written(access: Access, sequences: tuple[int, ...]):
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
-        await insert_sealed(connection, "acme", [sealed_row(orders, sequence) for sequence in sequences])
+        await insert_deliveries(connection, "acme", [sealed_row(orders, sequence) for sequence in sequences])
 
     with pytest.raises((Unavailable, errors.UniqueViolation)):
         transact(access, work)
@@ -127,7 +129,7 @@ def test_what_is_sealed_is_written_with_all_that_belongs_to_it(access: Access):
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
-        await insert_sealed(connection, "acme", [row])
+        await insert_deliveries(connection, "acme", [row])
 
     transact(access, work)
     assert orders.rows(
@@ -175,22 +177,22 @@ def test_the_lane_is_the_destinations(access: Access):
 def test_a_sealed_row_shows_no_content(access: Access):
     """It may get into a log."""
     orders = Place(access, "acme", "apollo", "orders", 1)
-    assert repr(sealed_row(orders, 1, event_identity=b"\1" * 32)) == f"SealedRow({'01' * 32})"
+    assert repr(sealed_row(orders, 1, event_identity=b"\1" * 32)) == f"DeliveryRow({'01' * 32})"
 
 
-def look_up(orders: Place, *names: SealedNames) -> Found:
+def look_up(orders: Place, *names: Lookup) -> Found:
     """Find what was sealed under these names."""
 
     async def work(connection: Connection) -> Found:
-        return await find_sealed(connection, orders.tenant, names)
+        return await find_existing(connection, orders.tenant, names)
 
     return transact(orders.access, work)
 
 
-def names_of(row: SealedRow, **changes: object) -> SealedNames:
+def names_of(row: DeliveryRow, **changes: object) -> Lookup:
     """The names of a delivery, or some of them among fresh ones."""
     fresh = {"idempotency_key": f"key:{uuid4()}", "event_id": uuid4(), "delivery": uuid4()}
-    return SealedNames(**{"stream": row.stream, **fresh, **changes})  # pyright: ignore[reportArgumentType]
+    return Lookup(**{"stream": row.stream, **fresh, **changes})  # pyright: ignore[reportArgumentType]
 
 
 def test_what_was_sealed_is_found_by_each_of_its_names(access: Access):
@@ -200,7 +202,7 @@ def test_what_was_sealed_is_found_by_each_of_its_names(access: Access):
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
-        await insert_sealed(connection, "acme", rows)
+        await insert_deliveries(connection, "acme", rows)
 
     transact(access, work)
     first, second, third = rows
@@ -247,7 +249,7 @@ def test_what_was_sealed_is_told_in_the_state_in_which_it_is(access: Access):
     orders.lease()
     one(State.EXPIRED, expires_at_ms=int(moment(access, -1).timestamp() * 1000))
     one(State.PENDING)
-    found = look_up(orders, *(SealedNames(orders.stream, "key:nothing", delivery) for delivery in states))
+    found = look_up(orders, *(Lookup(orders.stream, "key:nothing", delivery) for delivery in states))
     assert {delivery: before.state for delivery, before in found.by_delivery.items()} == states
 
 

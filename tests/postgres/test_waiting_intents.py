@@ -10,16 +10,15 @@ from orders import empty, login_of_application, place, transact, transact_in_loo
 from psycopg import errors
 
 from fleet import as_owner
-from postseal.postgres.access import Access
-from postseal.postgres.intents import (
+from postseal.delivery.relay import (
     RefusedIntent,
     WaitingIntent,
     drop_intents,
     refuse_intents,
-    take_intent,
     take_intents,
     tenants_with_intents,
 )
+from postseal.postgres.access import Access
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import SealCode
 
@@ -158,9 +157,7 @@ def test_a_refused_intent_waits_with_its_code(access: Access, application: str):
     waits: list[timedelta] = []
 
     async def refuse(connection: Connection) -> None:
-        await refuse_intents(
-            connection, "acme", [RefusedIntent(delivery, SealCode.DESTINATION_FULL, "full", given_up=False)]
-        )
+        await refuse_intents(connection, "acme", [RefusedIntent(delivery, SealCode.DESTINATION_FULL, "full")])
 
     for tries in range(1, 10):
         transact(access, refuse)
@@ -182,8 +179,8 @@ def test_an_intent_that_is_given_up_is_never_taken_again(access: Access, applica
     leave(application, delivery)
 
     async def give_up(connection: Connection) -> list[str]:
-        await refuse_intents(connection, "acme", [RefusedIntent(delivery, SealCode.EXPIRED, "late", given_up=True)])
-        assert await take_intent(connection, "acme", delivery) is None
+        await refuse_intents(connection, "acme", [RefusedIntent(delivery, SealCode.EXPIRED, "late")])
+        assert await take_intents(connection, "acme", only=delivery) == []
         return await tenants_with_intents(connection, ["acme"])
 
     assert transact(access, give_up) == []
@@ -214,18 +211,17 @@ def test_one_intent_is_taken_by_its_id(access: Access, application: str):
     delivery, other = uuid4(), uuid4()
     leave(application, delivery, other)
 
-    async def outer(connection: Connection) -> WaitingIntent | None:
-        assert await take_intent(connection, "other", delivery) is None
+    async def outer(connection: Connection) -> list[WaitingIntent]:
+        assert await take_intents(connection, "other", only=delivery) == []
 
-        async def inner(connection: Connection) -> WaitingIntent | None:
-            return await take_intent(connection, "acme", delivery)
+        async def inner(connection: Connection) -> list[WaitingIntent]:
+            return await take_intents(connection, "acme", only=delivery)
 
-        mine = await take_intent(connection, "acme", delivery)
-        assert await transact_in_loop(access, inner) is None
+        mine = await take_intents(connection, "acme", only=delivery)
+        assert await transact_in_loop(access, inner) == []
         return mine
 
-    found = transact(access, outer)
-    assert found is not None
+    [found] = transact(access, outer)
     assert found.delivery == delivery
 
 

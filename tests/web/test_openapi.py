@@ -258,6 +258,8 @@ def good_deliveries(world: World) -> Iterator[tuple[str, str | None, dict[str, A
     yield f"POST {path}", "sender", parts | {"body": delivery()}
     yield f"GET {path}", "sender", {"path_parameters": {"project": "apollo"}, "query": {"state": "pending"}}
     yield f"GET {path}/{{delivery}}", "sender", one
+    orders = {"path_parameters": {"project": "apollo", "destination": "orders"}}
+    yield "GET /v1/projects/{project}/destinations/{destination}/next-sequence", "sender", orders
     of_project, of_all = "/v1/admin/projects/{project}/deliveries", "/v1/admin/deliveries"
     yield f"POST {of_project}/{{delivery}}/send-now", "operator", one
     for act in ("send-now", "cancel"):
@@ -391,7 +393,7 @@ def odd_requests(
     """Requests of a good one's call with a single odd value each, and which it is."""
     method, path = name.split(" ")
     in_path, headers = parts.get("path_parameters", {}), parts.get("headers", {})
-    [media_type] = operation.get("requestBody", {}).get("content", [None])
+    media_type, *_ = operation.get("requestBody", {}).get("content", [None])
     good = {name.lower().replace("-", "_"): value for name, value in headers.items()}
     good |= {"content_type": media_type} if media_type else {}
     body = parts.get("body")
@@ -479,7 +481,7 @@ def bad_requests(world: World, method: str, path: str, operation: dict[str, Any]
     path = re.sub(r"\{\w+\}", "nobody", path)
     roles = roles_of(operation)
     credential = world.credentials[roles[0]] if roles else None
-    [media_type] = operation.get("requestBody", {}).get("content", [None])
+    media_type, *_ = operation.get("requestBody", {}).get("content", [None])
     good = {"content_type": media_type} if media_type else {}
     body = b"{}" if media_type else None
     if roles:

@@ -23,9 +23,8 @@ from outgoing import wish
 from own_server import OwnServer
 from postseal.admin import deliveries, destinations
 from postseal.admin.actor import Actor
+from postseal.delivery.enqueue import MAX_ENQUEUED, NotEnqueued, Outbox
 from postseal.errors import AdminError, Unavailable
-from postseal.outbound.outbox import MAX_SEALED, Outbox
-from postseal.outbound.wishes import Unsealed
 from postseal.postgres.database import Database
 from postseal.postgres.mail import Cancelled
 from postseal.rules.delivery import SealCode
@@ -153,13 +152,13 @@ class Chaos:
     async def enqueue_much(self) -> None:
         """So much for each destination that claims follow one another."""
         for box in self.boxes:
-            await self.enqueue(box, MAX_SEALED)
+            await self.enqueue(box, MAX_ENQUEUED)
 
     async def enqueue(self, box: Box, count: int) -> None:
         """Something is to be sent, for certain."""
         wishes = [wish(box.name, **self._options()) for _ in range(count)]
         for each in await _until_done(lambda: self.outbox.enqueue(box.tenant, box.project, wishes, "owner-1")):
-            if isinstance(each, Unsealed):  # the database was away until then
+            if isinstance(each, NotEnqueued):  # the database was away until then
                 assert each.code is SealCode.EXPIRED
             else:
                 self.sealed[each.delivery] = box

@@ -19,8 +19,8 @@ from worker_process import Setting, make_key
 
 from outgoing import signing_key
 from own_server import own_server
+from postseal.delivery.enqueue import Outbox
 from postseal.envelope.kinds import NO_KINDS
-from postseal.outbound.outbox import Outbox
 from postseal.postgres.database import Database, Part
 from postseal.signing.pem_folder import PemFolder
 from postseal.verify import verify

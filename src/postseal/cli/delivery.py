@@ -1,10 +1,10 @@
-"""`postseal delivery`: enqueue, list, show, send-now, cancel."""
+"""`postseal delivery`: enqueue, enqueue-signed, next-sequence, list, show, send-now, cancel."""
 
 import json
 from typing import Annotated, Any, cast
 from uuid import UUID, uuid4
 
-from typer import Argument, BadParameter, Option, Typer, echo
+from typer import Argument, BadParameter, FileBinaryRead, Option, Typer, echo
 
 from postseal.admin import deliveries
 from postseal.admin.deliveries import MAX_COUNTED, Why
@@ -24,7 +24,8 @@ from postseal.cli.arguments import (
 from postseal.cli.command import Session, command
 from postseal.cli.failures import fail, is_confirmed
 from postseal.cli.output import at_least, print_json, print_record, print_table, record
-from postseal.outbound.wishes import Sealed, Unsealed, Wish
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
+from postseal.envelope.dsse import MAX_ENVELOPE_BYTES
 from postseal.postgres.database import Database, Part
 from postseal.postgres.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Place
 from postseal.postgres.destinations import scope_of
@@ -64,26 +65,72 @@ def enqueue(
     ] = None,
 ) -> None:
     """Seal a delivery with the signing key here. A worker sends it."""
-    wish = Wish(
+    wish = DeliveryRequest(
         destination=destination,
         data=_object(data),
         idempotency_key=idempotency_key or str(uuid4()),
         attempt_limit=attempt_limit,
     )
 
-    async def flow(database: Database) -> Sealed | Unsealed:
+    async def flow(database: Database) -> Enqueued | NotEnqueued:
         outbox = outbox_of(session.settings, database)
         [result] = await outbox.enqueue(tenant, project, [wish], session.actor.account)
         return result
 
     session.transact(lambda connection: require_projects(connection, tenant, [project]))
     result = session.run(Part.DELIVERY, flow)
-    if isinstance(result, Unsealed):
+    if isinstance(result, NotEnqueued):
         fail(f"{result.code}: {result.detail}")
+    _print_enqueued(session, result)
+
+
+@command(app, "enqueue-signed")
+def enqueue_signed(
+    session: Session,
+    tenant: TenantName,
+    project: ProjectName,
+    file: Annotated[FileBinaryRead, Argument(metavar="FILE", help="The envelope; - for standard input.")],
+    *,
+    attempt_limit: Annotated[
+        int | None, Option(min=1, max=MAX_ATTEMPTS, help="Attempts before it is dead-lettered.", show_default=False)
+    ] = None,
+) -> None:
+    """Enqueue an envelope that you signed. See `postseal envelope seal --delivery`."""
+    body = file.read(MAX_ENVELOPE_BYTES + 1)
+    if len(body) > MAX_ENVELOPE_BYTES:
+        fail(f"the envelope is larger than {MAX_ENVELOPE_BYTES} bytes")
+    result = session.run(
+        Part.DELIVERY,
+        lambda database: outbox_of(session.settings, database).enqueue_signed(
+            tenant, project, body, session.actor.account, attempt_limit=attempt_limit
+        ),
+    )
+    _print_enqueued(session, result)
+
+
+@command(app, "next-sequence")
+def next_sequence(
+    session: Session,
+    tenant: TenantName,
+    project: ProjectName,
+    destination: Annotated[str, Argument(metavar="DESTINATION", help="The destination.", show_default=False)],
+) -> None:
+    """Print the sequence for a destination's next envelope."""
+    sequence = session.run(
+        Part.DELIVERY,
+        lambda database: outbox_of(session.settings, database).next_sequence(tenant, project, destination),
+    )
+    if session.as_json:
+        print_json({"destination": destination, "nextSequence": sequence})
+    else:
+        echo(sequence)
+
+
+def _print_enqueued(session: Session, result: Enqueued) -> None:
     document = {
         "delivery": result.delivery,
-        "destination": destination,
-        "idempotencyKey": wish.idempotency_key,
+        "destination": result.destination,
+        "idempotencyKey": result.idempotency_key,
         "sequence": result.sequence,
         "eventIdentity": result.event_identity.hex(),
         "state": str(result.state),

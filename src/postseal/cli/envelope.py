@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer, echo
 
-from postseal.cli.arguments import DeviceName, ProjectName, TenantName
+from postseal.cli.arguments import ProjectName, TenantName
 from postseal.cli.failures import one_line_errors
 from postseal.cli.output import print_json, print_record
 from postseal.envelope import canonical, dsse, ed25519, v1
@@ -25,20 +25,24 @@ app = Typer()
 def seal(
     tenant: TenantName,
     project: ProjectName,
-    device: DeviceName,
+    device: Annotated[str, Argument(metavar="DEVICE", help="The device; with --delivery, the destination.")],
     sequence: Annotated[int, Argument(min=1, metavar="SEQUENCE", help="One more than the stream's highest.")],
     *,
-    key: Annotated[Path, Option(metavar="FILE", help="The device's private key, PKCS#8 PEM.", show_default=False)],
+    key: Annotated[Path, Option(metavar="FILE", help="The private key, PKCS#8 PEM.", show_default=False)],
     data: Annotated[str | None, Option(metavar="JSON", help="The event's data; by default a heartbeat.")] = None,
     event_id: Annotated[str | None, Option(metavar="UUID", help="By default a new one.")] = None,
     idempotency_key: Annotated[str | None, Option(metavar="KEY", help="By default a new one.")] = None,
+    delivery: Annotated[
+        bool, Option("--delivery", help="Sign a delivery. The key must be one of the tenant's signing keys.")
+    ] = False,
 ) -> None:
-    """Sign an event and print its envelope, ready to be posted."""
+    """Sign an event or a delivery and print its envelope, ready to be posted."""
     seed = _seed(key)
+    parties = {"producer": "controlplane", "audience": device} if delivery else {"producer": device}
     payload = {
         "protocol": "controlplane/v1",
         "schemaVersion": 1,
-        "route": {"tenant": tenant, "project": project, "producer": device},
+        "route": {"tenant": tenant, "project": project, **parties},
         "eventId": event_id or str(uuid.uuid4()),
         "idempotencyKey": idempotency_key or secrets.token_hex(16),
         "sequence": sequence,

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from msgspec import UNSET
 
+from postseal.delivery.enqueue import sign
 from postseal.envelope import base64url, keyset
 from postseal.envelope.keyset import Keyset, KeysetKey, SignedKeyset
 from postseal.errors import Refused
-from postseal.outbound.signer import sign
 from postseal.outcomes import Reason
 from postseal.postgres import keysets
 from postseal.postgres.database import Database

@@ -3,8 +3,8 @@
 Its body is `{"probe":true}`, so that no receiver takes it for an envelope; it takes no number and is not tried again.
 """
 
+from postseal.delivery.enqueue import new_id
 from postseal.errors import AdminError
-from postseal.outbound.wishes import new_id
 from postseal.outcomes import Reason
 from postseal.postgres.database import Database
 from postseal.postgres.destinations import read_targets

@@ -12,8 +12,8 @@ from uuid import UUID
 from msgspec import Struct
 from psycopg.rows import TupleRow
 
+from postseal.delivery.enqueue import STATE
 from postseal.envelope.names import ID
-from postseal.postgres.sealed import STATE
 from postseal.postgres.transaction import SET_PLANS, Connection
 from postseal.rules.delivery import State
 

@@ -6,8 +6,8 @@ from enum import StrEnum
 from typing import Any, LiteralString
 from uuid import UUID
 
+from postseal.delivery.enqueue import STATE
 from postseal.postgres.destinations import Scope
-from postseal.postgres.sealed import STATE
 from postseal.postgres.transaction import SET_PLANS, Connection
 from postseal.rules.delivery import State
 

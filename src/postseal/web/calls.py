@@ -8,7 +8,7 @@ where the call needs it the device's signature; 6. the work itself
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -62,6 +62,8 @@ class Call:
     """What a success answers, by status."""
     reasons: tuple[Reason, ...] = ()
     """Why it can be refused, beside what any call is refused for that has these roles, query and body."""
+    also_takes: tuple[Content, ...] = ()
+    """Request bodies of other media types than `takes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +193,37 @@ class Reception:
             is_signed=is_signed,
         )
 
+    def with_alternative(
+        self,
+        call: Call,
+        takes: Content,
+        work: Callable[[Asked[Q, bytes]], Awaitable[tuple[int, Struct]]],
+        *,
+        query: type[Q],
+        cap_bytes: int,
+        reasons: tuple[Reason, ...],
+    ) -> Call:
+        """Extend `call` by a second media type, whose body is passed to `work` undecoded."""
+        other = self.call(
+            call.method,
+            call.path,
+            work,
+            lambda answered: json_response(answered[1], answered[0]),
+            call.roles,
+            query,
+            bytes,
+            takes=takes,
+            cap_bytes=cap_bytes,
+            answers=call.answers,
+            reasons=reasons,
+        )
+
+        async def handle(scope: Scope, receive: Receive, send: Send) -> None:
+            is_other = read_head(scope, self._proxies).media_type == takes.media_type.encode()
+            await (other if is_other else call).handle(scope, receive, send)
+
+        return replace(call, handle=handle, query=query, reasons=call.reasons + reasons, also_takes=(takes,))
+
     def trial(
         self,
         path: str,
@@ -239,9 +272,7 @@ class Reception:
         """Build a route. Without `takes`, no body is read and `decode` gets empty bytes."""
 
         async def endpoint(request: Request) -> Response:
-            async with self._ask(
-                request, roles, query, decode, cap_bytes if takes else None, path if is_signed else None
-            ) as asked:
+            async with self._ask(request, roles, query, decode, takes, cap_bytes, path if is_signed else None) as asked:
                 response = respond(await work(asked))
             self._door.charge_caller(asked.caller, len(response.body) // BYTES_A_PERMIT)
             return response
@@ -258,18 +289,19 @@ class Reception:
         roles: tuple[Role, ...],
         known: type[Q],
         decode: Callable[[bytes], B],
-        cap_bytes: int | None,
+        takes: Content | None,
+        cap_bytes: int,
         signed_path: str | None,
     ) -> AsyncGenerator[Asked[Q, B]]:
         """Steps 1 to 5. The body counts as held until the block ends. Raises Refused and Unavailable.
 
-        Without `cap_bytes` there is no body. With `signed_path` the device has to have signed the request, with this
+        Without `takes` there is no body. With `signed_path` the device has to have signed the request, with this
         path whatever a proxy put before it.
         """
         head = read_head(request.scope, self._proxies)
         caller = await self._door.identify(head.peer, head.credential)
         request.scope["state"][CALLER] = caller
-        taken_bytes = min(head.declared_bytes, cap_bytes or 0)
+        taken_bytes = min(head.declared_bytes, cap_bytes if takes else 0)
         self._door.take_permits(caller, CALL_PERMITS + taken_bytes // BYTES_A_PERMIT)
         require_role(caller, *roles)
         path, query = read_path(request), read_query(request, known)
@@ -282,7 +314,7 @@ class Reception:
                 self._database, caller, method="POST", path=signed_path, body=raw, headers=request.headers
             )
 
-        if cap_bytes is None:
+        if takes is None:
             yield Asked(caller, path, query, decode(b""), request, head.peer, authenticate)
             return
         held = self._held.of_caller(caller)
@@ -290,7 +322,7 @@ class Reception:
             request.scope,
             request.receive,
             head,
-            media_type=JSON.encode(),
+            media_type=takes.media_type.encode(),
             cap_bytes=cap_bytes,
             held=held,
         )

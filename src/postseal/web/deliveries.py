@@ -13,13 +13,20 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from postseal.admin import deliveries
 from postseal.admin.actor import Actor
 from postseal.correlation import new_correlation_id
+from postseal.delivery.enqueue import (
+    MAX_ENQUEUED,
+    DeliveryRequest,
+    DestinationFull,
+    Enqueued,
+    NotEnqueued,
+    Outbox,
+    new_id,
+)
 from postseal.door import Door
-from postseal.envelope.dsse import MAX_PAYLOAD_BYTES
+from postseal.envelope.dsse import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES
 from postseal.errors import Refused, Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import EventLoopTurn
-from postseal.outbound.outbox import MAX_SEALED, Outbox
-from postseal.outbound.wishes import DestinationFull, Sealed, Unsealed, Wish, new_id
 from postseal.outcomes import Reason
 from postseal.postgres.database import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database
 from postseal.postgres.mail import ShownDelivery, ShownIntent
@@ -28,12 +35,13 @@ from postseal.rules.delivery import SealCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.verdicts import Refusal
 from postseal.web import responses
-from postseal.web.calls import Asked, Call, Reception, decode_body
+from postseal.web.calls import Asked, Call, Content, Reception, decode_body
 from postseal.web.documents import SCHEMAS, Nothing, TimeMs, milliseconds
 from postseal.web.query import Id, IdempotencyKey, read_headers, uuid_in
 from postseal.web.responses import Refusals
 
 DELIVERIES = "/v1/projects/{project}/deliveries"
+NEXT_SEQUENCE = "/v1/projects/{project}/destinations/{destination}/next-sequence"
 SENDERS = (Role.SENDER,)
 MAX_KIND_CHARACTERS = 63
 MAX_DELIVERIES_BYTES = 1024 * 1024
@@ -67,13 +75,27 @@ class KeyedDelivery(NewDelivery, frozen=True, kw_only=True, rename="camel"):
 class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
     """Many at once, for any destinations of the project; one result each."""
 
-    deliveries: Annotated[list[KeyedDelivery], Meta(min_length=1, max_length=MAX_SEALED)]
+    deliveries: Annotated[list[KeyedDelivery], Meta(min_length=1, max_length=MAX_ENQUEUED)]
 
 
 class KeyOfOne(Struct, frozen=True):
     """What makes one delivery one; with many, each has its own."""
 
     idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
+
+
+class EnvelopeOptions(Struct, frozen=True, rename="camel"):
+    """Query parameters for a signed envelope, whose body has no place for options."""
+
+    attempt_limit: Annotated[AttemptLimit, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
+    expires_at_ms: Annotated[TimeMs, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
+
+
+class NextSequence(Struct, frozen=True, rename="camel"):
+    """The sequence that a destination's next envelope must have. It is not reserved."""
+
+    destination: str
+    next_sequence: int
 
 
 class SealedDelivery(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -159,34 +181,54 @@ class DeliveryCalls:
     def calls(self, reception: Reception) -> list[Call]:
         """All of them."""
         one = DELIVERIES + "/{delivery}"
+        enqueue = reception.answer(
+            DELIVERIES,
+            self.enqueue,
+            roles=SENDERS,
+            headers=KeyOfOne,
+            takes=(NewDelivery, NewDeliveries),
+            decode=_decode,
+            cap_bytes=MAX_DELIVERIES_BYTES,
+            answers={200: (SealedDelivery, DeliveryResults), 201: (SealedDelivery,)},
+            reasons=(
+                Reason.IDEMPOTENCY_KEY_MISSING,
+                Reason.PAYLOAD_INVALID,
+                Reason.IDEMPOTENCY_CONFLICT,
+                Reason.DESTINATION_FULL,
+                Reason.SIGNING_UNAVAILABLE,
+            ),
+        )
         return [
-            reception.answer(
-                DELIVERIES,
-                self.enqueue,
-                roles=SENDERS,
-                headers=KeyOfOne,
-                takes=(NewDelivery, NewDeliveries),
-                decode=_decode,
-                cap_bytes=MAX_DELIVERIES_BYTES,
-                answers={200: (SealedDelivery, DeliveryResults), 201: (SealedDelivery,)},
+            reception.with_alternative(
+                enqueue,
+                Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"}),
+                self.enqueue_signed,
+                query=EnvelopeOptions,
+                cap_bytes=MAX_ENVELOPE_BYTES,
                 reasons=(
-                    Reason.IDEMPOTENCY_KEY_MISSING,
-                    Reason.PAYLOAD_INVALID,
-                    Reason.IDEMPOTENCY_CONFLICT,
-                    Reason.DESTINATION_FULL,
-                    Reason.SIGNING_UNAVAILABLE,
+                    Reason.ENVELOPE_MALFORMED,
+                    Reason.ROUTE_MISMATCH,
+                    Reason.IDENTITY_OUT_OF_BOUNDS,
+                    Reason.KEY_UNKNOWN,
+                    Reason.SIGNATURE_INVALID,
+                    Reason.SCHEMA_VERSION_UNSUPPORTED,
+                    Reason.EVENT_CONFLICT,
+                    Reason.SEQUENCE_CONFLICT,
                 ),
             ),
+            reception.read(NEXT_SEQUENCE, self.next_sequence, roles=SENDERS, query=Nothing, answer=NextSequence),
             reception.read(one, self.show, roles=SENDERS, query=Nothing, answer=Delivery),
             reception.order(f"{one}/cancel", self.cancel, roles=SENDERS, reasons=(Reason.CONFLICT,)),
         ]
 
     async def enqueue(self, asked: Asked[Nothing, NewDelivery | NewDeliveries]) -> tuple[int, Struct]:
-        """Send one delivery, or up to 100."""
+        """Enqueue one delivery, up to 100 deliveries, or one envelope that the sender has signed."""
         project = own_project(asked)
+        if any(name in asked.request.query_params for name in EnvelopeOptions.__struct_encode_fields__):
+            raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
         if isinstance(asked.body, NewDeliveries):
             async with self._batches.place(asked.caller.tenant):
-                wishes: list[Wish | Unsealed] = []
+                wishes: list[DeliveryRequest | NotEnqueued] = []
                 turn = EventLoopTurn(asked.caller.tenant)
                 await turn.begin()
                 for number, wanted in enumerate(asked.body.deliveries):
@@ -200,9 +242,30 @@ class DeliveryCalls:
             raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "one delivery needs the header Idempotency-Key")
         self._door.charge_caller(asked.caller, _cost(asked.body))
         [result] = await self._seal(asked.caller, project, [_wish(asked.body, key)])
-        if isinstance(result, Unsealed):
+        if isinstance(result, NotEnqueued):
             raise _refused(result)
         return _status(result), _sealed(result)
+
+    async def enqueue_signed(self, asked: Asked[EnvelopeOptions, bytes]) -> tuple[int, Struct]:
+        """Enqueue an envelope that the sender has signed with one of the tenant's signing keys."""
+        project, caller, options = own_project(asked), asked.caller, asked.query
+        self._door.charge_caller(caller, 1)
+        if not self._accepting():
+            raise Unavailable("the database has no room for more")
+        result = await self._outbox.enqueue_signed(
+            caller.tenant,
+            project,
+            asked.body,
+            caller.account,
+            attempt_limit=None if options.attempt_limit is UNSET else options.attempt_limit,
+            expires_at_ms=None if options.expires_at_ms is UNSET else options.expires_at_ms,
+        )
+        return _status(result), _sealed(result)
+
+    async def next_sequence(self, asked: Asked[Nothing, Nothing]) -> NextSequence:
+        """Get the sequence for the next envelope that the sender signs itself."""
+        project, destination = own_project(asked), asked.path["destination"]
+        return NextSequence(destination, await self._outbox.next_sequence(asked.caller.tenant, project, destination))
 
     async def show(self, asked: Asked[Nothing, Nothing]) -> Delivery:
         """How a delivery stands: its attempts, and why it was not sent yet."""
@@ -221,17 +284,17 @@ class DeliveryCalls:
         )
 
     async def _seal(
-        self, caller: VerifiedIdentity, project: str, wishes: list[Wish | Unsealed]
-    ) -> list[Sealed | Unsealed]:
+        self, caller: VerifiedIdentity, project: str, wishes: list[DeliveryRequest | NotEnqueued]
+    ) -> list[Enqueued | NotEnqueued]:
         """One result each, in order; what is refused already stays so."""
         if not self._accepting():
             raise Unavailable("the database has no room for more")
-        valid = [wish for wish in wishes if isinstance(wish, Wish)]
+        valid = [wish for wish in wishes if isinstance(wish, DeliveryRequest)]
         results = iter(await self._outbox.enqueue(caller.tenant, project, valid, caller.account) if valid else [])
-        return [next(results) if isinstance(wish, Wish) else wish for wish in wishes]
+        return [next(results) if isinstance(wish, DeliveryRequest) else wish for wish in wishes]
 
-    def _item(self, asked: Asked[Nothing, Any], result: Sealed | Unsealed) -> Struct:
-        if isinstance(result, Sealed):
+    def _item(self, asked: Asked[Nothing, Any], result: Enqueued | NotEnqueued) -> Struct:
+        if isinstance(result, Enqueued):
             return _sealed(result, _status(result))
         refusal = Refusal(result.reason, new_correlation_id(), result.detail)
         self._refusals.audit(refusal, asked.caller, asked.peer, asked.path["project"])
@@ -261,7 +324,7 @@ def _cost(wanted: NewDelivery) -> int:
     return 1 + sum(data.count(mark) for mark in b",[{") // VALUES_PER_PERMIT
 
 
-def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> Wish | Unsealed:
+def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> DeliveryRequest | NotEnqueued:
     # The size comes first: a megabyte of small members takes more than a second to check.
     if len(wanted.data) > MAX_DATA_BYTES:
         return _too_large(f"data has more than {MAX_DATA_BYTES} bytes")
@@ -271,7 +334,7 @@ def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> 
     kind = data.get("kind", wanted.kind)
     if kind != wanted.kind:
         raise Refused(Reason.REQUEST_INVALID, f"{place}.kind is not the kind of the delivery: leave it out")
-    return Wish(
+    return DeliveryRequest(
         destination=wanted.destination,
         data=data | {"kind": kind},
         idempotency_key=idempotency_key,
@@ -280,21 +343,21 @@ def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> 
     )
 
 
-def _too_large(detail: str) -> Unsealed:
-    return Unsealed(new_id(), SealCode.PAYLOAD_INVALID, detail)
+def _too_large(detail: str) -> NotEnqueued:
+    return NotEnqueued(new_id(), SealCode.PAYLOAD_INVALID, detail)
 
 
-def _refused(unsealed: Unsealed) -> Refused:
+def _refused(unsealed: NotEnqueued) -> Refused:
     if unsealed.code is SealCode.DESTINATION_FULL and unsealed.max_pending is not None:
         return DestinationFull(unsealed.detail, unsealed.max_pending)
     return Refused(unsealed.reason, unsealed.detail)
 
 
-def _status(sealed: Sealed) -> int:
+def _status(sealed: Enqueued) -> int:
     return 201 if sealed.new else 200
 
 
-def _sealed(sealed: Sealed, status: int | UnsetType = UNSET) -> SealedDelivery:
+def _sealed(sealed: Enqueued, status: int | UnsetType = UNSET) -> SealedDelivery:
     return SealedDelivery(
         status=status,
         delivery=str(sealed.delivery),

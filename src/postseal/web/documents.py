@@ -10,11 +10,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 from starlette.responses import Response
 
+from postseal.delivery.enqueue import LATEST_MS
 from postseal.enrolment import Enrolled
 from postseal.envelope import base64url, dsse
 from postseal.inbound import reading
 from postseal.inbound.reading import Page
-from postseal.outbound.wishes import LATEST_MS
 from postseal.postgres.reading import EnvelopeRow, KeyRow
 from postseal.postgres.streams import Stream
 from postseal.registry.fields import EPOCH, milliseconds

@@ -82,7 +82,7 @@ def _operation(call: Call) -> Json:
     if parameters:
         operation["parameters"] = parameters
     if call.takes:
-        operation["requestBody"] = {"required": True, "content": _content([call.takes])}
+        operation["requestBody"] = {"required": True, "content": _content([call.takes, *call.also_takes])}
     operation["responses"] = {str(status): response for status, response in sorted(_responses(call), key=itemgetter(0))}
     return operation
 

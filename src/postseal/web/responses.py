@@ -17,6 +17,7 @@ from starlette.types import Send
 from structlog.typing import FilteringBoundLogger
 
 from postseal import correlation
+from postseal.delivery.enqueue import DestinationFull
 from postseal.door import RateLimited
 from postseal.errors import Refused
 from postseal.identity.verified import VerifiedIdentity
@@ -24,7 +25,6 @@ from postseal.inbound.refusal_audit import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
 from postseal.outbound.pulling import ClaimRepeated
-from postseal.outbound.wishes import DestinationFull
 from postseal.outcomes import Outcome, Reason
 from postseal.verdicts import Receipt, Refusal, Verdict
 

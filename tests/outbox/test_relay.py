@@ -16,10 +16,10 @@ from psycopg import sql
 
 from fleet import as_owner
 from outgoing import Destination, audited, decision, new_destination, new_tenant, require_whole, signing_key
+from postseal.delivery.enqueue import Outbox
+from postseal.delivery.relay import Relay
 from postseal.envelope import ed25519
 from postseal.envelope.kinds import NO_KINDS
-from postseal.outbound.outbox import Outbox
-from postseal.outbound.sealer import Sealer
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.postgres.timelines import notice_return
@@ -42,9 +42,9 @@ def application(access: Access, destination: Destination) -> Iterator[Applicatio
 
 
 @pytest.fixture
-def sealer(outbox: Outbox, database: Database) -> Sealer:
+def sealer(outbox: Outbox, database: Database) -> Relay:
     """A sealer that looks often."""
-    return Sealer(outbox, database, poll_s=0.02)
+    return Relay(outbox, database, poll_s=0.02)
 
 
 def waiting(access: Access) -> dict[UUID, tuple[str | None, int]]:
@@ -86,7 +86,7 @@ def due_now(access: Access) -> None:
 
 
 async def test_committed_intents_become_deliveries(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
     """Under the intent's own id, with what it says, in the login's name; nothing before the commit, nothing twice."""
     first, second = wanted(attempt_limit=2), wanted()
@@ -111,7 +111,7 @@ async def test_committed_intents_become_deliveries(
 
 
 async def test_a_key_that_comes_again(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
     """The same content leaves no second delivery and no intent; other content is given up with its code."""
     first = wanted()
@@ -143,7 +143,7 @@ POISON: dict[str, tuple[dict[str, Any], SealCode]] = {
 
 
 async def test_poison_stops_nothing(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes, seed: int
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, seed: int
 ):
     """Whatever stands in an intent, it waits with its code, and every good one around it is sealed in the same turn."""
     order = list(POISON)
@@ -161,17 +161,17 @@ async def test_poison_stops_nothing(
     assert {row.delivery for row in require_whole(destination, public_key)} == {one.delivery for one in good}
 
 
-async def test_a_refused_intent_tells_which_member_is_wrong(sealer: Sealer, access: Access, destination: Destination):
+async def test_a_refused_intent_tells_which_member_is_wrong(sealer: Relay, access: Access, destination: Destination):
     """As the same data is refused over HTTP; what cannot be read at all says so too."""
     wrong = [raw(access, data=json.dumps(decision(decision="perhaps"))), raw(access, data="[]")]
     assert await sealer.once() == 2
     with as_owner(access) as owner:
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
     assert details[wrong[0]] == "$.data.decision breaks its rule: it is none of the values that are allowed"
-    assert details[wrong[1]] == "data is no JSON object that can be read"
+    assert details[wrong[1]] == "data is not a valid JSON object"
 
 
-async def test_what_is_not_valid_is_given_up_in_time(sealer: Sealer, access: Access, destination: Destination):
+async def test_what_is_not_valid_is_given_up_in_time(sealer: Relay, access: Access, destination: Destination):
     """Another sealer may know its kind, so it is tried for days."""
     one, last = raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[SealCode.PAYLOAD_INVALID]
     for tries in (1, last - 1, last):
@@ -184,7 +184,7 @@ async def test_what_is_not_valid_is_given_up_in_time(sealer: Sealer, access: Acc
 
 
 async def test_what_the_database_refuses_is_sought_out(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
     """One that fails in the database itself waits alone; those that were taken with it are sealed one by one."""
     before, bad, after = wanted(), wanted(idempotency_key="poison:0001"), wanted()
@@ -197,7 +197,7 @@ async def test_what_the_database_refuses_is_sought_out(
 
 
 async def test_what_waits_is_sealed_once_it_can_be(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, folder: Path
+    sealer: Relay, application: Application, access: Access, destination: Destination, folder: Path
 ):
     """Without a key, a destination or room an intent waits, is not looked at before its time, and is sealed then."""
     small = new_destination(access, "small", max_pending=1)
@@ -221,7 +221,7 @@ async def test_what_waits_is_sealed_once_it_can_be(
 
 
 async def test_tenants_take_turns(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes, folder: Path
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, folder: Path
 ):
     """A turn seals at most 100 of a tenant, so that nobody's backlog keeps another tenant's intent waiting."""
     new_tenant(access, "zeta")
@@ -259,9 +259,9 @@ def others(access: Access, application: Application, folder: Path) -> tuple[Dest
     return other, ed25519.public_key(signing_key(access, folder, "zeta"))
 
 
-def sealer_with(database: Database, keys: SigningKeys) -> Sealer:
+def sealer_with(database: Database, keys: SigningKeys) -> Relay:
     """A sealer with signing keys of its own."""
-    return Sealer(Outbox(database, keys, kinds=NO_KINDS, attempt_limit=8), database, poll_s=0.02)
+    return Relay(Outbox(database, keys, kinds=NO_KINDS, attempt_limit=8), database, poll_s=0.02)
 
 
 async def test_keys_that_break_keep_nothing_waiting(
@@ -287,7 +287,7 @@ async def test_keys_that_break_keep_nothing_waiting(
 
 
 async def test_one_tenants_fault_is_its_own(
-    sealer: Sealer,
+    sealer: Relay,
     application: Application,
     access: Access,
     destination: Destination,
@@ -309,7 +309,7 @@ async def test_one_tenants_fault_is_its_own(
 
 
 async def test_a_tenant_whose_intents_take_long_to_find_waits_alone(
-    sealer: Sealer,
+    sealer: Relay,
     application: Application,
     access: Access,
     destination: Destination,
@@ -363,7 +363,7 @@ async def test_slow_keys_hold_up_no_other_tenant(
 
 
 async def test_slow_keys_wedge_nothing(
-    sealer: Sealer,
+    sealer: Relay,
     application: Application,
     access: Access,
     destination: Destination,
@@ -371,7 +371,7 @@ async def test_slow_keys_wedge_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ):
     """What is signed when a turn's time is over is committed; the rest is due as it was, and gets its own turn."""
-    monkeypatch.setattr("postseal.outbound.sealer.SIGNING_S", 0.0)
+    monkeypatch.setattr("postseal.delivery.relay.SIGNING_BUDGET_S", 0.0)
     intents = [wanted() for _ in range(3)]
     application.leave(*intents)
     for sealed in (1, 2, 3):
@@ -382,7 +382,7 @@ async def test_slow_keys_wedge_nothing(
 
 
 async def test_it_runs_until_it_is_stopped(
-    sealer: Sealer, application: Application, access: Access, destination: Destination, public_key: bytes
+    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
     """It seals what commits meanwhile, outlives faults of the database, and ends at once when it is told."""
     stop = asyncio.Event()
@@ -408,7 +408,7 @@ async def test_many_sealers_and_applications(
     """Several sealers beside enqueues and applications that commit or not: each committed intent once, no hole."""
     chance = random.Random(seed)
     stop = asyncio.Event()
-    sealers = [asyncio.create_task(Sealer(outbox, database, poll_s=0.01).run(stop)) for _ in range(3)]
+    sealers = [asyncio.create_task(Relay(outbox, database, poll_s=0.01).run(stop)) for _ in range(3)]
     committed: set[UUID] = set()
 
     def work() -> None:

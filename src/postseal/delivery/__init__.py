@@ -1,0 +1,1 @@
+"""Deliveries from the control plane to receivers."""

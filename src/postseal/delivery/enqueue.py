@@ -1,0 +1,711 @@
+"""Enqueueing: a delivery request becomes a signed envelope in the queue (protocol section 7).
+
+One transaction locks the destinations, looks up the idempotency keys, gives each new request the next sequence, signs
+it, and inserts it with its audit event. A rejected or repeated request uses no sequence, so a stream has no gaps.
+
+Destinations are locked first and in stream order. The inserted rows cannot conflict with those of another transaction,
+so the transaction waits for no further lock.
+"""
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, LiteralString
+from uuid import UUID
+
+import structlog
+from msgspec import Struct, field
+from structlog.typing import FilteringBoundLogger
+
+from postseal.broken_rules import PATTERNS
+from postseal.correlation import new_correlation_id
+from postseal.envelope import canonical, dsse, ed25519, v1
+from postseal.envelope.kinds import Kinds
+from postseal.envelope.names import ID, IDEMPOTENCY_KEY
+from postseal.errors import Refused, Unavailable
+from postseal.limits import EventLoopTurn
+from postseal.logs import where
+from postseal.outcomes import Reason
+from postseal.postgres import arrays
+from postseal.postgres.database import Database
+from postseal.postgres.signing_keys import FIND_ACTIVE, SigningKey, list_signing
+from postseal.postgres.timelines import READ_TIMELINE, check_timeline, seen_positions, skip_lost
+from postseal.postgres.transaction import SET_PLANS, Connection
+from postseal.rules.delivery import SealCode, State
+from postseal.settings import MAX_ATTEMPTS
+from postseal.signing import SigningFailed, SigningKeys
+
+PRODUCER: Final = "controlplane"
+LATEST_MS: Final = 4_102_444_800_000  # the year 2100
+MAX_ENQUEUED: Final = 100  # per transaction
+SIGN_TIMEOUT_S: Final = 2.0
+SIGNING_BUDGET_S: Final = 3.0
+"""A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_NO_DESTINATION = "the project has no such destination"
+_RETIRED = "the destination's device is retired"
+_EXPIRED = "the expiry has passed"
+_REASONS = {
+    SealCode.DESTINATION_UNKNOWN: Reason.NOT_FOUND,
+    SealCode.DESTINATION_FULL: Reason.DESTINATION_FULL,
+    SealCode.IDEMPOTENCY_CONFLICT: Reason.IDEMPOTENCY_CONFLICT,
+    SealCode.PAYLOAD_INVALID: Reason.PAYLOAD_INVALID,
+    SealCode.SIGNING_KEY_MISSING: Reason.SIGNING_UNAVAILABLE,
+    SealCode.SIGNING_FAILED: Reason.SIGNING_UNAVAILABLE,
+    SealCode.EXPIRED: Reason.REQUEST_INVALID,
+}
+_log: FilteringBoundLogger = structlog.get_logger("postseal.outbox")
+
+
+def new_id() -> UUID:
+    """Return a UUID version 7, which keeps new rows together in an index."""
+    return UUID(bytes=new_correlation_id())
+
+
+class DeliveryRequest(Struct, frozen=True, kw_only=True):
+    """Data to send, including its `kind`. By default it has the service's attempt limit and never expires."""
+
+    destination: str
+    data: dict[str, Any]
+    idempotency_key: str
+    attempt_limit: int | None = None
+    expires_at_ms: int | None = None
+    delivery: UUID = field(default_factory=new_id)
+
+    def __repr__(self) -> str:
+        return f"DeliveryRequest({self.delivery})"  # keeps the data out of logs
+
+
+class Enqueued(Struct, frozen=True):
+    """A stored delivery and its current state. `new` is false if an earlier request created it."""
+
+    delivery: UUID
+    destination: str
+    idempotency_key: str
+    sequence: int
+    event_identity: bytes
+    state: State
+    new: bool
+
+
+class NotEnqueued(Struct, frozen=True):
+    """A rejected request. `tried` is false if the signing budget ran out first: retry such a request at once."""
+
+    delivery: UUID
+    code: SealCode
+    detail: str
+    max_pending: int | None = None
+    tried: bool = True
+
+    @property
+    def reason(self) -> Reason:
+        """The reason that an HTTP response gives for `code`."""
+        return _REASONS[self.code]
+
+
+class DestinationFull(Refused):
+    """The destination already has `max_pending` pending deliveries."""
+
+    def __init__(self, detail: str, max_pending: int) -> None:
+        super().__init__(Reason.DESTINATION_FULL, detail)
+        self.max_pending = max_pending
+
+
+class LockedDestination(Struct, gc=False):
+    """A destination that this transaction has locked. Its next sequence is `highest` + 1."""
+
+    stream: int
+    mode: Literal["push", "pull"]
+    highest: int
+    pending: int
+    max_pending: int
+    is_retired: bool = False
+
+
+class Locked(Struct, frozen=True):
+    """Locked destinations by (project, name), with the database time and the active key as read after locking."""
+
+    destinations: dict[tuple[str, str], LockedDestination]
+    now_ms: int
+    signing_key: SigningKey | None
+
+
+class DeliveryRow(Struct, frozen=True, gc=False):
+    """A delivery to insert. `account` and `correlation_id` go into its audit event."""
+
+    stream: int
+    sequence: int
+    delivery: UUID
+    event_id: UUID
+    idempotency_key: str
+    content_hash: bytes
+    event_identity: bytes
+    keyid: str
+    payload: bytes
+    signature: bytes
+    lane: str
+    attempt_limit: int
+    expires_at_ms: int | None
+    project: str
+    account: str
+    correlation_id: UUID = field(default_factory=new_id)
+
+    def __repr__(self) -> str:
+        return f"DeliveryRow({self.event_identity.hex()})"  # keeps the payload out of logs
+
+
+class Lookup(Struct, frozen=True, gc=False):
+    """The identifiers that a new delivery must not share with an existing delivery."""
+
+    stream: int
+    idempotency_key: str
+    delivery: UUID
+    event_id: UUID | None = None
+
+
+class Existing(Struct, frozen=True, gc=False):
+    """A delivery that a `Lookup` matched."""
+
+    delivery: UUID
+    sequence: int
+    content_hash: bytes
+    event_identity: bytes
+    state: State = State.PENDING
+
+
+class Found(Struct, frozen=True):
+    """Existing deliveries by (stream, idempotency key), by (stream, event id) and by delivery id."""
+
+    by_key: dict[tuple[int, str], Existing]
+    by_event: dict[tuple[int, UUID], Existing]
+    by_delivery: dict[UUID, Existing]
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Outbox:
+    """Enqueues deliveries. The caller has authenticated the tenant, project and account that it passes.
+
+    Every method can raise Unavailable. The outcome is then unknown, and it is safe to repeat the call.
+    """
+
+    database: Database
+    keys: SigningKeys
+    kinds: Kinds
+    attempt_limit: int
+    on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _new: None
+
+    async def enqueue(
+        self, tenant: str, project: str, requests: Sequence[DeliveryRequest], account: str
+    ) -> list[Enqueued | NotEnqueued]:
+        """Sign and commit 1 to 100 requests. Returns one result each, in order; a rejection affects no other."""
+        items = [(project, account, request) for request in requests]
+        results = await self.database.transact(
+            lambda connection: self.enqueue_in(connection, tenant, items), tenant=tenant
+        )
+        self.on_commit(tenant, [result for result in results if isinstance(result, Enqueued) and result.new])
+        return results
+
+    async def enqueue_in(
+        self,
+        connection: Connection,
+        tenant: str,
+        items: Sequence[tuple[str, str, DeliveryRequest]],
+        *,
+        budget_s: float = SIGNING_BUDGET_S,
+    ) -> list[Enqueued | NotEnqueued]:
+        """Enqueue (project, account, request) items in the caller's transaction. Does not call `on_commit`."""
+        if not 1 <= len(items) <= MAX_ENQUEUED:
+            raise ValueError(f"a batch must have 1 to {MAX_ENQUEUED} requests")
+        names = {(project, request.destination) for project, _, request in items if ID.fullmatch(request.destination)}
+        locked = await lock_destinations(connection, tenant, names)
+        deadline_s = time.monotonic() + budget_s
+        lookups = [
+            Lookup(destination.stream, request.idempotency_key, request.delivery)
+            for project, _, request in items
+            if (destination := locked.destinations.get((project, request.destination)))
+            and IDEMPOTENCY_KEY.fullmatch(request.idempotency_key)
+        ]
+        batch = _Batch(self, tenant, locked, await find_existing(connection, tenant, lookups), deadline_s, rows=[])
+        results: list[Enqueued | NotEnqueued] = []
+        turn = EventLoopTurn(tenant)
+        for item in items:
+            results.append(await batch.add(*item))
+            await turn.pass_on_if_over()
+        if batch.rows:
+            await insert_deliveries(connection, tenant, batch.rows)
+        return results
+
+    async def next_sequence(self, tenant: str, project: str, destination: str) -> int:
+        """Return the sequence that `enqueue_signed` accepts next, without reserving it. Raises Refused."""
+        # A plain read would be wrong after a restore, because locking makes the destination skip ahead.
+        locked = await self.database.transact(
+            lambda connection: lock_destinations(connection, tenant, [(project, destination)]), tenant=tenant
+        )
+        found = locked.destinations.get((project, destination))
+        if found is None or found.is_retired:
+            raise Refused(Reason.NOT_FOUND, _RETIRED if found else _NO_DESTINATION)
+        return found.highest + 1
+
+    async def enqueue_signed(
+        self,
+        tenant: str,
+        project: str,
+        body: bytes,
+        account: str,
+        *,
+        attempt_limit: int | None = None,
+        expires_at_ms: int | None = None,
+    ) -> Enqueued:
+        """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
+
+        The envelope must have the destination's next sequence. Repeating an envelope returns the original delivery.
+        """
+        if problem := _check_options(attempt_limit, expires_at_ms):
+            raise Refused(Reason.REQUEST_INVALID, problem)
+        envelope = dsse.unwrap(body)
+        name, ids = _read_address(envelope, tenant, project)
+
+        async def insert(connection: Connection) -> Enqueued | Refused:
+            locked = await lock_destinations(connection, tenant, [(project, name)])
+            destination = locked.destinations.get((project, name))
+            if destination is None:
+                raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
+            await _verify_signature(connection, tenant, envelope)
+            v1.open_delivery(envelope.payload, self.kinds)
+            lookup = Lookup(destination.stream, ids.idempotency_key, new_id(), ids.event_id)
+            if existing := await _find_envelope(connection, tenant, lookup, envelope):
+                return _result(existing, name, ids.idempotency_key)
+            if destination.is_retired:
+                raise Refused(Reason.NOT_FOUND, _RETIRED)
+            if ids.sequence != destination.highest + 1:
+                # Returned, not raised: a rollback would undo a skip after a restore and make this number wrong.
+                return Refused(Reason.SEQUENCE_CONFLICT, f"the next sequence is {destination.highest + 1}")
+            if problem := _check_capacity(destination):
+                raise DestinationFull(problem, destination.max_pending)
+            if expires_at_ms is not None and expires_at_ms <= locked.now_ms:
+                raise Refused(Reason.REQUEST_INVALID, _EXPIRED)
+            row = DeliveryRow(
+                stream=destination.stream,
+                sequence=ids.sequence,
+                delivery=lookup.delivery,
+                event_id=ids.event_id,
+                idempotency_key=ids.idempotency_key,
+                content_hash=envelope.identity,
+                event_identity=envelope.identity,
+                keyid=envelope.keyid,
+                payload=envelope.payload,
+                signature=envelope.signature,
+                lane=destination.mode,
+                attempt_limit=attempt_limit or self.attempt_limit,
+                expires_at_ms=expires_at_ms,
+                project=project,
+                account=account,
+            )
+            await insert_deliveries(connection, tenant, [row])
+            return _result(row, name, ids.idempotency_key)
+
+        result = await self.database.transact(insert, tenant=tenant)
+        if isinstance(result, Refused):
+            raise result
+        if result.new:
+            self.on_commit(tenant, [result])
+        return result
+
+
+@dataclass(slots=True)
+class _Batch:
+    """Checks and signs the requests of one transaction. Each request sees the effects of the earlier requests."""
+
+    outbox: Outbox
+    tenant: str
+    locked: Locked
+    found: Found
+    deadline_s: float
+    rows: list[DeliveryRow]
+    signing_failure: SealCode | None = None
+
+    async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
+        delivery, key = request.delivery, request.idempotency_key
+        destination = self.locked.destinations.get((project, request.destination))
+        if destination is None:
+            return NotEnqueued(delivery, SealCode.DESTINATION_UNKNOWN, _NO_DESTINATION)
+        try:
+            content_hash = _check_and_hash(request)
+        except ValueError as error:
+            return NotEnqueued(delivery, SealCode.PAYLOAD_INVALID, str(error))
+        if existing := self.found.by_key.get((destination.stream, key)):
+            if existing.content_hash == content_hash:
+                return _result(existing, request.destination, key)
+            detail = "this idempotency key was used for other content"
+            return NotEnqueued(delivery, SealCode.IDEMPOTENCY_CONFLICT, detail)
+        if delivery in self.found.by_delivery:
+            return NotEnqueued(delivery, SealCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
+        if destination.is_retired:
+            return NotEnqueued(delivery, SealCode.DESTINATION_UNKNOWN, _RETIRED)
+
+        event = v1.DeploymentPayload(  # `encode_payload` also accepts a built-in kind in this form
+            protocol=v1.PROTOCOL,
+            schema_version=v1.SCHEMA_VERSION,
+            route=v1.Route(tenant=self.tenant, project=project, producer=PRODUCER, audience=request.destination),
+            event_id=new_id(),
+            idempotency_key=key,
+            sequence=destination.highest + 1,
+            issued_at_ms=self.locked.now_ms,
+            data=request.data,
+        )
+        try:
+            payload = v1.encode_payload(event, self.outbox.kinds)
+        except ValueError as error:
+            return NotEnqueued(delivery, SealCode.PAYLOAD_INVALID, str(error))
+        if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
+            return NotEnqueued(delivery, SealCode.EXPIRED, _EXPIRED)
+        if problem := _check_capacity(destination):
+            return NotEnqueued(delivery, SealCode.DESTINATION_FULL, problem, destination.max_pending)
+        envelope = await self._sign(delivery, payload)
+        if isinstance(envelope, NotEnqueued):
+            return envelope
+
+        row = DeliveryRow(
+            stream=destination.stream,
+            sequence=event.sequence,
+            delivery=delivery,
+            event_id=event.event_id,
+            idempotency_key=key,
+            content_hash=content_hash,
+            event_identity=envelope.identity,
+            keyid=envelope.keyid,
+            payload=payload,
+            signature=envelope.signature,
+            lane=destination.mode,
+            attempt_limit=request.attempt_limit or self.outbox.attempt_limit,
+            expires_at_ms=request.expires_at_ms,
+            project=project,
+            account=account,
+        )
+        self.rows.append(row)
+        destination.highest += 1
+        destination.pending += 1
+        added = Existing(delivery, row.sequence, content_hash, row.event_identity)
+        self.found.by_key[row.stream, key] = self.found.by_delivery[delivery] = added
+        return _result(row, request.destination, key)
+
+    async def _sign(self, delivery: UUID, payload: bytes) -> dsse.Envelope | NotEnqueued:
+        """Sign with the active key. The first signature ignores the deadline; after a failure none is attempted."""
+        if self.signing_failure is None:
+            if self.rows and time.monotonic() >= self.deadline_s:
+                detail = "the tenant's signing key is too slow for this batch; send the delivery again"
+                return NotEnqueued(delivery, SealCode.SIGNING_FAILED, detail, tried=False)
+            code, why = SealCode.SIGNING_KEY_MISSING, "the tenant has no active signing key"
+            if key := self.locked.signing_key:
+                message = dsse.pae(dsse.PAYLOAD_TYPE, payload)
+                try:
+                    signature = await sign(self.outbox.keys, self.tenant, key.keyid, key.public_key, message)
+                except SigningFailed as error:
+                    code, why = error.code, str(error)
+                else:
+                    return dsse.Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
+            self.signing_failure = code
+            _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
+        return NotEnqueued(delivery, self.signing_failure, "the tenant's signing key is missing or cannot be used")
+
+
+async def sign(keys: SigningKeys, tenant: str, keyid: str, public_key: bytes, message: bytes) -> bytes:
+    """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed."""
+    try:
+        async with asyncio.timeout(SIGN_TIMEOUT_S):
+            signature = await keys.sign(tenant, keyid, message)
+        is_valid = ed25519.verify(public_key, message, signature)
+    except SigningFailed:
+        raise
+    except TimeoutError:
+        raise SigningFailed(SealCode.SIGNING_FAILED, f"no signature within {SIGN_TIMEOUT_S:g} s") from None
+    except Exception as error:  # noqa: BLE001 - a custom key store may raise anything
+        raise SigningFailed(SealCode.SIGNING_FAILED, f"{type(error).__name__} at {where(error)[-1]}") from None
+    # Envelopes are immutable, so a wrong signature would leave a permanent gap at the receiver.
+    if not is_valid:
+        raise SigningFailed(SealCode.SIGNING_FAILED, "the signature does not match the registered key")
+    return signature
+
+
+def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
+    is_new = isinstance(row, DeliveryRow)
+    state = State.PENDING if is_new else row.state
+    return Enqueued(row.delivery, destination, key, row.sequence, row.event_identity, state, is_new)
+
+
+def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str | None:
+    if attempt_limit is not None and not 1 <= attempt_limit <= MAX_ATTEMPTS:
+        return f"the attempt limit must be 1 to {MAX_ATTEMPTS}"
+    if expires_at_ms is not None and not 0 <= expires_at_ms <= LATEST_MS:
+        return "the expiry must be between 1970 and 2100"
+    return None
+
+
+def _check_capacity(destination: LockedDestination) -> str | None:
+    is_full = destination.pending >= destination.max_pending
+    return f"{destination.max_pending} deliveries are pending for this destination" if is_full else None
+
+
+def _check_and_hash(request: DeliveryRequest) -> bytes:
+    """Return the hash that tells a repeated request from a reused key. Raises ValueError for an invalid request."""
+    if not IDEMPOTENCY_KEY.fullmatch(request.idempotency_key):
+        raise ValueError(f"an idempotency key has {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
+    if problem := _check_options(request.attempt_limit, request.expires_at_ms):
+        raise ValueError(problem)
+    content = {"destination": request.destination, "kind": request.data.get("kind"), "data": request.data}
+    return hashlib.sha256(canonical.encode(content)).digest()
+
+
+def _read_address(envelope: dsse.Envelope, tenant: str, project: str) -> tuple[str, v1.Identities]:
+    """Check that the route is the caller's. Returns the destination and the identifiers, still unverified."""
+    claims = v1.read_claims(envelope.payload)
+    route = claims.route()
+    if (route.tenant, route.project, route.producer) != (tenant, project, PRODUCER):
+        raise Refused(
+            Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant}, project {project}, producer {PRODUCER}"
+        )
+    audience = claims.members["route"].get("audience")
+    if not isinstance(audience, str) or not ID.fullmatch(audience):
+        raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
+    return audience, claims.identities()
+
+
+async def _verify_signature(connection: Connection, tenant: str, envelope: dsse.Envelope) -> None:
+    keys = {key.keyid: key.public_key for key in await list_signing(connection, tenant)}
+    if envelope.keyid not in keys:
+        raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
+    if not ed25519.verify(keys[envelope.keyid], envelope.signed_bytes, envelope.signature):
+        raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
+
+
+async def _find_envelope(
+    connection: Connection, tenant: str, lookup: Lookup, envelope: dsse.Envelope
+) -> Existing | None:
+    """Return the envelope's delivery, if any. Raises Refused if another envelope has its event id or key."""
+    found = await find_existing(connection, tenant, [lookup])
+    if any(other.event_identity != envelope.identity for other in found.by_event.values()):
+        raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
+    existing = found.by_key.get((lookup.stream, lookup.idempotency_key))
+    if existing and existing.event_identity != envelope.identity:
+        raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
+    return existing
+
+
+# Here and below, `BETWEEN x AND x` with `ORDER BY … LIMIT 1` makes the planner probe the intended index even when the
+# statistics are stale. A name never moves to another stream, so it can be resolved before the lock is taken.
+NAMED: LiteralString = """
+    SELECT d.tenant, d.stream
+    FROM unnest(%(tenants)s::text[], %(projects)s::text[], %(names)s::text[]) AS w (tenant, project, name)
+    CROSS JOIN LATERAL (
+        SELECT d.tenant, d.stream FROM destinations d
+        WHERE d.tenant = w.tenant AND d.project = w.project AND d.destination BETWEEN w.name AND w.name
+        ORDER BY d.destination LIMIT 1
+    ) AS d
+    ORDER BY d.stream
+"""
+
+LOCK_DESTINATIONS: LiteralString = """
+WITH named AS MATERIALIZED ({named})
+SELECT d.project, d.destination, d.stream, d.mode, d.highest, d.max_pending,
+       d.disabled_reason IS NOT DISTINCT FROM 'retired', d.timeline
+FROM named n
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
+) AS d
+WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
+""".replace("{named}", NAMED)
+
+# A separate statement gets a snapshot from after the locks were granted. It takes no lock: at worst a destination
+# counts as full while a settlement commits.
+READ_SETTLED: LiteralString = """
+WITH named AS MATERIALIZED ({named})
+SELECT h.stream, h.settled
+FROM named n
+JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (n.tenant, n.stream) AND (n.tenant, n.stream)
+""".replace("{named}", NAMED)
+
+READ_CLOCK: LiteralString = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+
+
+async def lock_destinations(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> Locked:
+    """Lock destinations by (project, name) in stream order, and set the planner options for the transaction.
+
+    After a restore or failover, a destination first skips the sequences that its receiver may have seen.
+    """
+    distinct = list(dict.fromkeys(names))
+    parameters = {
+        "tenants": arrays.repeated(tenant, len(distinct)),
+        "projects": arrays.texts([project for project, _ in distinct]),
+        "names": arrays.texts([name for _, name in distinct]),
+    }
+    seen = seen_positions()
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        locked = await connection.execute(LOCK_DESTINATIONS, parameters, binary=True)
+        read = await connection.execute(READ_SETTLED, parameters, binary=True)
+        clock = await connection.execute(READ_CLOCK, binary=True)
+        active = await connection.execute(FIND_ACTIVE, {"tenant": tenant}, binary=True)
+        newest = await connection.execute(READ_TIMELINE, binary=True)
+    settled = dict(await read.fetchall())
+    now = await clock.fetchone()
+    assert now is not None  # noqa: S101 - a SELECT without FROM has one row
+    rows = await locked.fetchall()
+    timeline = await check_timeline(connection, await newest.fetchone(), seen)
+    behind = [stream for _, _, stream, *_, last_timeline in rows if last_timeline < timeline]
+    skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
+    destinations = {
+        (project, name): LockedDestination(
+            stream, mode, skipped.get(stream) or highest, highest - settled[stream], max_pending, is_retired
+        )
+        for project, name, stream, mode, highest, max_pending, is_retired, _ in rows
+    }
+    key = await active.fetchone()
+    return Locked(destinations, now[0], SigningKey(*key) if key else None)
+
+
+STATE: LiteralString = """
+CASE WHEN s.state IS NOT NULL THEN s.state
+     WHEN q.stage = 'leased' AND q.due_at > clock_timestamp() THEN 'delivering'
+     WHEN q.expires_at <= clock_timestamp() THEN 'expired'
+     ELSE 'pending' END
+"""
+"""A delivery's state, from `queue` q and `settlements` s. Expiry counts even before a claim records it."""
+
+FIND_EXISTING: LiteralString = """
+SELECT f.matched, f.stream, f.sequence, f.delivery, f.event_id, f.idempotency_key, f.content_hash, f.event_identity,
+       {state}
+FROM (
+    SELECT 'key' AS matched, v.*
+    FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(keys)s::text[]) AS w (tenant, stream, name)
+    CROSS JOIN LATERAL (
+        SELECT * FROM deliveries v
+        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.idempotency_key BETWEEN w.name AND w.name
+        ORDER BY v.idempotency_key LIMIT 1
+    ) AS v
+    UNION ALL
+    SELECT 'event', v.*
+    FROM unnest(%(event_tenants)s::text[], %(event_streams)s::bigint[], %(events)s::uuid[]) AS w (tenant, stream, name)
+    CROSS JOIN LATERAL (
+        SELECT * FROM deliveries v
+        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.event_id BETWEEN w.name AND w.name
+        ORDER BY v.event_id LIMIT 1
+    ) AS v
+    UNION ALL
+    SELECT 'delivery', v.*
+    FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS w (tenant, name)
+    CROSS JOIN LATERAL (
+        SELECT * FROM deliveries v
+        WHERE v.tenant = w.tenant AND v.delivery BETWEEN w.name AND w.name
+        ORDER BY v.delivery LIMIT 1
+    ) AS v
+) AS f
+LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                     BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
+                           BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+""".replace("{state}", STATE)
+
+
+async def find_existing(connection: Connection, tenant: str, lookups: Sequence[Lookup]) -> Found:
+    """Find the deliveries that have any identifier in `lookups`. The caller has locked the destinations."""
+    events = [(lookup.stream, lookup.event_id) for lookup in lookups if lookup.event_id is not None]
+    parameters = {
+        "tenants": arrays.repeated(tenant, len(lookups)),
+        "streams": arrays.int8s([lookup.stream for lookup in lookups]),
+        "keys": arrays.texts([lookup.idempotency_key for lookup in lookups]),
+        "deliveries": arrays.uuids([lookup.delivery.bytes for lookup in lookups]),
+        "event_tenants": arrays.repeated(tenant, len(events)),
+        "event_streams": arrays.int8s([stream for stream, _ in events]),
+        "events": arrays.uuids([event.bytes for _, event in events]),
+    }
+    cursor = await connection.execute(FIND_EXISTING, parameters, binary=True)
+    found = Found({}, {}, {})
+    for matched, stream, sequence, delivery, event_id, key, content_hash, identity, state in await cursor.fetchall():
+        existing = Existing(delivery, sequence, content_hash, identity, State(state))
+        if matched == "key":
+            found.by_key[stream, key] = existing
+        elif matched == "event":
+            found.by_event[stream, event_id] = existing
+        else:
+            found.by_delivery[delivery] = existing
+    return found
+
+
+# This transaction has locked the destinations, so their `ctid` cannot change.
+INSERT_DELIVERIES: LiteralString = """
+WITH inserted AS (
+    INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
+                            event_identity, keyid, sealed_at, expires_at)
+    SELECT %(tenant)s, n.stream, n.sequence, n.delivery, n.event_id, n.idempotency_key, n.content_hash,
+           n.event_identity, n.keyid, clock_timestamp(), n.expires_at
+    FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(delivery)s::uuid[], %(event_id)s::uuid[],
+                %(idempotency_key)s::text[], %(content_hash)s::bytea[], %(event_identity)s::bytea[],
+                %(keyid)s::text[], %(expires_at)s::timestamptz[])
+         AS n (stream, sequence, delivery, event_id, idempotency_key, content_hash, event_identity, keyid, expires_at)
+), stored AS (
+    INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid)
+    SELECT %(tenant)s, n.*
+    FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[], %(signature)s::bytea[],
+                %(delivery)s::uuid[], %(keyid)s::text[]) AS n
+), queued AS (
+    INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit, expires_at)
+    SELECT %(tenant)s, n.stream, n.sequence, n.lane, least(clock_timestamp(), n.expires_at), n.attempt_limit,
+           n.expires_at
+    FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(lane)s::text[], %(attempt_limit)s::bigint[],
+                %(expires_at)s::timestamptz[]) AS n (stream, sequence, lane, attempt_limit, expires_at)
+), audited AS (
+    INSERT INTO audit_events (tenant, project, account, action, outcome, event_identity, correlation_id)
+    SELECT %(tenant)s, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id
+    FROM unnest(%(project)s::text[], %(account)s::text[], %(event_identity)s::bytea[], %(correlation_id)s::uuid[])
+         AS n (project, account, event_identity, correlation_id)
+), assigned AS MATERIALIZED (
+    SELECT d.ctid AS place, n.lowest, n.highest, n.number
+    FROM (
+        SELECT tenant, stream, min(sequence) AS lowest, max(sequence) AS highest, count(*) AS number
+        FROM unnest(%(tenants)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS n (tenant, stream, sequence)
+        GROUP BY tenant, stream
+    ) AS n
+    CROSS JOIN LATERAL (
+        SELECT d.ctid FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
+        ORDER BY d.stream LIMIT 1
+    ) AS d
+)
+UPDATE destinations d SET highest = n.highest
+FROM assigned n
+WHERE d.ctid = n.place AND n.lowest = d.highest + 1 AND n.highest = d.highest + n.number
+"""
+
+
+async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[DeliveryRow]) -> None:
+    """Insert deliveries and their audit events. Raises Unavailable if a (locked) destination would get a gap."""
+    expiries = [
+        None if row.expires_at_ms is None else _EPOCH + timedelta(milliseconds=row.expires_at_ms) for row in rows
+    ]
+    parameters = {
+        "tenant": tenant,
+        "tenants": arrays.repeated(tenant, len(rows)),
+        "stream": arrays.int8s([row.stream for row in rows]),
+        "sequence": arrays.int8s([row.sequence for row in rows]),
+        "delivery": arrays.uuids([row.delivery.bytes for row in rows]),
+        "event_id": arrays.uuids([row.event_id.bytes for row in rows]),
+        "idempotency_key": arrays.texts([row.idempotency_key for row in rows]),
+        "content_hash": arrays.byteas([row.content_hash for row in rows]),
+        "event_identity": arrays.byteas([row.event_identity for row in rows]),
+        "keyid": arrays.texts([row.keyid for row in rows]),
+        "payload": arrays.byteas([row.payload for row in rows]),
+        "signature": arrays.byteas([row.signature for row in rows]),
+        "lane": arrays.texts([row.lane for row in rows]),
+        "attempt_limit": arrays.int8s([row.attempt_limit for row in rows]),
+        "expires_at": arrays.timestamps(expiries),
+        "project": arrays.texts([row.project for row in rows]),
+        "account": arrays.texts([row.account for row in rows]),
+        "correlation_id": arrays.uuids([row.correlation_id.bytes for row in rows]),
+    }
+    updated = (await connection.execute(INSERT_DELIVERIES, parameters)).rowcount
+    if updated != len({row.stream for row in rows}):
+        raise Unavailable("the new sequences do not follow the destination's highest sequence")

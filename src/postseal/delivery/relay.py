@@ -1,0 +1,341 @@
+"""The outbox relay: turns the intents that applications committed into deliveries (protocol section 7, "Outbox").
+
+In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
+that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
+"""
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+import msgspec
+import psycopg
+import structlog
+from msgspec import Struct
+from psycopg.errors import QueryCanceled
+from structlog.typing import FilteringBoundLogger
+
+from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
+from postseal.logs import where
+from postseal.postgres import arrays
+from postseal.postgres.database import Database
+from postseal.postgres.transaction import SET_PLANS, Connection
+from postseal.rules.delivery import SealCode, gives_up
+
+CONCURRENCY: Final = 2
+"""Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
+SIGNING_BUDGET_S: Final = 1.0
+"""Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
+SEARCH_TIMEOUT_S: Final = 0.2
+"""Searching a thousand tenants for due intents normally takes a few milliseconds."""
+MAX_DETAIL_CHARACTERS: Final = 500
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
+_DATA = msgspec.json.Decoder(dict[str, Any])
+_BAD_VALUE = (psycopg.DataError, psycopg.IntegrityError)
+
+
+class WaitingIntent(Struct, frozen=True, gc=False):
+    """A due intent that this transaction has locked. `data` is unvalidated JSON text of at most 8,192 bytes."""
+
+    delivery: UUID
+    project: str
+    destination: str
+    idempotency_key: str
+    data: str
+    attempt_limit: int | None
+    expires_at_ms: int | None
+    login: str
+    tries: int
+
+    def __repr__(self) -> str:
+        return f"WaitingIntent({self.delivery})"  # keeps the data out of logs
+
+
+class RefusedIntent(Struct, frozen=True, gc=False):
+    """An intent that was not enqueued, after `tries` earlier failures. `detail` never quotes the data."""
+
+    delivery: UUID
+    code: SealCode
+    detail: str
+    tries: int = 0
+
+
+class Relay:
+    """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently."""
+
+    def __init__(
+        self, outbox: Outbox, database: Database, *, poll_s: float, on_commit: Callable[[], None] = lambda: None
+    ) -> None:
+        self._outbox = outbox
+        self._database = database
+        self._poll_s = poll_s
+        self._on_commit = on_commit
+        self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until `stop` is set, polling at least every `poll_s` when idle. Errors are logged and retried."""
+
+        async def repeat(run_round: Callable[[asyncio.Event], Awaitable[int]]) -> None:
+            while not stop.is_set():
+                try:
+                    if await run_round(stop):
+                        continue
+                except Exception as error:  # noqa: BLE001 - the relay must outlive any error
+                    _log.warning("intents_not_read", error=type(error).__name__, at=where(error))
+                await _sleep(self._poll_s * random.uniform(0.5, 1), stop)  # noqa: S311 - jitter
+
+        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants))
+
+    async def once(self, stop: asyncio.Event | None = None) -> int:
+        """Run one round and return the number of intents enqueued or refused. Raises Unavailable."""
+        stop = stop or asyncio.Event()
+        count, after = 0, ""
+
+        async def next_page(connection: Connection) -> list[str]:
+            query = "SELECT tenant FROM tenants WHERE tenant > %s ORDER BY tenant LIMIT 1000"
+            return [tenant for (tenant,) in await (await connection.execute(query, [after])).fetchall()]
+
+        async def serve(shared: Iterator[str]) -> int:
+            return sum([await self._serve(tenant) for tenant in shared if not stop.is_set()])
+
+        while not stop.is_set() and (page := await self._database.transact(next_page, tenant=None)):
+            due = iter(await self._search([tenant for tenant in page if tenant not in self._slow_tenants]))
+            count += sum(await asyncio.gather(*(serve(due) for _ in range(CONCURRENCY))))
+            after = page[-1]
+        return count
+
+    async def _search(self, tenants: list[str]) -> list[str]:
+        """Return the tenants with due intents. After a timeout, bisect the list to find the slow tenant."""
+        if not tenants:
+            return []
+        with suppress(SearchTooLong):
+            return await self._database.transact(
+                lambda connection: tenants_with_intents(connection, tenants), tenant=None
+            )
+        if len(tenants) == 1:
+            self._slow_tenants.update(tenants)
+            return []
+        middle = len(tenants) // 2
+        return await self._search(tenants[:middle]) + await self._search(tenants[middle:])
+
+    async def _serve_slow_tenants(self, stop: asyncio.Event) -> int:
+        count = 0
+        for tenant in sorted(self._slow_tenants):
+            started_s = time.monotonic()
+            count += await self._serve(tenant)
+            elapsed_s = time.monotonic() - started_s
+            if elapsed_s < SEARCH_TIMEOUT_S / 2:
+                self._slow_tenants.discard(tenant)
+            await _sleep(elapsed_s, stop)  # Slow tenants get at most half of one connection's time.
+            if stop.is_set():
+                break
+        return count
+
+    async def _serve(self, tenant: str) -> int:
+        try:
+            return await self._relay(tenant)
+        except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
+            _log.warning("intents_not_sealed", tenant=tenant, error=type(error).__name__, at=where(error))
+            return 0
+
+    async def _relay(self, tenant: str, only: UUID | None = None) -> int:
+        """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""
+        intents: list[WaitingIntent] = []
+
+        async def publish(connection: Connection) -> tuple[int, list[RefusedIntent]]:
+            intents[:] = await take_intents(connection, tenant, only=only)
+            return await self._publish(connection, tenant, intents)
+
+        async def refuse(connection: Connection) -> list[RefusedIntent]:
+            detail = "data, or another column, has a value that the database cannot store, such as \\u0000"
+            taken = await take_intents(connection, tenant, only=only)
+            refused = [RefusedIntent(each.delivery, SealCode.PAYLOAD_INVALID, detail, each.tries) for each in taken]
+            await refuse_intents(connection, tenant, refused)
+            return refused
+
+        try:
+            enqueued, refused = await self._database.transact(publish, tenant=tenant)
+        except _BAD_VALUE:
+            if only is None:
+                return sum([await self._relay(tenant, intent.delivery) for intent in intents])
+            enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
+        if enqueued:
+            self._on_commit()
+        for code in SealCode:  # Log only an intent's first failure, and only one example per code.
+            if new := [each for each in refused if each.code is code and not each.tries]:
+                example = {"delivery": str(new[0].delivery), "code": code.value, "why": new[0].detail}
+                _log.warning("intent_refused", tenant=tenant, intents=len(new), **example)
+        return enqueued + len(refused)
+
+    async def _publish(
+        self, connection: Connection, tenant: str, intents: Sequence[WaitingIntent]
+    ) -> tuple[int, list[RefusedIntent]]:
+        """Enqueue or refuse locked intents. Intents beyond the signing budget stay due."""
+        enqueued: list[UUID] = []
+        refused: list[RefusedIntent] = []
+        requests: dict[WaitingIntent, DeliveryRequest] = {}
+        for intent in intents:
+            try:
+                requests[intent] = DeliveryRequest(
+                    destination=intent.destination,
+                    data=_DATA.decode(intent.data),
+                    idempotency_key=intent.idempotency_key,
+                    attempt_limit=intent.attempt_limit,
+                    expires_at_ms=intent.expires_at_ms,
+                    delivery=intent.delivery,
+                )
+            except (ValueError, RecursionError):
+                detail = "data is not a valid JSON object"
+                refused.append(RefusedIntent(intent.delivery, SealCode.PAYLOAD_INVALID, detail, intent.tries))
+        items = [(intent.project, f"login:{intent.login}", request) for intent, request in requests.items()]
+        results = await self._outbox.enqueue_in(connection, tenant, items, budget_s=SIGNING_BUDGET_S) if items else []
+        for intent, result in zip(requests, results, strict=True):
+            if isinstance(result, Enqueued):
+                enqueued.append(intent.delivery)  # For a repeated key, `result` has the original delivery's id.
+            elif result.tried:
+                refused.append(RefusedIntent(intent.delivery, result.code, result.detail, intent.tries))
+        if refused:
+            await refuse_intents(connection, tenant, refused)
+        if enqueued:
+            await drop_intents(connection, tenant, enqueued)
+        return len(enqueued), refused
+
+
+async def _sleep(seconds: float, stop: asyncio.Event) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await stop.wait()
+
+
+# Uncommitted rows, and deleted rows that an old snapshot can still see, keep their index entries. The search for a
+# tenant's first due intent must skip all of them, which can take seconds.
+TENANTS_WITH_INTENTS: LiteralString = """
+SELECT t.tenant
+FROM unnest(%(tenants)s::text[]) AS t (tenant)
+CROSS JOIN LATERAL (
+    (
+        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries = 0 AND i.due_at <= statement_timestamp()
+        ORDER BY i.tenant, i.due_at LIMIT 1
+    )
+    UNION ALL
+    (
+        SELECT FROM intents i WHERE i.tenant = t.tenant AND i.tries > 0 AND i.due_at <= statement_timestamp()
+        ORDER BY i.tenant, i.due_at LIMIT 1
+    )
+    LIMIT 1
+) AS due
+"""
+
+
+class SearchTooLong(Exception):
+    """The search for due intents exceeded SEARCH_TIMEOUT_S and aborted the transaction."""
+
+
+async def tenants_with_intents(connection: Connection, tenants: Sequence[str]) -> list[str]:
+    """Return the `tenants` that have due intents. Raises SearchTooLong."""
+    timeout = f"{SEARCH_TIMEOUT_S * 1000:.0f}ms"
+    try:
+        async with connection.pipeline():
+            await connection.execute(f"SELECT set_config('statement_timeout', %s, true), {SET_PLANS}", [timeout])
+            cursor = await connection.execute(TENANTS_WITH_INTENTS, {"tenants": arrays.texts(tenants)})
+        return [tenant for (tenant,) in await cursor.fetchall()]
+    except QueryCanceled:
+        raise SearchTooLong from None
+
+
+COLUMNS: LiteralString = """
+SELECT delivery, project, destination, idempotency_key, data::text, attempt_limit,
+       floor(extract(epoch FROM expires_at) * 1000)::bigint, login, tries
+"""
+
+TAKE_INTENTS: LiteralString = """
+WITH again AS MATERIALIZED (
+    SELECT * FROM intents
+    WHERE tenant = %(tenant)s AND tries > 0 AND due_at <= statement_timestamp()
+    ORDER BY tenant, due_at LIMIT %(again)s FOR UPDATE SKIP LOCKED
+), fresh AS MATERIALIZED (
+    SELECT * FROM intents
+    WHERE tenant = %(tenant)s AND tries = 0 AND due_at <= statement_timestamp()
+    ORDER BY tenant, due_at LIMIT %(limit)s - (SELECT count(*) FROM again) FOR UPDATE SKIP LOCKED
+)
+{columns}
+FROM (SELECT * FROM again UNION ALL SELECT * FROM fresh) AS taken
+ORDER BY due_at
+""".replace("{columns}", COLUMNS)
+
+TAKE_INTENT: LiteralString = """
+{columns}
+FROM intents
+WHERE tenant = %(tenant)s AND delivery BETWEEN %(delivery)s AND %(delivery)s AND due_at <= statement_timestamp()
+ORDER BY delivery LIMIT 1 FOR UPDATE SKIP LOCKED
+""".replace("{columns}", COLUMNS)
+
+
+async def take_intents(
+    connection: Connection, tenant: str, *, limit: int = MAX_ENQUEUED, only: UUID | None = None
+) -> list[WaitingIntent]:
+    """Lock up to `limit` due intents, oldest first, or `only` the intent with that id. Skips locked rows.
+
+    Retries fill at most half of the batch, so that they cannot starve new intents.
+    """
+    limit = min(limit, MAX_ENQUEUED)
+    parameters = {"tenant": tenant, "limit": limit, "again": limit // 2, "delivery": only}
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        cursor = await connection.execute(TAKE_INTENTS if only is None else TAKE_INTENT, parameters)
+    return [WaitingIntent(*row) for row in await cursor.fetchall()]
+
+
+# This transaction has locked the intents, so their `ctid` cannot change.
+DROP_INTENTS: LiteralString = """
+WITH named AS MATERIALIZED (
+    SELECT i.ctid AS place
+    FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS n (tenant, delivery)
+    CROSS JOIN LATERAL (
+        SELECT i.ctid FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
+        ORDER BY i.delivery LIMIT 1
+    ) AS i
+)
+DELETE FROM intents i USING named n WHERE i.ctid = n.place
+"""
+
+
+async def drop_intents(connection: Connection, tenant: str, deliveries: Sequence[UUID]) -> None:
+    """Delete intents that the caller has locked."""
+    ids = arrays.uuids([delivery.bytes for delivery in deliveries])
+    await connection.execute(DROP_INTENTS, {"tenants": arrays.repeated(tenant, len(deliveries)), "deliveries": ids})
+
+
+REFUSE_INTENTS: LiteralString = """
+WITH named AS MATERIALIZED (
+    SELECT i.ctid AS place, n.code, n.detail, n.given_up
+    FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[], %(codes)s::text[], %(details)s::text[],
+                %(given_up)s::boolean[]) AS n (tenant, delivery, code, detail, given_up)
+    CROSS JOIN LATERAL (
+        SELECT i.ctid FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
+        ORDER BY i.delivery LIMIT 1
+    ) AS i
+)
+UPDATE intents i
+SET code = n.code, detail = n.detail, tries = i.tries + 1,
+    due_at = CASE WHEN n.given_up THEN 'infinity'
+                  ELSE clock_timestamp() + least(5 * 2 ^ least(i.tries, 10), 300) * interval '1 second' END
+FROM named n WHERE i.ctid = n.place
+"""
+
+
+async def refuse_intents(connection: Connection, tenant: str, refusals: Sequence[RefusedIntent]) -> None:
+    """Record why locked intents failed. Schedules a retry in 5 s, doubling up to 5 minutes, or gives up."""
+    parameters = {
+        "tenants": arrays.repeated(tenant, len(refusals)),
+        "deliveries": arrays.uuids([refusal.delivery.bytes for refusal in refusals]),
+        "codes": arrays.texts([refusal.code for refusal in refusals]),
+        "details": arrays.texts([refusal.detail[:MAX_DETAIL_CHARACTERS] for refusal in refusals]),
+        "given_up": arrays.bools([gives_up(refusal.code, refusal.tries + 1) for refusal in refusals]),
+    }
+    await connection.execute(REFUSE_INTENTS, parameters)
