@@ -13,10 +13,10 @@ import uuid
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from ipaddress import ip_network
 from pathlib import Path
 from typing import LiteralString
 
-import aiohttp
 import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
@@ -24,7 +24,6 @@ from psycopg.conninfo import make_conninfo
 from bench.rig import HERE
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
 from postseal.envelope import ed25519
-from postseal.envelope.dsse import ENVELOPE_MEDIA_TYPE
 from postseal.garbage import collect_rarely
 from postseal.outbound.marks import Marks
 from postseal.outbound.scheduler import LANE
@@ -34,6 +33,7 @@ from postseal.postgres.deliveries import Claimed, Claiming, Wanted, claim_for_ce
 from postseal.postgres.settles import Settle, settle_for_certain
 from postseal.rules.delivery import Attempted, Verdict
 from postseal.senders import Mail, Scheme, Secret, Sender
+from postseal.senders.http import HttpSender
 from postseal.settings import Settings
 from postseal.signing.pem_folder import folder_of, write_key
 from postseal.worker_service import composed_worker, deployment_key, running_worker
@@ -258,19 +258,19 @@ class Outbound:
     async def http_client(self, jobs: int) -> float:
         """The bare client: the same body to the same receiver over as many connections, nothing else."""
         todo = iter(range(jobs))
-        headers = {"Content-Type": ENVELOPE_MEDIA_TYPE}
+        secrets = [Secret(Scheme.V1, bytes(32))]
+        mail = Mail(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
 
-        async def post(session: aiohttp.ClientSession) -> None:
+        async def post(sender: HttpSender) -> None:
             for _ in todo:
-                async with session.post(self._receiver.url, data=self.body, headers=headers) as response:
-                    await response.read()
-                    response.raise_for_status()
+                result = await sender.send(mail)
+                assert result.code is None, result
 
-        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=CONNECTIONS)) as session:
+        async with HttpSender(allowed=[ip_network("127.0.0.0/8")], allow_http=True) as sender:
             began = time.perf_counter()
             async with asyncio.TaskGroup() as group:
                 for _ in range(CONNECTIONS):
-                    group.create_task(post(session))
+                    group.create_task(post(sender))
             return time.perf_counter() - began
 
     def payload_bytes(self) -> float:

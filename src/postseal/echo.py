@@ -1,211 +1,138 @@
-"""A receiver of deliveries that checks all that can be checked and does nothing else: for the demo, tests, and a start.
+"""A webhook receiver for development and tests. It verifies deliveries, detects duplicates and reports the results."""
 
-1. a POST of at most 8,192 bytes                                         else 405, 413, 408
-2. the signature of the request holds, and its time is now               else 401
-3. a test of the destination                                             is answered with 204, and is no delivery
-4. with `fail_first`, so many attempts at each delivery have failed      else 500
-5. the envelope has its form, and a signing key of the tenant signed it  else 400; 503 if its keys cannot be read
-6. its payload is whole, of a known kind, and for this receiver          else 400
-7. if its sequence came before, it was the same event                    else 400
-
-Then it is new, or a duplicate without effect, and answered with 204: only now does a sender let go of it.
-"""
-
-import asyncio
+import math
+import re
+import socket
+import threading
 import time
-from collections import OrderedDict, deque
-from collections.abc import AsyncGenerator, Callable, Hashable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from typing import Generic, TypeVar
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any, NamedTuple
 
 import msgspec
-from aiohttp import web
-from msgspec import UNSET
 
 from postseal.envelope import dsse, ed25519, v1
-from postseal.envelope.dsse import MAX_ENVELOPE_BYTES, Envelope
 from postseal.envelope.kinds import NO_KINDS, Kinds
 from postseal.errors import Refused
-from postseal.key_set import EnvelopeKeys, KeysUnreadable, at_most
+from postseal.key_set import EnvelopeKeys, KeysUnreadable
 from postseal.outcomes import Reason
-from postseal.senders import PROBE, webhook
-from postseal.senders.webhook import SignatureInvalid, Verifier
+from postseal.remembered import Remembered
+from postseal.senders import PROBE
+from postseal.senders.secrets import ID, SignatureInvalid, Verifier
 
-RECEIVE_S = 15.0
-REMEMBERED = 100_000
-"""Sequences whose events are known again. A duplicate of an older one counts as new."""
-KEPT = 10_000
-"""Of `Echo.received`: the last ones."""
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
+READ_TIMEOUT_S = 15.0
+MAX_REMEMBERED = 100_000  # A duplicate of an older delivery counts as new.
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
-    """A delivery that passed every check."""
-
-    delivery: str
-    tenant: str
-    project: str
-    audience: str
-    sequence: int
-    kind: str
-    keyid: str
-    event_identity: bytes
-    duplicate: bool
-    payload: v1.Payload | v1.DeploymentPayload
-
-
-@dataclass(frozen=True, slots=True)
-class Answer:
-    """What one request was answered. `delivery` is known once the signature of the request held."""
+class Result(NamedTuple):
+    """The result of a request. `delivery` is set if the request is authentic, `event` if it was accepted."""
 
     status: int
     why: str | None = None
     delivery: str | None = None
-    received: Received | None = None
+    event: Mapping[str, Any] | None = None
 
 
 class Echo:
-    """Receives, checks, remembers. `told` is called with every answer, before it is sent.
-
-    `received` has the last KEPT that passed, duplicates among them; `events` counts those that were new.
-    """
+    """The checks of a receiver, safe for threads. `fail_first` fails that many attempts of each delivery."""
 
     def __init__(
-        self,
-        verifier: Verifier,
-        keys: EnvelopeKeys,
-        *,
-        audience: str | None = None,
-        kinds: Kinds = NO_KINDS,
-        fail_first: int = 0,
-        told: Callable[[Answer], None] = lambda _: None,
-        now: Callable[[], float] = time.time,
+        self, verifier: Verifier, keys: EnvelopeKeys, audience: str | None, kinds: Kinds = NO_KINDS, fail_first: int = 0
     ) -> None:
-        self.received: deque[Received] = deque(maxlen=KEPT)
-        self.events = 0
-        self._verifier = verifier
-        self._keys = keys
-        self._audience = audience
-        self._kinds = kinds
-        self._fail_first = fail_first
-        self._told = told
-        self._now = now
-        self._came = asyncio.Condition()
-        self._known = _Last[tuple[str, str, str, int], bytes](REMEMBERED)
-        self._failed = _Last[str, int](REMEMBERED)
+        self._verifier, self._keys = verifier, keys
+        self._audience, self._kinds, self._fail_first = audience, kinds, fail_first
+        self._seen = Remembered[tuple[object, ...], bytes](entries=MAX_REMEMBERED, ttl_s=math.inf, clock=time.monotonic)
+        self._failures = Remembered[str, int](entries=MAX_REMEMBERED, ttl_s=math.inf, clock=time.monotonic)
+        self._lock = threading.Lock()
 
-    @asynccontextmanager
-    async def listening(self, host: str, port: int) -> AsyncGenerator[str]:
-        """Receive there until left; gives the URL. Port 0 takes a free one. Raises OSError if it cannot be had."""
-        # The defaults would undo a Content-Encoding, and it is the bytes on the wire that are signed.
-        server = web.Server(self._answer, access_log=None, auto_decompress=False, lingering_time=0)
-        runner = web.ServerRunner(server, handle_signals=False, shutdown_timeout=1.0)
-        await runner.setup()
+    def receive(self, headers: Mapping[str, str], body: bytes) -> Result:
+        """Verify a request, then its envelope. Header names must be in lower case."""
         try:
-            site = web.TCPSite(runner, host, port)
-            await site.start()
-            bound_host, bound_port, *_ = runner.addresses[0]
-            yield f"http://[{bound_host}]:{bound_port}/" if ":" in bound_host else f"http://{bound_host}:{bound_port}/"
-        finally:
-            await runner.cleanup()
-
-    async def has(self, events: int) -> None:
-        """Wait until that many different events have come."""
-        async with self._came:
-            await self._came.wait_for(lambda: self.events >= events)
-
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
-        answer = await self._judge(request)
-        self._told(answer)
-        if answer.received is not None:
-            async with self._came:
-                self._came.notify_all()
-        return web.Response(status=answer.status)
-
-    async def _judge(self, request: web.BaseRequest) -> Answer:
-        if request.method != "POST":  # 1
-            return Answer(405, "no POST")
-        try:
-            async with asyncio.timeout(RECEIVE_S):
-                body = await at_most(request.content, MAX_ENVELOPE_BYTES + 1)
-        except TimeoutError:
-            return Answer(408, "the body did not come in time")
-        if len(body) > MAX_ENVELOPE_BYTES:
-            return Answer(413, f"the body has more than {MAX_ENVELOPE_BYTES} bytes")
-        delivery = request.headers.get(webhook.ID, "")
-        try:  # 2
-            self._verifier.verify(request.headers, body, self._now())
+            self._verifier.verify(headers, body, time.time())
         except SignatureInvalid as error:
-            return Answer(401, str(error))
-        if body == PROBE:  # 3
-            return Answer(204, "a test of the destination", delivery)
-        failed = self._failed.get(delivery) or 0
-        if failed < self._fail_first:  # 4
-            self._failed.put(delivery, failed + 1)
-            return Answer(500, f"failed on purpose ({failed + 1} of {self._fail_first})", delivery)
+            return Result(401, str(error))
+        delivery = headers[ID]
+        if body == PROBE:
+            return Result(204, "a test of the destination", delivery)
+        with self._lock:
+            if (attempt := (self._failures.peek(delivery) or 0) + 1) <= self._fail_first:
+                self._failures.remember(delivery, attempt)
+                return Result(500, f"failed on purpose ({attempt} of {self._fail_first})", delivery)
         try:
-            received = await self._open(delivery, body)
-        except Refused as refused:
-            return Answer(400, str(refused), delivery)
+            return Result(204, None, delivery, self._accept(dsse.unwrap(body)))
+        except Refused as error:
+            return Result(400, str(error), delivery)
         except KeysUnreadable as error:
-            return Answer(503, str(error), delivery)
-        self.received.append(received)
-        self.events += not received.duplicate
-        return Answer(204, None, delivery, received)
+            return Result(503, str(error), delivery)
 
-    async def _open(self, delivery: str, body: bytes) -> Received:
-        """The steps 5 to 7. Raises Refused, KeysUnreadable."""
-        envelope = dsse.unwrap(body)
-        key = await self._keys.find(envelope.keyid)
+    def _accept(self, envelope: dsse.Envelope) -> dict[str, Any]:
+        key = self._keys.find(envelope.keyid)
         if key is None:
-            raise Refused(Reason.KEY_UNKNOWN, "none of the tenant's keys signed the envelope")
+            raise Refused(Reason.KEY_UNKNOWN, "the envelope's key is not in the tenant's key set")
         if not ed25519.verify(key, envelope.signed_bytes, envelope.signature):
-            raise Refused(Reason.SIGNATURE_INVALID, "the envelope's signature does not hold")
+            raise Refused(Reason.SIGNATURE_INVALID, "the envelope's signature is invalid")
         payload = v1.open_delivery(envelope.payload, self._kinds)
         route = payload.route
-        if route.audience is UNSET or self._audience not in (None, route.audience):
+        if route.audience is msgspec.UNSET or self._audience not in (None, route.audience):
             raise Refused(Reason.ROUTE_MISMATCH, "the envelope is for another audience")
-        stream = (route.tenant, route.project, route.audience, payload.sequence)
-        before = self._known.get(stream)
-        if before not in (None, envelope.identity):
-            raise Refused(Reason.SEQUENCE_CONFLICT, "this sequence came before, with another event")
-        self._known.put(stream, envelope.identity)
-        return _received(delivery, route.audience, envelope, payload, duplicate=before is not None)
+        position = (route.tenant, route.project, route.audience, payload.sequence)
+        with self._lock:
+            previous = self._seen.peek(position)
+            if previous not in (None, envelope.identity):
+                raise Refused(Reason.SEQUENCE_CONFLICT, "another event already has this sequence")
+            self._seen.remember(position, envelope.identity)
+        return {
+            "tenant": route.tenant,
+            "project": route.project,
+            "audience": route.audience,
+            "sequence": payload.sequence,
+            "kind": msgspec.to_builtins(payload.data)["kind"],
+            "keyid": envelope.keyid,
+            "eventIdentity": envelope.identity.hex(),
+            "duplicate": previous is not None,
+        }
 
 
-class _Last(Generic[K, V]):
-    """The values of the last `entries` keys that were put."""
+@contextmanager
+def listen(receiver: Echo, host: str, port: int, on_result: Callable[[Result], None]) -> Generator[str]:
+    """Serve in threads until the block ends, and yield the URL. `on_result` runs before each response is sent."""
+    reporting = threading.Lock()
 
-    def __init__(self, entries: int) -> None:
-        self._entries = entries
-        self._values: OrderedDict[K, V] = OrderedDict()
+    class Handler(BaseHTTPRequestHandler):
+        timeout = READ_TIMEOUT_S
 
-    def get(self, key: K) -> V | None:
-        return self._values.get(key)
+        def do_POST(self) -> None:
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            length = headers.get("content-length", "")
+            if "transfer-encoding" in headers or not re.fullmatch(r"[0-9]{1,18}", length):
+                result = Result(411, "the request needs a Content-Length")
+            elif int(length) > dsse.MAX_ENVELOPE_BYTES:
+                result = Result(413, f"the body is larger than {dsse.MAX_ENVELOPE_BYTES} bytes")
+            else:
+                result = receiver.receive(headers, self.rfile.read(int(length)))
+            with reporting:
+                on_result(result)
+            self.send_response(result.status)
+            self.end_headers()
 
-    def put(self, key: K, value: V) -> None:
-        self._values[key] = value
-        self._values.move_to_end(key)
-        if len(self._values) > self._entries:
-            self._values.popitem(last=False)
+        def handle(self) -> None:
+            with suppress(ConnectionError):
+                super().handle()
 
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class names it
+            """Write no access log: URLs may contain secrets."""
 
-def _received(
-    delivery: str, audience: str, envelope: Envelope, payload: v1.Payload | v1.DeploymentPayload, *, duplicate: bool
-) -> Received:
-    return Received(
-        delivery=delivery,
-        tenant=payload.route.tenant,
-        project=payload.route.project,
-        audience=audience,
-        sequence=payload.sequence,
-        kind=msgspec.to_builtins(payload.data)["kind"],
-        keyid=envelope.keyid,
-        event_identity=envelope.identity,
-        duplicate=duplicate,
-        payload=payload,
-    )
+    class Server(ThreadingTCPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        allow_reuse_address = daemon_threads = True
+        request_queue_size = 1_024
+
+    with Server((host, port), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.1], daemon=True).start()
+        try:
+            port = server.server_address[1]
+            yield f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
+        finally:
+            server.shutdown()

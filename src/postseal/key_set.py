@@ -1,131 +1,99 @@
-"""The keys with which a control plane signs for a tenant, as whoever receives its deliveries has them."""
+"""A receiver's copy of a tenant's public signing keys."""
 
-import asyncio
-import base64
+import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import aiohttp
 import msgspec
-from msgspec import Struct
 
-from postseal.envelope import ed25519
+from postseal.envelope import base64url, ed25519
+from postseal.errors import PostsealError
 
 MAX_KEY_SET_BYTES = 65_536
-READ_AGAIN_S = 5.0
-"""How often at most the keys are read again because one was not among them."""
-READ_S = 10.0
+RELOAD_INTERVAL_S = 5.0
+FETCH_TIMEOUT_S = 10.0
 
 
-class KeysUnreadable(Exception):
-    """The tenant's keys cannot be read; the message is one line that says why."""
+class KeysUnreadable(PostsealError):
+    """The key set cannot be loaded."""
 
 
 class EnvelopeKeys:
-    """The keys with which the control plane signs for a tenant, read from a JWK Set as `GET /v1/keys` gives it.
+    """A thread-safe cache of the JWK Set that `read` returns. It loads at once, and raises KeysUnreadable."""
 
-    `read` gives its bytes. An unknown key makes them be read again, at most every READ_AGAIN_S, so that a rotation is
-    followed; who asks meanwhile waits for the same reading, and a failed one counts for all until the next.
-    """
+    def __init__(self, read: Callable[[], bytes], clock: Callable[[], float] = time.monotonic) -> None:
+        self._read, self._clock = read, clock
+        self._keys = parse_key_set(read())
+        self._reload_at_s = clock() + RELOAD_INTERVAL_S
+        self._error: str | None = None
+        self._lock = threading.Lock()
 
-    def __init__(self, read: Callable[[], Awaitable[bytes]], clock: Callable[[], float] = time.monotonic) -> None:
-        self._read = read
-        self._clock = clock
-        self._keys: dict[str, bytes] = {}
-        self._reading = asyncio.Lock()
-        self._read_at_s: float | None = None
-        self._unreadable: KeysUnreadable | None = None
+    def find(self, keyid: str) -> bytes | None:
+        """Return a public key. An unknown id reloads the set, at most every RELOAD_INTERVAL_S, to follow rotations.
 
-    async def find(self, keyid: str) -> bytes | None:
-        """The public key of that id, None if it is none of theirs. Raises KeysUnreadable."""
-        if keyid not in self._keys:
-            async with self._reading:
-                if keyid not in self._keys and self._may_read_again():
-                    await self.load()
-                if keyid not in self._keys and self._unreadable is not None:
-                    raise self._unreadable
-        return self._keys.get(keyid)
+        Raises KeysUnreadable if the id is unknown and the last reload failed.
+        """
+        if key := self._keys.get(keyid):
+            return key
+        with self._lock:
+            if self._clock() >= self._reload_at_s:
+                try:
+                    self._keys, self._error = parse_key_set(self._read()), None
+                except KeysUnreadable as error:
+                    self._error = str(error)
+                self._reload_at_s = self._clock() + RELOAD_INTERVAL_S
+            if self._error:
+                raise KeysUnreadable(self._error)
+            return self._keys.get(keyid)
 
-    async def load(self) -> None:
-        """Read them now. Raises KeysUnreadable."""
+
+def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
+    """Read a key set from a file or a URL, without following redirects. Raises KeysUnreadable."""
+    if not source.startswith(("http://", "https://")):
         try:
-            self._keys = read_key_set(await self._read())
-            self._unreadable = None
-        except KeysUnreadable as error:
-            self._unreadable = error
-            raise
-        finally:
-            self._read_at_s = self._clock()
-
-    def _may_read_again(self) -> bool:
-        return self._read_at_s is None or self._clock() - self._read_at_s >= READ_AGAIN_S
-
-
-def keys_in_file(file: Path) -> EnvelopeKeys:
-    """Keys that stand in a file. Where it cannot be read they are KeysUnreadable."""
-
-    async def read() -> bytes:
-        try:
-            with file.open("rb") as opened:
-                return opened.read(MAX_KEY_SET_BYTES + 1)
+            with Path(source).open("rb") as file:
+                return file.read(MAX_KEY_SET_BYTES + 1)
         except OSError as error:
-            raise KeysUnreadable(f"cannot read {file}: {error.strerror}") from None
-
-    return EnvelopeKeys(read)
-
-
-def keys_at(url: str, authorization: str | None) -> EnvelopeKeys:
-    """Keys that a control plane serves, asked for with that Authorization header. Redirects are not followed."""
-    host = urlsplit(url).hostname  # the rest of a URL may be nobody's business
-    headers = {} if authorization is None else {"Authorization": authorization}
-
-    async def read() -> bytes:
-        try:
-            async with (
-                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=READ_S)) as session,
-                session.get(url, headers=headers, allow_redirects=False) as response,
-            ):
-                if response.status != 200:  # noqa: PLR2004 - OK
-                    raise KeysUnreadable(f"{host} answers {response.status} when asked for the tenant's keys")
-                return await at_most(response.content, MAX_KEY_SET_BYTES + 1)
-        except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise KeysUnreadable(f"{host} cannot be asked for the tenant's keys: {type(error).__name__}") from None
-
-    return EnvelopeKeys(read)
+            raise KeysUnreadable(f"Cannot read {source}: {error.strerror}.") from None
+    url = urlsplit(source)
+    connect = HTTPSConnection if url.scheme == "https" else HTTPConnection
+    headers = {"Authorization": authorization} if authorization else {}
+    try:
+        with closing(connect(url.netloc, timeout=FETCH_TIMEOUT_S)) as connection:
+            connection.request("GET", url._replace(scheme="", netloc="", fragment="").geturl(), headers=headers)
+            with connection.getresponse() as response:
+                if response.status == HTTPStatus.OK:
+                    return response.read(MAX_KEY_SET_BYTES + 1)
+                cause = f"status {response.status}"
+    except (HTTPException, OSError, ValueError) as error:
+        cause = type(error).__name__  # The message may quote the URL or the credential.
+    raise KeysUnreadable(f"Cannot fetch the tenant's keys from {url.hostname}: {cause}.")
 
 
-class _Jwk(Struct):
+class _Jwk(msgspec.Struct):
     kty: str = ""
     crv: str = ""
     x: str = ""
 
 
-class _JwkSet(Struct):
+class _JwkSet(msgspec.Struct):
     keys: list[_Jwk]
 
 
-def read_key_set(raw: bytes) -> dict[str, bytes]:
-    """The Ed25519 keys of a JWK Set (RFC 7517, RFC 8037) by key id, which is computed. Raises KeysUnreadable."""
+def parse_key_set(raw: bytes) -> dict[str, bytes]:
+    """Return the Ed25519 keys of a JWK Set (RFC 8037) by their computed key ids. Raises KeysUnreadable."""
     if len(raw) > MAX_KEY_SET_BYTES:
-        raise KeysUnreadable(f"the set of keys has more than {MAX_KEY_SET_BYTES} bytes")
+        raise KeysUnreadable(f"The key set is larger than {MAX_KEY_SET_BYTES} bytes.")
     try:
-        found = [
-            base64.urlsafe_b64decode(key.x + "=" * (-len(key.x) % 4))
-            for key in msgspec.json.decode(raw, type=_JwkSet).keys
-            if (key.kty, key.crv) == ("OKP", "Ed25519")
-        ]
-        for key in found:
+        jwks = msgspec.json.decode(raw, type=_JwkSet).keys
+        keys = [base64url.decode(jwk.x) for jwk in jwks if (jwk.kty, jwk.crv) == ("OKP", "Ed25519")]
+        for key in keys:
             ed25519.check_public_key(key)
     except (ValueError, RecursionError):
-        raise KeysUnreadable("this is no JWK Set with Ed25519 keys") from None
-    return {ed25519.thumbprint(key): key for key in found}
-
-
-async def at_most(stream: aiohttp.StreamReader, size: int) -> bytes:
-    """The first bytes of a stream, `size` of them unless it ends before."""
-    body = bytearray()
-    while len(body) < size and (piece := await stream.read(size - len(body))):
-        body += piece
-    return bytes(body)
+        raise KeysUnreadable("The key set is not a valid JWK Set of Ed25519 keys.") from None
+    return {ed25519.thumbprint(key): key for key in keys}

@@ -16,7 +16,7 @@ from postseal.rules.delivery import Code
 from postseal.senders import Mail, Scheme
 from postseal.senders.addresses import read_networks
 from postseal.senders.http import HttpSender
-from postseal.senders.webhook import for_receiver, make_secret
+from postseal.senders.secrets import for_receiver, make_secret
 
 SEED = bytes(range(32))
 SHARED, PAIR = make_secret(Scheme.V1), make_secret(Scheme.V1A)
@@ -62,7 +62,7 @@ def send(url: str, *times: int) -> list[Code | None]:
     return asyncio.run(flow())
 
 
-def test_it_says_what_came(keys: Path) -> None:
+def test_json_output(keys: Path) -> None:
     """A JSON document for the address and one a request; the first attempt fails where told; SIGTERM ends it with 0."""
     arguments = ["--public-key", for_receiver(PAIR), "--keys", str(keys), "--fail-first", "1", "--json"]
     with started("echo", "--port", "0", *arguments) as (process, out, err):
@@ -77,8 +77,8 @@ def test_it_says_what_came(keys: Path) -> None:
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_it_tells_people(keys: Path, tmp_path: Path) -> None:
-    """A line each, which says that both signatures hold; the secret may stand in a file, and nobody sees it."""
+def test_text_output(keys: Path, tmp_path: Path) -> None:
+    """A line each, which says that both signatures verified; the secret may stand in a file, and nobody sees it."""
     secret = tmp_path / "secret"
     secret.write_text(for_receiver(SHARED) + "\n")
     with started("echo", "--secret", str(secret), "--keys", str(keys)) as (process, out, err):
@@ -86,21 +86,21 @@ def test_it_tells_people(keys: Path, tmp_path: Path) -> None:
         assert send(url, 1) == [None]
         line = out.next()
         assert line.split()[:4] == ["204", str(UUID(int=7)), "acme/apollo/erp", "1"]
-        assert line.endswith("both signatures hold\n")
+        assert line.endswith("both signatures verified\n")
         process.send_signal(signal.SIGINT)
         assert process.wait(DEADLINE_S) == 0
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_the_secret_of_the_environment(keys: Path) -> None:
+def test_secret_from_the_environment(keys: Path) -> None:
     """ECHO_SECRET serves where no file is named; another secret than the sender's verifies nothing."""
     other = for_receiver(make_secret(Scheme.V1))
     with started("echo", "--keys", str(keys), ECHO_SECRET=other) as (_, out, _):
         assert send(out.next().split()[-1], 1) == [Code.STATUS_4XX]
-        assert out.next().startswith("401  -  no signature holds")
+        assert out.next().startswith("401  -  no valid signature")
 
 
-def test_slips_are_told_at_the_start(cli: Cli, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_options_fail_at_startup(cli: Cli, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing to verify with, a secret or keys that are none: one line, and the secret is not in it."""
     monkeypatch.delenv("ECHO_SECRET", raising=False)
     assert cli("echo", "--keys", keys).code == 2
@@ -111,11 +111,11 @@ def test_slips_are_told_at_the_start(cli: Cli, keys: Path, tmp_path: Path, monke
     assert "whsec_" in why
     assert "word" not in why
     assert "Ed25519" in cli("echo", "--keys", keys, "--public-key", "whpk_AAAA").why
-    assert "cannot read" in cli("echo", "--keys", tmp_path / "missing", "--public-key", for_receiver(PAIR)).why
-    assert "no JWK Set" in cli("echo", "--keys", bad, "--public-key", for_receiver(PAIR)).why
+    assert "Cannot read" in cli("echo", "--keys", tmp_path / "missing", "--public-key", for_receiver(PAIR)).why
+    assert "not a valid JWK Set" in cli("echo", "--keys", bad, "--public-key", for_receiver(PAIR)).why
 
 
-def test_a_port_that_is_taken(cli: Cli, keys: Path) -> None:
+def test_port_in_use(cli: Cli, keys: Path) -> None:
     """One line says so."""
     with started("echo", "--keys", str(keys), "--public-key", for_receiver(PAIR)) as (_, out, _):
         port = out.next().rstrip("/\n").rpartition(":")[2]

@@ -21,7 +21,7 @@ from postseal.postgres.access import Access
 from postseal.postgres.backlog import OutboundBacklog, read_outbound_backlog
 from postseal.postgres.database import Database, Part
 from postseal.rules.delivery import Attempted
-from postseal.senders.judging import judge_answer
+from postseal.senders.http import classify_response
 from postseal.signing.pem_folder import PemFolder
 
 URL = "https://receiver.example.net/hook"
@@ -220,7 +220,7 @@ def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.Monke
     """The code alone does not tell 401 from 404."""
 
     async def send(*_: object) -> Attempted:
-        return judge_answer(404, {}, 0.0)
+        return classify_response(404, {}, 0.0)
 
     monkeypatch.setattr("postseal.senders.http.HttpSender.send", send)
     outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "https://127.0.0.1:9/")

@@ -39,7 +39,7 @@ def test_the_walk(typed: Typed, tmp_path: Path):
             else:
                 printed.append(typed.run(command, expected))
     assert [ours for _, ours in printed] == [theirs for theirs, _ in printed]
-    assert "both signatures hold" in (tmp_path / "beside.log").read_text()
+    assert "both signatures verified" in (tmp_path / "beside.log").read_text()
 
 
 def test_every_code_is_told():

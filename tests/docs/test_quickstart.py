@@ -122,7 +122,7 @@ def test_quickstart(home: Path, said: dict[str, str]):
     assert str(enrolled["credential"]) not in (home / "log").read_text() + said["look"]
     assert "destination ledger took the test" in said["receiver"]
     assert re.search(
-        r"^204 .* acme/apollo/ledger  1  proposal-decision  both signatures hold$", said["push"], re.MULTILINE
+        r"^204 .* acme/apollo/ledger  1  proposal-decision  both signatures verified$", said["push"], re.MULTILINE
     )
     assert [re.findall(r"^new +(\w+)$", said[name], re.MULTILINE) for name in ("push", "repeat")] == [["yes"], ["no"]]
     assert said["fetch"].splitlines()[-1].startswith("apollo  1  proposal-decision  {")

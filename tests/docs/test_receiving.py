@@ -25,7 +25,7 @@ from postseal.postgres.access import Access
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders import PROBE, Mail, Scheme, Secret
 from postseal.senders.http import HttpSender
-from postseal.senders.webhook import for_receiver, make_secret, sign
+from postseal.senders.secrets import for_receiver, make_secret, sign
 
 SEED = bytes(range(32))
 ROUTE = {"tenant": "acme", "project": "apollo", "producer": "controlplane", "audience": "orders"}

@@ -80,7 +80,7 @@ HIDDEN = [
     "psycopg_pool",
     "starlette",
     "structlog",
-    "aiohttp",
+    "aiohappyeyeballs",
     "prometheus_client",
     "nacl",
     "msgspec",

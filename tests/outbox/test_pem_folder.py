@@ -10,7 +10,7 @@ import pytest
 from postseal.envelope import ed25519
 from postseal.rules.delivery import SealCode
 from postseal.signing import SigningFailed
-from postseal.signing.pem_folder import REMEMBERED_FOR_S, PemFolder, path_of, write_key
+from postseal.signing.pem_folder import CACHE_TTL_S, PemFolder, path_of, write_key
 
 pytestmark = pytest.mark.anyio
 
@@ -125,7 +125,7 @@ async def test_it_is_remembered_for_a_short_time(folder: Path, file: Path, keyid
     await keys.sign("acme", keyid, MESSAGE)
     kept = file.rename(file.with_suffix(".kept"))
     await keys.sign("acme", keyid, MESSAGE)
-    now_s = REMEMBERED_FOR_S
+    now_s = CACHE_TTL_S
     assert (await failure(keys, keyid)).code is SealCode.SIGNING_KEY_MISSING
     kept.rename(path_of(folder, "acme", keyid))
     await keys.sign("acme", keyid, MESSAGE)

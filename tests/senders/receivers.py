@@ -1,13 +1,12 @@
-"""Receivers on real sockets that behave as they are told, and what is sent to them."""
+"""Scripted receivers on real sockets, and a sender that may reach them."""
 
 import asyncio
-import contextlib
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_network
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from msgspec.structs import replace
@@ -15,18 +14,21 @@ from msgspec.structs import replace
 from postseal.rules.delivery import Attempted
 from postseal.senders import Mail, Scheme, Secret
 from postseal.senders.http import HttpSender
-from postseal.senders.webhook import make_secret
+from postseal.senders.secrets import make_secret
 
 LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 PAIR = make_secret(Scheme.V1A)
 MAIL = Mail(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
+DELIVERED = Attempted()
+
+Script = bytes | Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+"""The response to a request, or a function that handles it."""
 
 
-@dataclass
-class Request:
-    """One request as it came in."""
+class Request(NamedTuple):
+    """A request as received."""
 
     line: str
     headers: dict[str, str]
@@ -35,136 +37,97 @@ class Request:
 
 @dataclass
 class Receiver:
-    """A server on a free port of 127.0.0.1, and what it has seen."""
+    """The address and the traffic of a server."""
 
     port: int = 0
+    url: str = ""
     connections: int = 0
+    closed: int = 0
     requests: list[Request] = field(default_factory=list)
-    asked: asyncio.Event = field(default_factory=asyncio.Event)
-    """A request is in, or where none is read a connection."""
-    left: asyncio.Event = field(default_factory=asyncio.Event)
-    """A connection ended."""
-
-    @property
-    def url(self) -> str:
-        """Where it is reached without TLS."""
-        return f"http://127.0.0.1:{self.port}/hook"
 
 
-Script = Callable[[Receiver, asyncio.StreamWriter], Awaitable[None]]
-"""What becomes of each request."""
+def response(status: int, *headers: str, body: bytes = b"", length: int | None = None) -> bytes:
+    lines = [f"HTTP/1.1 {status} Status", *headers, f"Content-Length: {length or len(body)}", "", ""]
+    return "\r\n".join(lines).encode("latin-1") + body
 
 
-def answer(raw: bytes) -> Script:
-    """Answer with these bytes."""
-
-    async def write(_receiver: Receiver, writer: asyncio.StreamWriter) -> None:
-        writer.write(raw)
-        await writer.drain()
-
-    return write
-
-
-async def hang(_receiver: Receiver, _writer: asyncio.StreamWriter) -> None:
-    """Say nothing more."""
-    await asyncio.Event().wait()
-
-
-async def close(_receiver: Receiver, writer: asyncio.StreamWriter) -> None:
-    """End the connection."""
+async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    await reader.read()
     writer.close()
 
 
-def drip(raw: bytes, every_s: float) -> Script:
-    """Answer with one byte at a time."""
+def close_after(data: bytes = b"") -> Script:
+    async def script(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(data)
+        writer.close()
 
-    async def write(_receiver: Receiver, writer: asyncio.StreamWriter) -> None:
-        for byte in raw:
-            writer.write(bytes([byte]))
-            await writer.drain()
-            await asyncio.sleep(every_s)
+    return script
 
-    return write
+
+def delayed(first: bytes, event: asyncio.Event, rest: bytes) -> Script:
+    async def script(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(first)
+        await event.wait()
+        writer.write(rest)
+
+    return script
 
 
 @asynccontextmanager
 async def receiving(
-    script: Script, *, tls: ssl.SSLContext | None = None, reads: bool = True, host: str = "127.0.0.1"
+    *scripts: Script, tls: ssl.SSLContext | None = None, parse: bool = True
 ) -> AsyncGenerator[Receiver]:
-    """A receiver that runs `script` for each request, or at once for each connection where it does not read."""
-    receiver = Receiver()
-    tasks: set[asyncio.Task[Any]] = set()
+    """Run one script per request, repeating the last. Without `parse`, a script runs on the first bytes."""
+    receiver, tasks = Receiver(), set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        tasks.add(task)
+        tasks.add(asyncio.current_task())
         receiver.connections += 1
+        with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+            while not writer.is_closing():
+                request = await _read_request(reader) if parse else Request("", {}, await reader.readexactly(1))
+                script = scripts[min(len(receiver.requests), len(scripts) - 1)]
+                receiver.requests.append(request)
+                if isinstance(script, bytes):
+                    writer.write(script)
+                else:
+                    await script(reader, writer)
+                if not parse and not writer.is_closing():
+                    await asyncio.Event().wait()
+        receiver.closed += 1
+        writer.transport.abort()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
+        receiver.port = server.sockets[0].getsockname()[1]
+        receiver.url = f"http://127.0.0.1:{receiver.port}/hook"
         try:
-            with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError, ssl.SSLError):
-                await (_requests(receiver, reader, writer, script) if reads else _one(receiver, reader, writer, script))
-        except asyncio.CancelledError:
-            pass
+            yield receiver
         finally:
-            tasks.discard(task)
-            receiver.left.set()
-            writer.transport.abort()
-
-    server = await asyncio.start_server(serve, host, 0, ssl=tls)
-    receiver.port = server.sockets[0].getsockname()[1]
-    try:
-        yield receiver
-    finally:
-        server.close()
-        for task in list(tasks):
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
-        await server.wait_closed()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks)
 
 
-async def _requests(
-    receiver: Receiver, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, script: Script
-) -> None:
-    while not writer.is_closing():
-        receiver.requests.append(await read_request(reader))
-        await _one(receiver, reader, writer, script)
-
-
-async def _one(receiver: Receiver, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, script: Script) -> None:
-    receiver.asked.set()
-    running = asyncio.ensure_future(script(receiver, writer))
-    gone = asyncio.ensure_future(_gone(reader))
-    try:
-        await asyncio.wait({running, gone}, return_when=asyncio.FIRST_COMPLETED)
-        if running.done():
-            running.result()
-        else:
-            raise ConnectionResetError
-    finally:
-        running.cancel()
-        gone.cancel()
-
-
-async def _gone(reader: asyncio.StreamReader) -> None:
-    """Wait for the other end to leave, without taking what it sends."""
-    while not reader._eof and reader.exception() is None:  # at_eof() would be false while anything is left to read
-        await asyncio.sleep(0.005)
-
-
-async def read_request(reader: asyncio.StreamReader) -> Request:
-    """The next request."""
+async def _read_request(reader: asyncio.StreamReader) -> Request:
     line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")[:-2]
     headers = {name.lower(): value for name, _, value in (text.partition(": ") for text in lines)}
     return Request(line, headers, await reader.readexactly(int(headers.get("content-length", 0))))
 
 
-async def push(url: str, **options: Any) -> Attempted:
-    """One attempt at a URL, by a sender that may send to loopback and without TLS."""
-    async with HttpSender(**({"allowed": LOOPBACK, "allow_http": True, "timeout_s": 5.0} | options)) as sender:
-        return await sender.send(to(url))
+def local_sender(**options: Any) -> HttpSender:
+    defaults = {"allowed": LOOPBACK, "allow_http": True, "timeout_s": 60, "connect_timeout_s": 30}
+    return HttpSender(**(defaults | options))
 
 
 def to(url: str, **changes: Any) -> Mail:
-    """The mail, for that URL."""
     return replace(MAIL, url=url, **changes)
+
+
+async def push(url: str, **options: Any) -> Attempted:
+    async with local_sender(**options) as sender:
+        return await sender.send(to(url))
+
+
+async def attempt(script: Script, **options: Any) -> Attempted:
+    async with receiving(script) as receiver:
+        return await push(receiver.url, **options)

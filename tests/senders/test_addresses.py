@@ -1,4 +1,4 @@
-"""Which addresses and URLs may be pushed to."""
+"""Address vetting and URL validation."""
 
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from random import Random
@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from postseal.errors import StartupError
-from postseal.senders.addresses import check_url, read_networks, refused
+from postseal.senders.addresses import check_url, is_refused, read_networks
 
 ANY = "0.0.0.0"  # noqa: S104 - nothing is bound to it
 SPECIAL = [
@@ -17,17 +17,17 @@ SPECIAL = [
     "::", "::1", "fe80::1", "fec0::1", "fc00::1", "fd00:ec2::254", "fd20:ce::254", "ff02::1", "ff0e::1",
     "100::1", "2001:db8::1", "2001:2::1", "2001:10::1", "2001:20::1", "3fff::1", "5f00::1", "4000::1", "e000::1",
 ]  # fmt: skip
-OPEN = [
+PUBLIC = [
     "1.1.1.1", "9.255.255.255", "11.0.0.0", "100.63.255.255", "100.128.0.0", "126.255.255.255", "128.0.0.1",
     "168.63.129.15", "168.63.129.17", "169.253.255.255", "169.255.0.0", "172.15.255.255", "172.32.0.0", "192.0.1.0",
     "192.167.255.255", "192.169.0.0", "198.17.255.255", "198.20.0.0", "223.255.255.255",
     "2606:4700:4700::1111", "2a00:1450:4001:81b::200e", "2001:4860:4860::8888", "2003::1",
 ]  # fmt: skip
-CARRIERS = {
+EMBEDDINGS = {
     "mapped": lambda inner: IPv6Address((0xFFFF << 32) | int(inner)),
     "NAT64": lambda inner: IPv6Address(int(IPv6Address("64:ff9b::")) | int(inner)),
 }
-CLOSED_CARRIERS = {
+TRANSITIONS = {
     "IPv4-compatible": lambda inner: IPv6Address(int(inner)),
     "local NAT64": lambda inner: IPv6Address(int(IPv6Address("64:ff9b:1::")) | int(inner)),
     "6to4": lambda inner: IPv6Address((0x2002 << 112) | (int(inner) << 80) | 1),
@@ -42,77 +42,72 @@ SPECIAL_IPV4 = [text for text in SPECIAL if ":" not in text]
 
 
 @pytest.mark.parametrize("text", SPECIAL)
-def test_special_addresses_are_refused(text: str) -> None:
-    """Nothing is sent to what is not of the open internet; a network that contains it allows it."""
+def test_special_addresses_are_refused_unless_allowed(text: str) -> None:
     address = ip_address(text)
-    assert refused(address)
-    assert not refused(address, [ip_network(text)])
+    assert is_refused(address)
+    assert not is_refused(address, [ip_network(text)])
 
 
-@pytest.mark.parametrize("text", OPEN)
-def test_open_addresses_are_not(text: str) -> None:
-    """The last address before a special block and the first one after it are open."""
-    assert not refused(ip_address(text))
+@pytest.mark.parametrize("text", PUBLIC)
+def test_public_addresses_are_allowed(text: str) -> None:
+    assert not is_refused(ip_address(text))
 
 
-@pytest.mark.parametrize("carrier", CARRIERS)
-def test_an_address_that_carries_another_is_as_good_as_that(carrier: str) -> None:
-    """Mapped or behind NAT64, an address is refused and allowed as the IPv4 address is that it stands for."""
-    carry = CARRIERS[carrier]
-    assert not refused(carry(IPv4Address("1.1.1.1")))
+@pytest.mark.parametrize("form", EMBEDDINGS)
+def test_mapped_and_nat64_addresses_follow_their_ipv4_address(form: str) -> None:
+    embed = EMBEDDINGS[form]
+    assert not is_refused(embed(IPv4Address("1.1.1.1")))
     for text in SPECIAL_IPV4:
-        assert refused(carry(IPv4Address(text))), text
-    assert not refused(carry(IPv4Address("10.1.2.3")), [ip_network("10.1.0.0/16")])
-    assert refused(carry(IPv4Address("10.2.2.3")), [ip_network("10.1.0.0/16")])
+        assert is_refused(embed(IPv4Address(text))), text
+    assert not is_refused(embed(IPv4Address("10.1.2.3")), [ip_network("10.1.0.0/16")])
+    assert is_refused(embed(IPv4Address("10.2.2.3")), [ip_network("10.1.0.0/16")])
 
 
-@pytest.mark.parametrize("carrier", CLOSED_CARRIERS)
-def test_a_transition_address_must_be_allowed_with_what_it_carries(carrier: str) -> None:
-    """Such an address is special, whatever it carries; where its block is allowed, what it carries must be open too."""
-    carry = CLOSED_CARRIERS[carrier]
+@pytest.mark.parametrize("form", TRANSITIONS)
+def test_transition_addresses_need_both_addresses_allowed(form: str) -> None:
+    embed = TRANSITIONS[form]
     everything = [ip_network("::/0")]
-    assert refused(carry(IPv4Address("1.1.1.1")))
-    assert not refused(carry(IPv4Address("1.1.1.1")), everything)
+    assert is_refused(embed(IPv4Address("1.1.1.1")))
+    assert not is_refused(embed(IPv4Address("1.1.1.1")), everything)
     for text in SPECIAL_IPV4:
-        if text != ANY or carrier != "IPv4-compatible":
-            assert refused(carry(IPv4Address(text)), everything), text
-    assert not refused(carry(IPv4Address("10.1.2.3")), [*everything, ip_network("10.0.0.0/8")])
+        if text != ANY or form != "IPv4-compatible":
+            assert is_refused(embed(IPv4Address(text)), everything), text
+    assert not is_refused(embed(IPv4Address("10.1.2.3")), [*everything, ip_network("10.0.0.0/8")])
 
 
 @pytest.mark.parametrize("text", ["fe80::1%eth0", "::1%lo", "2606:4700:4700::1111%2", "::ffff:1.1.1.1%1"])
-def test_a_scope_is_refused(text: str) -> None:
-    """An address on a link of this machine lies in no network that could be allowed."""
-    assert refused(IPv6Address(text))
-    assert refused(IPv6Address(text), [ip_network("::/0"), ip_network("0.0.0.0/0")])
+def test_scoped_addresses_are_always_refused(text: str) -> None:
+    assert is_refused(IPv6Address(text))
+    assert is_refused(IPv6Address(text), [ip_network("::/0"), ip_network("0.0.0.0/0")])
 
 
-def test_an_allowed_network_allows_exactly_what_lies_in_it(seed: int) -> None:
-    """For any network, each address in it is allowed, and those around it are as they were."""
+def test_allowed_network_has_exact_bounds(seed: int) -> None:
     random = Random(seed)
     for _ in range(500):
         network = ip_network((random.getrandbits(32), random.randint(8, 32)), strict=False)
         for number in (int(network[0]), int(network[-1]), int(network[0]) - 1, int(network[-1]) + 1):
             address = IPv4Address(number % 2**32)
-            assert refused(address, [network]) == (refused(address) and address not in network), (address, network)
+            assert is_refused(address, [network]) == (is_refused(address) and address not in network), (
+                address,
+                network,
+            )
 
 
-def test_nothing_that_python_calls_closed_is_open(seed: int) -> None:
-    """Our lists refuse at least what the standard library knows to be private, reserved or multicast."""
+def test_addresses_that_python_considers_private_are_refused(seed: int) -> None:
     random = Random(seed)
     for _ in range(20_000):
         for address in (IPv4Address(random.getrandbits(32)), IPv6Address(random.getrandbits(128))):
-            assert refused(address) or (address.is_global and not address.is_multicast), address
+            assert is_refused(address) or (address.is_global and not address.is_multicast), address
 
 
-def test_networks_of_the_setting() -> None:
-    """Each CIDR is read; one that is none, or that has host bits, is told with its text."""
+def test_cidr_settings() -> None:
     assert read_networks("allowed_cidrs", ["10.0.0.0/8", "fd00::/8", "127.0.0.1"]) == (
         ip_network("10.0.0.0/8"),
         ip_network("fd00::/8"),
         ip_network("127.0.0.1/32"),
     )
     for wrong in ("10.0.0.1/8", "example.net", ""):
-        with pytest.raises(StartupError, match=r"\Aallowed_cidrs: '.*' is no CIDR[^\n]*\Z"):
+        with pytest.raises(StartupError, match=r"\Aallowed_cidrs: .* Use CIDRs[^\n]*\Z"):
             read_networks("allowed_cidrs", [wrong])
 
 
@@ -166,15 +161,13 @@ BAD_URLS = {
 
 
 @pytest.mark.parametrize("url", GOOD_URLS)
-def test_urls_of_destinations(url: str) -> None:
-    """A destination may have any https URL with a host, and http where that is allowed."""
+def test_valid_urls(url: str) -> None:
     check_url(url, allow_http=False)
     check_url(url.replace("https", "http", 1), allow_http=True) if len(url) < 2048 else None
 
 
 @pytest.mark.parametrize("url", BAD_URLS)
-def test_urls_that_are_refused(url: str) -> None:
-    """What could be read in two ways, or names no receiver, is refused with one line that does not repeat it."""
+def test_invalid_urls_are_refused_without_being_quoted(url: str) -> None:
     with pytest.raises(ValueError, match=BAD_URLS[url]) as raised:
         check_url(url, allow_http=False)
     line = str(raised.value)
@@ -182,10 +175,9 @@ def test_urls_that_are_refused(url: str) -> None:
     assert "example.net" not in line
 
 
-def test_a_denied_network_is_refused_also_where_it_is_allowed() -> None:
-    """As an address of its own, and carried in another one."""
+def test_denied_networks_override_allowed_networks() -> None:
     denied = [ip_network("1.1.1.0/24"), ip_network("10.1.0.0/16")]
     for text in ("1.1.1.1", "::ffff:1.1.1.1", "64:ff9b::101:101", "10.1.0.1"):
-        assert refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)
+        assert is_refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)
     for text in ("1.1.2.1", "10.2.0.1"):
-        assert not refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)
+        assert not is_refused(ip_address(text), [ip_network("10.0.0.0/8")], denied)

@@ -1,4 +1,4 @@
-"""Destinations' secrets at rest, and the key file under which they lie."""
+"""Encryption of destination secrets, and the deployment key file."""
 
 import os
 import stat
@@ -9,24 +9,21 @@ import pytest
 
 from postseal.errors import StartupError
 from postseal.senders import Scheme, Secret
-from postseal.senders.secrets import DeploymentKey, SecretUnusable, load_deployment_key
-from postseal.senders.webhook import make_secret
+from postseal.senders.secrets import DeploymentKey, SecretUnusable, load_deployment_key, make_secret
 
 KEY = DeploymentKey(bytes(range(32)))
 SHARED = make_secret(Scheme.V1)
 
 
 @pytest.mark.parametrize("secret", [SHARED, make_secret(Scheme.V1A), Secret(Scheme.V1, bytes(64))])
-def test_a_secret_comes_back(secret: Secret) -> None:
-    """What was encrypted for a destination opens for it; the key's bytes do not stand in it, and no two are alike."""
+def test_encryption_round_trip(secret: Secret) -> None:
     encrypted = KEY.encrypt("acme", 7, secret)
     assert KEY.open("acme", 7, secret.scheme, encrypted) == secret
     assert secret.key not in encrypted
     assert KEY.encrypt("acme", 7, secret) != encrypted
 
 
-def test_a_secret_opens_in_its_own_row_alone() -> None:
-    """Under another tenant, stream, scheme or key, or with any byte changed or missing, it is unusable."""
+def test_moved_or_changed_ciphertext_is_unusable() -> None:
     encrypted = KEY.encrypt("acme", 7, SHARED)
     moved = [
         (KEY, "acme2", 7, "v1", encrypted),
@@ -42,12 +39,11 @@ def test_a_secret_opens_in_its_own_row_alone() -> None:
         ),
     ]
     for key, tenant, stream, scheme, text in moved:
-        with pytest.raises(SecretUnusable, match=r"\Aa destination's secret does not open: [^\n]*\Z"):
+        with pytest.raises(SecretUnusable, match=r"\ACannot decrypt [^\n]*\Z"):
             key.open(tenant, stream, scheme, text)
 
 
-def test_what_opens_is_opened() -> None:
-    """After a new key file the secrets made since sign, and those from before are left out; where none opens: none."""
+def test_secrets_of_a_lost_key_are_skipped() -> None:
     lost, other = DeploymentKey(bytes(32)), make_secret(Scheme.V1A)
     old = ("v1", lost.encrypt("acme", 7, SHARED))
     new = [(secret.scheme.value, KEY.encrypt("acme", 7, secret)) for secret in (other, SHARED)]
@@ -57,13 +53,11 @@ def test_what_opens_is_opened() -> None:
         KEY.open_all("acme", 7, [old])
 
 
-def test_the_key_is_shown_nowhere() -> None:
-    """Its repr has nothing of it."""
-    assert repr(KEY) == "DeploymentKey(…)"
+def test_repr_hides_the_key() -> None:
+    assert repr(KEY) == object.__repr__(KEY)
 
 
-def test_a_missing_key_is_made_only_where_told_to(tmp_path: Path) -> None:
-    """It is then 32 random bytes for this account alone, and the same one is read from there on."""
+def test_missing_key_file_is_created_only_on_request(tmp_path: Path) -> None:
     file = tmp_path / "home" / "deployment.key"
     with pytest.raises(StartupError, match=r"there is no folder .*home for the deployment key file"):
         load_deployment_key(file, make=True)
@@ -80,8 +74,7 @@ def test_a_missing_key_is_made_only_where_told_to(tmp_path: Path) -> None:
     assert (tmp_path / "other.key").read_bytes() != file.read_bytes()
 
 
-def test_whoever_makes_it_at_once_has_the_same_key(tmp_path: Path) -> None:
-    """Of many that find it missing one makes it; none goes on with a key that is nowhere."""
+def test_concurrent_creation_yields_one_key(tmp_path: Path) -> None:
     file = tmp_path / "deployment.key"
     with ThreadPoolExecutor(16) as threads:
         keys = list(threads.map(lambda _: load_deployment_key(file, make=True), range(64)))
@@ -90,8 +83,7 @@ def test_whoever_makes_it_at_once_has_the_same_key(tmp_path: Path) -> None:
     assert all(key.open("acme", 7, "v1", encrypted) == SHARED for key in keys)
 
 
-def test_a_key_file_that_others_may_read_is_refused(tmp_path: Path) -> None:
-    """Whatever they may do. What the group may do is taken back: a mount in Kubernetes can give it to the group."""
+def test_key_file_open_to_others_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "deployment.key"
     file.write_bytes(bytes(32))
     for mode in (0o604, 0o602, 0o601):
@@ -106,8 +98,7 @@ def test_a_key_file_that_others_may_read_is_refused(tmp_path: Path) -> None:
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
-def test_a_key_file_that_is_none_is_refused(tmp_path: Path) -> None:
-    """Of another length, a pipe, a folder, or in a folder that is none: one line names the file."""
+def test_invalid_key_file_is_refused(tmp_path: Path) -> None:
     short, long, pipe, folder = (tmp_path / name for name in ("short", "long", "pipe", "folder"))
     short.write_bytes(bytes(31))
     long.write_bytes(bytes(33))
@@ -124,11 +115,10 @@ def test_a_key_file_that_is_none_is_refused(tmp_path: Path) -> None:
         assert "\n" not in str(raised.value)
 
 
-def test_a_key_file_of_another_account_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whose file it is can read it, and change it."""
+def test_key_file_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "deployment.key"
     load_deployment_key(file, make=True)
-    if os.geteuid() == 0:  # whose files are trusted
+    if os.geteuid() == 0:  # Root's files are trusted.
         os.chown(file, 4321, -1)
     owner = file.stat().st_uid
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)

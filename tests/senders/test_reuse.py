@@ -1,117 +1,152 @@
-"""A connection that is used again is nobody else's, and what receivers leave on connections stays within bounds."""
+"""Connection reuse, resource limits and cancellation."""
 
 import asyncio
 import socket
-from typing import Any
+from pathlib import Path
 
 import pytest
-from receivers import LOOPBACK, NO_CONTENT, Receiver, answer, hang, receiving, to
+from receivers import (
+    DELIVERED,
+    NO_CONTENT,
+    Script,
+    close_after,
+    delayed,
+    hang,
+    local_sender,
+    push,
+    receiving,
+    response,
+    to,
+)
 
-from postseal.rules.delivery import Attempted
-from postseal.senders import connection, pool
-from postseal.senders.http import HttpSender
-from postseal.senders.resolving import AddressInfo
+from postseal.rules.delivery import Attempted, Code
+from postseal.senders import connections
 from until import until_async
 
-MORE_THAN_A_SOCKET_TAKES = 32 << 20
+pytestmark = pytest.mark.anyio
+
+HEAD_ONLY = response(200, length=2)
 
 
-def sender(**options: Any) -> HttpSender:
-    """A sender that may send to loopback and without TLS."""
-    return HttpSender(**({"allowed": LOOPBACK, "allow_http": True, "timeout_s": 5.0} | options))
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(connections, "DRAIN_TIMEOUT_S", 600)
+    monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 600)
 
 
-async def at_loopback(_host: str, port: int) -> list[AddressInfo]:
-    """Every name is here."""
-    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", ("127.0.0.1", port))]
+@pytest.mark.parametrize(("size", "expected"), [(0, 1), (65_535, 1), (262_144, 2)])
+async def test_connection_is_reused_only_after_a_short_body(size: int, expected: int):
+    script = response(200, "Content-Encoding: gzip", body=bytes(size))  # Decompressing this would fail.
+    async with receiving(script) as receiver, local_sender() as sender:
+        for _ in range(2):
+            assert await sender.send(to(receiver.url)) == DELIVERED
+            await until_async(lambda: not sender._pool._draining)
+    assert receiver.connections == expected
 
 
-def test_a_sending_cut_at_its_end_does_not_cut_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cancelled when its answer is here, and another push has its connection already: that one goes on over it."""
-
-    async def flow() -> None:
-        data_received = connection.Connection.data_received
-        sendings: list[asyncio.Task[Attempted]] = []
-
-        def cutting(self: connection.Connection, data: bytes) -> None:
-            if len(sendings) == 1:
-                sendings.append(asyncio.create_task(pushing.send(to(receiver.url))))
-                data_received(self, data)
-                sendings[0].cancel()
-            else:
-                data_received(self, data)
-
-        monkeypatch.setattr(connection.Connection, "data_received", cutting)
-        async with receiving(answer(NO_CONTENT)) as receiver, sender() as pushing:
-            sendings.append(asyncio.create_task(pushing.send(to(receiver.url))))
-            await asyncio.wait(sendings)
-            assert sendings[0].cancelled()
-            assert await sendings[1] == Attempted()
-            assert (len(receiver.requests), receiver.connections) == (2, 1)
-
-    asyncio.run(flow())
+async def test_huge_body_is_not_read_to_its_end():
+    async with receiving(response(200, body=bytes(262_144), length=1 << 30)) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        await until_async(lambda: receiver.closed == 1)
 
 
-def test_a_connection_whose_request_was_not_taken_is_not_kept() -> None:
-    """A receiver that answers and does not read would else have us keep all that it is sent."""
-
-    async def deaf(receiver: Receiver, writer: asyncio.StreamWriter) -> None:
-        await answer(NO_CONTENT)(receiver, writer)
-        await hang(receiver, writer)
-
-    async def flow() -> None:
-        async with receiving(deaf, reads=False) as receiver, sender() as pushing:
-            mail = to(receiver.url, body=bytes(MORE_THAN_A_SOCKET_TAKES))
-            assert await pushing.send(mail) == Attempted()
-            assert not pushing._pool._open
-
-    asyncio.run(flow())
+@pytest.mark.parametrize(("at_once", "when_idle"), [(NO_CONTENT, b""), (b"HTTP/1.1 204 No", b""), (b"", NO_CONTENT)])
+async def test_unsolicited_response_never_acknowledges_the_next_delivery(at_once: bytes, when_idle: bytes):
+    script = delayed(NO_CONTENT + at_once, idle := asyncio.Event(), when_idle)
+    async with receiving(script, response(500)) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        idle.set()
+        await until_async(lambda: receiver.closed == 1)
+        assert (await sender.send(to(receiver.url))).code is Code.STATUS_5XX
 
 
-def test_idle_connections_make_room_for_new_ones() -> None:
-    """Mail to ever more names takes no more descriptors; those that were used last are kept."""
-
-    async def flow() -> None:
-        async with receiving(answer(NO_CONTENT)) as receiver, sender(look_up=at_loopback, connections=3) as pushing:
-            for name in ("a", "b", "c", "d", "e", "c", "e"):
-                assert await pushing.send(to(f"http://{name}.example:{receiver.port}/")) == Attempted()
-                assert len(pushing._pool._open) <= 3
-            assert receiver.connections == 5
-
-    asyncio.run(flow())
+async def test_request_on_a_stale_connection_is_repeated_once():
+    async with receiving(NO_CONTENT, close_after(), NO_CONTENT, close_after()) as receiver, local_sender() as sender:
+        assert [(await sender.send(to(receiver.url))).code for _ in range(3)] == [None, None, Code.ANSWER_INVALID]
+    assert (len(receiver.requests), receiver.connections) == (5, 3)
 
 
-def test_a_busy_connection_is_not_kept_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name that leads elsewhere by now is looked up again, however much is sent to it."""
-
-    async def flow() -> None:
-        async with receiving(answer(NO_CONTENT)) as receiver, sender() as pushing:
-            for keep_s, connections in ((60.0, 1), (60.0, 1), (0.0, 1), (60.0, 2)):
-                monkeypatch.setattr(pool, "KEEP_S", keep_s)
-                assert await pushing.send(to(receiver.url)) == Attempted()
-                assert receiver.connections == connections
-
-    asyncio.run(flow())
+@pytest.mark.parametrize("limit", ["IDLE_TIMEOUT_S", "MAX_AGE_S", "DRAIN_TIMEOUT_S", "MAX_DRAINING"])
+async def test_limit_closes_the_connection(limit: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(connections, limit, 0)
+    async with receiving(HEAD_ONLY if "DRAIN" in limit else NO_CONTENT) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url)) == DELIVERED
+        await until_async(lambda: receiver.closed == 1)
+        assert not any((sender._pool.open, sender._pool._idle, sender._pool._draining))
 
 
-def test_receivers_that_do_not_end_their_answers_cost_others_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where too many rests are awaited, the oldest one is given up and not that which is about to come."""
+@pytest.mark.parametrize("script", [NO_CONTENT, HEAD_ONLY])
+async def test_closing_the_sender_closes_its_connections(script: Script):
+    async with receiving(script) as receiver:
+        assert await push(receiver.url) == DELIVERED
+        await until_async(lambda: receiver.closed == 1)
 
-    async def flow() -> None:
-        rest = asyncio.Event()
 
-        async def in_pieces(receiver: Receiver, writer: asyncio.StreamWriter) -> None:
-            await answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")(receiver, writer)
-            await (hang(receiver, writer) if receiver.requests[-1].line.startswith("POST /slow") else rest.wait())
-            await answer(b"ok")(receiver, writer)
+async def test_connection_with_an_unread_request_is_not_reused():
+    async with receiving(NO_CONTENT, parse=False) as receiver, local_sender() as sender:
+        assert await sender.send(to(receiver.url, body=bytes(32 << 20))) == DELIVERED
+        assert not sender._pool.open
 
-        monkeypatch.setattr(pool, "MAX_DRAINING", 2)
-        async with receiving(in_pieces) as receiver, sender() as pushing:
-            for path in ("slow", "slow", "honest"):
-                assert await pushing.send(to(f"http://127.0.0.1:{receiver.port}/{path}")) == Attempted()
-            rest.set()
-            await until_async(lambda: bool(pushing._pool._idle))
-            assert await pushing.send(to(receiver.url)) == Attempted()
-            assert receiver.connections == 3
 
-    asyncio.run(flow())
+async def test_new_connections_evict_the_oldest_idle_ones():
+    async with receiving(NO_CONTENT) as receiver, local_sender(connections=3) as sender:
+        for name in "abcdece":
+            assert await sender.send(to(f"http://{name}.example:{receiver.port}/")) == DELIVERED
+            assert len(sender._pool.open) <= 3
+    assert receiver.connections == 5
+
+
+async def test_slowest_body_is_abandoned_first(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(connections, "MAX_DRAINING", 2)
+    healthy = delayed(HEAD_ONLY, finish := asyncio.Event(), b"ok")
+    async with receiving(HEAD_ONLY, HEAD_ONLY, healthy) as receiver, local_sender() as sender:
+        assert [await sender.send(to(receiver.url)) for _ in range(3)] == [DELIVERED] * 3
+        finish.set()
+        await until_async(lambda: bool(sender._pool._idle))
+        assert await sender.send(to(receiver.url)) == DELIVERED
+    assert receiver.connections == 3
+
+
+async def test_hanging_pushes_do_not_block_another_tenant_at_the_same_host():
+    async with receiving(*[hang] * 80, NO_CONTENT) as receiver, local_sender() as sender:
+        stuck = asyncio.gather(*(sender.send(to(receiver.url)) for _ in range(80)))
+        await until_async(lambda: len(receiver.requests) == 80)
+        assert await sender.send(to(receiver.url, tenant="globex")) == DELIVERED
+    await stuck
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_cancellation_closes_the_connection(scheme: str):
+    async with receiving(hang, parse=False) as receiver, local_sender() as sender:
+        tasks = asyncio.all_tasks()
+        task = asyncio.create_task(sender.send(to(receiver.url.replace("http", scheme))))
+        await until_async(lambda: bool(receiver.requests))
+        task.cancel()
+        await until_async(lambda: receiver.closed == 1)
+        assert (task.cancelled(), sender._pool.open, asyncio.all_tasks()) == (True, set(), tasks)
+
+
+@pytest.mark.parametrize("timeout", ["timeout_s", "connect_timeout_s"])
+async def test_connect_timeout_leaks_no_socket(timeout: str):
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        files = len(list(Path("/proc/self/fd").iterdir()))
+        url = f"http://127.0.0.1:{full.getsockname()[1]}/"
+        assert await push(url, **{timeout: 0.2}) == Attempted(Code.CONNECT_TIMEOUT)
+        await until_async(lambda: len(list(Path("/proc/self/fd").iterdir())) <= files)
+
+
+async def test_late_cancellation_spares_the_next_user_of_the_connection(monkeypatch: pytest.MonkeyPatch):
+    data_received = connections.Connection.data_received
+
+    def receive_and_cancel(connection: connections.Connection, data: bytes) -> None:
+        if len(tasks) == 1:
+            tasks.append(asyncio.create_task(sender.send(to(receiver.url))))
+        data_received(connection, data)
+        tasks[0].cancel()
+
+    monkeypatch.setattr(connections.Connection, "data_received", receive_and_cancel)
+    async with receiving(NO_CONTENT) as receiver, local_sender() as sender:
+        tasks = [asyncio.create_task(sender.send(to(receiver.url)))]
+        await asyncio.wait(tasks)
+        assert (tasks[0].cancelled(), await tasks[1]) == (True, DELIVERED)
+    assert (len(receiver.requests), receiver.connections) == (2, 1)

@@ -1,4 +1,4 @@
-"""Signatures of requests, held against other people's libraries."""
+"""Request signatures, checked against independent libraries."""
 
 import base64
 import time
@@ -11,18 +11,17 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from postseal.envelope import ed25519
 from postseal.senders import Scheme, Secret
-from postseal.senders.webhook import SignatureInvalid, Verifier, for_receiver, make_secret, sign
+from postseal.senders.secrets import SignatureInvalid, Verifier, for_receiver, make_secret, sign
 
 DELIVERY = UUID("0190d3a4-7b7c-7cc1-8e5b-0123456789ab")
 BODY = b'{"payload":"e30="}'
-# The same in each process of a run: some stand in the names of tests.
+# Fixed values, because they appear in test ids.
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 SEED = bytes(range(1, 33))
 PAIR = Secret(Scheme.V1A, SEED + ed25519.public_key(SEED))
 
 
-def test_standardwebhooks_verifies_a_shared_secret() -> None:
-    """The reference library takes our headers with what the operator was shown, and no changed body."""
+def test_standardwebhooks_verifies_v1() -> None:
     headers = sign([SHARED, PAIR], DELIVERY, BODY, time.time())
     webhook = Webhook(for_receiver(SHARED))
     assert webhook.verify(BODY, headers) == {"payload": "e30="}
@@ -30,8 +29,7 @@ def test_standardwebhooks_verifies_a_shared_secret() -> None:
         webhook.verify(BODY + b" ", headers)
 
 
-def test_nacl_verifies_a_public_key() -> None:
-    """The v1a signature is Ed25519 over `id.timestamp.body`, by the public key that the operator was shown."""
+def test_nacl_verifies_v1a() -> None:
     headers = sign([PAIR], DELIVERY, BODY, 1767225600.9)
     assert headers["webhook-id"] == str(DELIVERY)
     assert headers["webhook-timestamp"] == "1767225600"
@@ -44,8 +42,7 @@ def test_nacl_verifies_a_public_key() -> None:
         key.verify(signed + b" ", base64.b64decode(signature))
 
 
-def test_the_example_of_the_standard() -> None:
-    """The published example: id, time, body and secret give that signature."""
+def test_published_example() -> None:
     verifier = Verifier(["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"])
     headers = {
         "webhook-id": "msg_p5jXN8AQM9LWM0D4loKWxJek",
@@ -55,8 +52,7 @@ def test_the_example_of_the_standard() -> None:
     verifier.verify(headers, b'{"test": 2432232314}', 1614265330)
 
 
-def test_every_secret_signs_and_v1a_stands_first() -> None:
-    """While a secret is rotated the old and the new one sign; within a scheme the newest comes first."""
+def test_every_secret_signs_with_v1a_first() -> None:
     other, newer = make_secret(Scheme.V1), make_secret(Scheme.V1A)
     made = sign([SHARED, newer, other, PAIR], DELIVERY, BODY, 0)["webhook-signature"].split(" ")
     alone = [sign([secret], DELIVERY, BODY, 0)["webhook-signature"] for secret in (newer, PAIR, SHARED, other)]
@@ -65,21 +61,18 @@ def test_every_secret_signs_and_v1a_stands_first() -> None:
         Verifier([for_receiver(secret)]).verify(sign([SHARED, newer, other, PAIR], DELIVERY, BODY, 9), BODY, 9)
 
 
-def test_secrets_as_text() -> None:
-    """A receiver is shown the shared secret, and of a key pair the public half alone; a new secret is another one."""
+def test_receiver_never_gets_the_private_key() -> None:
     assert for_receiver(SHARED) == "whsec_" + b64(SHARED.key)
     assert for_receiver(PAIR) == "whpk_" + b64(ed25519.public_key(SEED))
     assert make_secret(Scheme.V1) != SHARED
     assert make_secret(Scheme.V1A) != PAIR
 
 
-def test_a_secret_is_shown_nowhere() -> None:
-    """Its repr has no byte of the key."""
+def test_repr_hides_the_secret() -> None:
     assert repr(SHARED) == "Secret(scheme=<Scheme.V1: 'v1'>)"
 
 
 def b64(raw: bytes) -> str:
-    """As text."""
     return base64.b64encode(raw).decode()
 
 
@@ -94,8 +87,7 @@ def b64(raw: bytes) -> str:
         b64(bytes(32)),
     ],
 )
-def test_other_texts_are_no_secret(text: str) -> None:
-    """Too short, too long, not base64: refused, and not quoted."""
+def test_invalid_secret_is_refused_without_being_quoted(text: str) -> None:
     with pytest.raises(ValueError, match="whsec_") as raised:
         Verifier([text])
     assert len(text) < 12 or text[6:] not in str(raised.value)
@@ -104,17 +96,15 @@ def test_other_texts_are_no_secret(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "whpk_", "whpk_" + b64(bytes(32)), "whpk_" + b64(bytes(31)), "whsk_" + b64(PAIR.key)]
 )
-def test_a_verifier_needs_something_to_verify_with(text: str) -> None:
-    """A public key that is none, of small order, or private is refused; so is nothing at all."""
+def test_verifier_requires_a_valid_key(text: str) -> None:
     with pytest.raises(ValueError, match=r"whpk_|whsec_|Ed25519"):
         Verifier([text])
-    with pytest.raises(ValueError, match="nothing to verify with"):
+    with pytest.raises(ValueError, match="is required"):
         Verifier([])
 
 
 @pytest.mark.parametrize("secret", [SHARED, PAIR])
-def test_what_a_verifier_refuses(secret: Secret) -> None:
-    """Another body, id, time, key or scheme; a header too few; a time that is not of now; each alone is enough."""
+def test_changed_or_stale_requests_are_refused(secret: Secret) -> None:
     verifier = Verifier([for_receiver(secret)])
     now_s = 1_767_225_600
     headers = sign([secret], DELIVERY, BODY, now_s)
@@ -134,7 +124,7 @@ def test_what_a_verifier_refuses(secret: Secret) -> None:
     for text in ("", "-1", "1e9", f" {now_s}", f"{now_s}.0", "٣" * 10, "9" * 13):
         refuses(headers | {"webhook-timestamp": text})
     signature = headers["webhook-signature"]
-    refuses(headers | {"webhook-signature": "v1,AAAA " * 32 + signature})  # more than anybody rotates
+    refuses(headers | {"webhook-signature": "v1,AAAA " * 32 + signature})  # beyond MAX_SIGNATURES
     other = "v1" if secret.scheme is Scheme.V1A else "v1a"
     for text in ("", "v1", "v1,", "v1a,", signature[:-4], f"{other},{signature.partition(',')[2]}"):
         refuses(headers | {"webhook-signature": text})

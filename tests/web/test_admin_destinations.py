@@ -16,7 +16,7 @@ from wire import Answer
 
 from fleet import as_owner, enrol
 from postseal.postgres.access import Access
-from postseal.senders.webhook import SignatureInvalid, Verifier
+from postseal.senders.secrets import SignatureInvalid, Verifier
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
 DEAD_LETTERS = "/v1/admin/projects/apollo/dead-letters"

@@ -15,8 +15,7 @@ from postseal.postgres import destinations
 from postseal.postgres.deployment_key import record_fingerprint
 from postseal.postgres.transaction import Connection
 from postseal.senders import Scheme
-from postseal.senders.secrets import DeploymentKey
-from postseal.senders.webhook import for_receiver, make_secret
+from postseal.senders.secrets import DeploymentKey, for_receiver, make_secret
 
 MAX_OVERLAP_S = 30 * 86_400
 """How long an older secret may go on signing beside a new one."""

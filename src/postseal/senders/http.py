@@ -1,81 +1,62 @@
-"""The shipped sender: one HTTP POST of the stored envelope, signed as the Standard Webhooks have it.
+"""The default sender: one signed HTTP POST per attempt, and the classification of its result.
 
-1. the URL is held against `addresses.check_url`, as it was when the destination was made
-2. its host is looked up, vetted and connected to (`resolving`, `dialling`); an idle connection that was so made is used
-   again (`pool`)
-3. TLS is verified for the name, by the system's authorities and those of `ca_file`
-4. the request is signed for this attempt and sent; its result is the status of the answer, once the head is read
-5. beside that the body is thrown away (`connection`); a connection is kept only if that took little
-
-Redirects are never followed, cookies never kept, proxies and passwords never read from the environment or a netrc file.
-
-Through an egress proxy the same addresses are vetted here, and the proxy is told to connect to a vetted one, not to the
-name: it resolves nothing. TLS inside the tunnel is still verified for the name. Plain http:// through a proxy carries
-the address where a receiver expects its name. With `proxy_resolves` the proxy gets the name instead and is trusted to
-refuse internal addresses; an address in the URL itself is still vetted here. The proxy's own address is not vetted.
-
-Nothing of a URL, a secret or an answer is logged.
+It follows no redirects, keeps no cookies and ignores proxy environment variables. It never logs URLs, secrets or
+responses.
 """
 
 import asyncio
+import errno
+import re
+import socket
 import ssl
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from email.utils import parsedate_to_datetime
 from functools import lru_cache
+from http import HTTPStatus
 from importlib.metadata import version
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
 
+import structlog
+from structlog.typing import FilteringBoundLogger
+
 from postseal.envelope.dsse import ENVELOPE_MEDIA_TYPE
 from postseal.errors import StartupError
+from postseal.logs import where
 from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail, webhook
-from postseal.senders.addresses import Network, check_url
-from postseal.senders.connection import Answer, Unanswered
-from postseal.senders.dialling import PORTS, PROXY_SILENT, Dialler, Way, authority, read_proxy
-from postseal.senders.judging import advised, judge_answer, judge_failure, judge_proxy_answer
-from postseal.senders.pool import Pool
-from postseal.senders.resolving import LookUp, SystemLookUp, VettedResolver, asking_tenant, written_address
+from postseal.senders import Mail, addresses, connections
+from postseal.senders.addresses import AddressRefused, Network, Resolver, ResolverBusy
+from postseal.senders.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
+from postseal.senders.secrets import sign
 
-REMEMBERED_URLS = 4_096
-"""Reading one takes as long as signing for it."""
-
-UNRESOLVED = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
+MAX_RETRY_AFTER_S = 604_800.0
+MAX_CLOCK_SKEW_S = 60.0
 
 _HEADERS = (
     f"Accept: */*\r\nAccept-Encoding: identity\r\nContent-Type: {ENVELOPE_MEDIA_TYPE}\r\n"
     f"User-Agent: postseal/{version('postseal')}\r\n"
 )
+_NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
+_SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
+_MIN_UNIX_TIME_S = 1e9
+_CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
+_CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
+_SETTINGS_BY_CODE = {
+    Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http",
+    Code.CONNECT_FAILED: "egress_proxy, egress_proxy_resolves",
+    Code.DNS_FAILED: "egress_proxy_resolves",
+}
 
-
-@dataclass(slots=True)
-class _Progress:
-    """How far an attempt has come."""
-
-    connected: bool = False
-    sent: bool = False
-    """It has had a connection, over which something may have been sent."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Url:
-    """A good URL, byte for byte as the operator wrote it."""
-
-    way: Way
-    host: str
-    """With its port, as the receiver sees it."""
-    target: str
-    """Path and query."""
+_log: FilteringBoundLogger = structlog.get_logger("postseal.senders")
 
 
 class HttpSender:
-    """Pushes over one pool of connections; an async context manager, which closes them all.
+    """Pushes deliveries. Use it as an async context manager. Raises StartupError for a bad `proxy` or `ca_file`.
 
-    `timeout_s` bounds an attempt up to the answer's status, `connect_timeout_s` in it the look-up of the name, and
-    connecting including TLS. How many connections are in use at once is up to whoever sends; idle ones are kept only
-    while no more than `connections` are open.
+    `timeout_s` limits an attempt up to the response head. `connect_timeout_s` limits DNS and connecting, separately.
+    A proxy is given a vetted address. With `proxy_resolves` it gets the name and must refuse internal addresses itself.
     """
 
     def __init__(
@@ -90,116 +71,84 @@ class HttpSender:
         timeout_s: float = 15.0,
         connect_timeout_s: float = 5.0,
         connections: int = 1_024,
-        look_up: LookUp | None = None,
         now: Callable[[], float] = time.time,
     ) -> None:
-        self._allowed = allowed
-        self._denied = denied
-        self._allow_http = allow_http
-        self._proxy_url = proxy
-        self._proxy_resolves = proxy_resolves
-        self._ca_file = ca_file
-        self._timeout_s = timeout_s
-        self._connect_timeout_s = connect_timeout_s
-        self._connections = connections
-        self._look_up = look_up
-        self._now = now
+        self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
+        self._timeout_s, self._now = timeout_s, now
+        self._pool = Pool(_tls_context(ca_file), proxy, connections, connect_timeout_s)
+        # The wait for a DNS thread must end before the attempt does, or it would count as the receiver's timeout.
+        queue_timeout_s = min(connect_timeout_s, timeout_s / 2)
+        self._resolver = Resolver(allowed, denied, queue_timeout_s=queue_timeout_s, timeout_s=connect_timeout_s)
 
     async def __aenter__(self) -> Self:
-        """Raises StartupError where the proxy's URL is none, or the authorities cannot be read."""
-        self._proxy = None if self._proxy_url is None else read_proxy(self._proxy_url)
-        tls = _tls_context(self._ca_file)
-        self._own_look_up = self._system_look_up() if self._look_up is None else None
-        look_up = self._own_look_up or self._look_up
-        assert look_up is not None  # noqa: S101 - it is one or the other
-        self._resolver = VettedResolver(self._allowed, look_up, self._denied)
-        self._dialler = Dialler(self._resolver, tls, self._proxy, self._connect_timeout_s)
-        self._pool = Pool(self._dialler, self._connections)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._pool.close()
-        if self._own_look_up is not None:
-            self._own_look_up.close()
+        self._resolver.close()
+        for connection in list(self._pool.open):
+            connection.close()
 
     async def send(self, mail: Mail) -> Attempted:
-        """See `Sender`. 2xx is success; nothing is sent without a signature."""
+        """Make one attempt, as `Sender` specifies. Any 2xx status is success."""
         if not mail.secrets:
             return Attempted(Code.SECRET_UNUSABLE, ours=True)
         try:
-            url = _read_url(mail.url, self._allow_http)
+            origin, host, path = _parse_url(mail.url, self._allow_http)
         except ValueError as error:
-            return advised(Code.ADDRESS_REFUSED, f"{error}.", ours=True)
-        progress = _Progress()
-        asking_tenant.set(mail.tenant)
+            return _blocked(Code.ADDRESS_REFUSED, str(error))
+        proxy = self._pool.proxy
+        connected = sent = False
         try:
             async with asyncio.timeout(self._timeout_s):
-                answer = await self._post(mail, url, progress)
-        except Exception as error:  # noqa: BLE001 - whatever a receiver can cause has a code
-            return await self._judge_failure(error, progress)
-        is_relayed = self._proxy is not None and not url.way.tls
-        if is_relayed and (attempted := judge_proxy_answer(answer.status, answer.headers, url.host)):
-            return attempted
-        return judge_answer(answer.status, answer.headers, self._now())
+                if proxy and (not self._proxy_resolves or addresses.is_address(origin.host)):
+                    origin = origin._replace(address=(await self._resolve(mail, origin))[0])
+                if connection := self._pool.take_idle(origin):
+                    connected = sent = True
+                    try:
+                        return await self._post(connection, mail, host, path)
+                    except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
+                        connected = False
+                if proxy:
+                    connection = await self._pool.connect_by_proxy(origin, proxy)
+                else:
+                    connection = await self._pool.connect(origin, await self._resolve(mail, origin))
+                connected = sent = True
+                return await self._post(connection, mail, host, path)
+        except Exception as error:  # noqa: BLE001 - every failure becomes a code
+            if isinstance(error, TimeoutError) and await self._pool.is_proxy_hanging():
+                return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
+            if isinstance(error, socket.gaierror) and proxy:
+                advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
+                return _blocked(Code.DNS_FAILED, advice)
+            return classify_error(error, mail.tenant, connected=connected, sent=sent)
 
-    async def _judge_failure(self, error: Exception, progress: _Progress) -> Attempted:
-        if isinstance(error, TimeoutError) and await self._dialler.is_proxy_hanging():
-            return advised(Code.CONNECT_FAILED, PROXY_SILENT, ours=True)
-        attempted = judge_failure(error, connected=progress.connected, sent=progress.sent)
-        if attempted.code is Code.DNS_FAILED and self._proxy is not None:
-            return advised(Code.DNS_FAILED, UNRESOLVED, ours=attempted.ours)
-        return attempted
+    async def _resolve(self, mail: Mail, origin: Origin) -> list[str]:
+        """Return the vetted addresses, rotated so that each attempt starts with a different one."""
+        vetted = await self._resolver.resolve(mail.tenant, origin.host)
+        first = (mail.attempt - 1) % len(vetted)
+        return vetted[first:] + vetted[:first]
 
-    def _system_look_up(self) -> SystemLookUp:
-        # Half of the time at most is for a thread: an attempt that never had one may not end as the receiver's failure.
-        begin_s = min(self._connect_timeout_s, self._timeout_s / 2)
-        return SystemLookUp(begin_s=begin_s, timeout_s=self._connect_timeout_s)
-
-    async def _post(self, mail: Mail, url: _Url, progress: _Progress) -> Answer:
-        way = url.way if self._proxy is None else await self._way_of_proxy(mail, url.way)
-        if connection := self._pool.idle(way):
-            progress.connected = progress.sent = True
-            try:
-                return await connection.ask(self._request(mail, url, way))
-            except Unanswered:  # it was closed while we wrote to it, which says nothing about the receiver
-                progress.connected = False
-        connection = await self._pool.dial(way, mail.attempt)
-        progress.connected = progress.sent = True
-        return await connection.ask(self._request(mail, url, way))
-
-    async def _way_of_proxy(self, mail: Mail, way: Way) -> Way:
-        """A proxy tries one address; the next attempt tries the next one."""
-        if self._proxy_resolves and not written_address(way.host, way.port):
-            return way
-        infos = await self._resolver.resolve(way.host, way.port)
-        return way._replace(address=infos[(mail.attempt - 1) % len(infos)][-1][0])
-
-    def _request(self, mail: Mail, url: _Url, way: Way) -> bytes:
-        """Signed for this attempt. Plain HTTP through a proxy tells that where to go."""
-        target, authorization = url.target, ""
-        if self._proxy is not None and not way.tls:
-            place = authority(way.address or way.host, way.port, default=PORTS["http"])
-            target, authorization = f"http://{place}{target}", self._proxy.authorization
-        signed = webhook.sign(mail.secrets, mail.delivery, mail.body, self._now())
-        lines = "".join([f"{name}: {value}\r\n" for name, value in signed.items()])
-        head = (
-            f"POST {target} HTTP/1.1\r\nHost: {url.host}\r\n{authorization}{_HEADERS}"
-            f"Content-Length: {len(mail.body)}\r\n{lines}\r\n"
-        )
-        return head.encode() + mail.body
+    async def _post(self, connection: connections.Connection, mail: Mail, host: str, path: str) -> Attempted:
+        signature = sign(mail.secrets, mail.delivery, mail.body, self._now())
+        headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in signature.items()])
+        is_relayed = self._pool.proxy is not None and not connection.origin.tls
+        if is_relayed:
+            path = f"http://{connection.origin.authority()}{path}"
+            headers += self._pool.proxy_header
+        head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(mail.body)}\r\n\r\n"
+        response = await connection.request(head.encode() + mail.body)
+        if is_relayed and (result := _classify_proxy_response(response, host)):
+            return result
+        return classify_response(response.status, response.headers, self._now())
 
 
-@lru_cache(maxsize=REMEMBERED_URLS)
-def _read_url(url: str, allow_http: bool) -> _Url:
-    """Raises ValueError."""
-    check_url(url, allow_http=allow_http)
-    parts = urlsplit(url)
-    if not parts.hostname:
-        raise ValueError("the URL has no host")
-    default = PORTS[parts.scheme]
-    way = Way(parts.scheme == "https", parts.hostname, parts.port or default)
-    target = url.partition("://")[2].removeprefix(parts.netloc)
-    return _Url(way, authority(way.host, way.port, default=default), target if target.startswith("/") else f"/{target}")
+@lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
+def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
+    """Return the origin, the Host header, and the path and query exactly as written. Raises ValueError."""
+    addresses.check_url(url, allow_http=allow_http)
+    origin = Origin.parse(url)
+    path = url.partition("://")[2].removeprefix(urlsplit(url).netloc)
+    return origin, origin.authority(), "/" + path.removeprefix("/")
 
 
 def _tls_context(ca_file: Path | None) -> ssl.SSLContext:
@@ -207,7 +156,136 @@ def _tls_context(ca_file: Path | None) -> ssl.SSLContext:
     try:
         if ca_file is not None:
             context.load_verify_locations(ca_file)
-    except OSError as error:  # ssl.SSLError is one: a file without a certificate
-        why = "it holds no certificates" if isinstance(error, ssl.SSLError) else error.strerror
-        raise StartupError(f"cannot use the ca_file {ca_file}: {why}") from None
+    except OSError as error:
+        cause = "it contains no certificates" if isinstance(error, ssl.SSLError) else error.strerror
+        raise StartupError(f"cannot use the ca_file {ca_file}: {cause}") from None
     return context
+
+
+def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> Attempted:
+    """Turn a response head into the result of an attempt. `now_s` is the local Unix time."""
+    code = _CODE_BY_STATUS.get(status) or _CODE_BY_CLASS.get(status // 100, Code.ANSWER_INVALID)
+    if code is None:
+        return Attempted()
+    date_s = _parse_date(headers.get("date", ""))
+    receiver_now_s = now_s if date_s is None else date_s
+    wait_s = _requested_wait_s(status, headers, receiver_now_s) if status in {403, 429, 503} else None
+    advice = None
+    if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
+        # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
+        minutes = round((receiver_now_s - now_s) / 60)
+        _log_clock_skew_once(minutes)
+        direction = "ahead of" if minutes > 0 else "behind"
+        advice = f"The receiver's clock is {abs(minutes)} minutes {direction} this machine's. Synchronise both."
+    return Attempted(code, wait_s, advice=advice, status=status)
+
+
+def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
+    """Read Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
+    retry_after = headers.get("retry-after", "").strip()
+    if _SECONDS.fullmatch(retry_after):
+        return min(float(retry_after), MAX_RETRY_AFTER_S)
+    if (until_s := _parse_date(retry_after)) is not None:
+        return min(max(0.0, until_s - receiver_now_s), MAX_RETRY_AFTER_S)
+    reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
+    if status != HTTPStatus.TOO_MANY_REQUESTS or not _SECONDS.fullmatch(reset):
+        return None
+    seconds = float(reset)
+    if seconds >= _MIN_UNIX_TIME_S:
+        seconds = max(0.0, seconds - receiver_now_s)
+    return seconds if seconds < MAX_RETRY_AFTER_S else None  # A larger number is probably in another unit.
+
+
+def _parse_date(date: str) -> float | None:
+    try:
+        return parsedate_to_datetime(date).timestamp()
+    except (ValueError, TypeError, OverflowError):
+        return None
+
+
+def _classify_proxy_response(response: Response, host: str) -> Attempted | None:
+    """Classify a response that the proxy generated. Return None if it may come from the receiver."""
+    status, headers = response
+    is_marked = "x-squid-error" in headers or re.search(r";\s*error=", headers.get("proxy-status", ""))
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED or (is_marked and status in connections.PROXY_REFUSALS):
+        return _blocked(Code.CONNECT_FAILED, connections.describe_proxy_refusal(host, status))
+    if is_marked and status >= HTTPStatus.INTERNAL_SERVER_ERROR and "retry-after" not in headers:
+        advice = f"The proxy gets no response from {host} (status {status}). Check the URL and the receiver."
+        return Attempted(Code.CONNECT_FAILED, advice=advice)
+    return None
+
+
+def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool) -> Attempted:
+    """Turn an exception into the result of an attempt.
+
+    `connected` means that the error occurred on an open connection, `sent` that the request may have been written.
+    A local fault costs no attempt (`ours`) unless the request was sent.
+    """
+    failed = Code.ANSWER_INVALID if connected else Code.CONNECT_FAILED
+    match error:
+        case AddressRefused():
+            return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
+        case ProxyFailed():
+            return _blocked(Code.CONNECT_FAILED, str(error), ours=not sent)
+        case ResolverBusy():
+            _log_resolver_busy_once(tenant, time.monotonic() // 3600)
+            return Attempted(Code.SENDER_FAILED, ours=not sent)
+        case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
+            return Attempted(Code.DNS_FAILED, ours=not sent)
+        case TimeoutError():
+            return Attempted(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
+        case ssl.SSLError():
+            return Attempted(Code.TLS_FAILED, advice=_explain_tls_error(error))
+        case ResponseTooLarge():
+            return Attempted(Code.ANSWER_TOO_LARGE)
+        case OSError() if error.errno in _NO_ROUTE:
+            advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
+            return Attempted(failed, ours=not sent, advice=advice)
+        case OSError() if error.errno not in addresses.OUT_OF_RESOURCES:
+            return Attempted(failed)
+        case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
+            _log.error("push_failed", error=type(error).__name__, at=where(error))
+            return Attempted(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)
+
+
+def _explain_tls_error(error: ssl.SSLError) -> str | None:
+    match error:  # The numbers are OpenSSL's X509_V_ERR codes.
+        case ssl.SSLCertVerificationError(verify_code=9):
+            return "The certificate is not valid yet. Check the clock of this machine."
+        case ssl.SSLCertVerificationError(verify_code=10):
+            return "The certificate has expired. Renew it, or check the clock of this machine."
+        case ssl.SSLCertVerificationError(verify_code=2 | 18 | 19 | 20 | 21):
+            return "The certificate's authority is unknown. Add it with ca_file, or have the receiver send its chain."
+        case ssl.SSLCertVerificationError(verify_code=62 | 64):
+            return "The certificate is for another host. Check the host name in the URL."
+        case ssl.SSLCertVerificationError():
+            return f"The certificate is not valid ({error.verify_message}). Replace it."
+        case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
+            return "The port does not use TLS. Check the scheme and the port of the URL."
+        case _:
+            reason = getattr(error, "reason", None)
+            return f"TLS failed ({reason}). Check the receiver's TLS settings." if reason else None
+
+
+def _blocked(code: Code, advice: str, *, ours: bool = True) -> Attempted:
+    """Report a push that the settings or the proxy prevent. `advice` may name the host, so it is not logged."""
+    _log_blocked_once(code)
+    return Attempted(code, ours=ours, advice=advice)
+
+
+@lru_cache
+def _log_blocked_once(code: Code) -> None:
+    advice = "Run `postseal destination test` for details."
+    _log.warning("push_refused", code=code, settings=_SETTINGS_BY_CODE[code], advice=advice)
+
+
+@lru_cache
+def _log_clock_skew_once(minutes: int) -> None:
+    advice = "Synchronise the clocks of this machine and of the receiver."
+    _log.warning("receivers_clock_differs", ahead_minutes=minutes, advice=advice)
+
+
+@lru_cache(maxsize=1_000)
+def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
+    advice = "DNS lookups hang. Fix or disable the destinations with dns_failed in `postseal destination list`."
+    _log.warning("look_ups_delayed", tenant=tenant, advice=advice)

@@ -1,7 +1,6 @@
-"""The tenants' signing keys: what makes an envelope of the control plane's out of a payload (protocol section 7).
+"""The interface to tenants' private signing keys, which never enter the database (protocol section 7).
 
-The private halves never enter the database. Whoever composes a service says where they are; `pem_folder` is a folder of
-files.
+`pem_folder.PemFolder` is the default implementation.
 """
 
 from typing import Protocol
@@ -11,7 +10,7 @@ from postseal.rules.delivery import SealCode
 
 
 class SigningFailed(PostsealError):
-    """Nothing was signed; `code` says why, and no number was used."""
+    """Signing failed for the reason in `code`. No sequence number was used."""
 
     def __init__(self, code: SealCode, message: str) -> None:
         super().__init__(message)
@@ -19,12 +18,11 @@ class SigningFailed(PostsealError):
 
 
 class SigningKeys(Protocol):
-    """Signs for tenants."""
+    """A store of private keys, such as a folder or a key management service."""
 
     async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
-        """The Ed25519 signature (64 bytes) of `message` by the tenant's key of that id.
+        """Return the 64-byte Ed25519 signature of `message`. Raises SigningFailed if the key is missing or unusable.
 
-        Raises SigningFailed: the private half is not here, or cannot be used. It is asked inside a transaction that
-        holds the destination's lock, and has to answer within a second or two.
+        The caller holds the destination's lock in a transaction, so return within a second or two.
         """
         ...

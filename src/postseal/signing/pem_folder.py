@@ -1,8 +1,7 @@
-"""Signing keys as files: `<folder>/<tenant>/<key id>.pem`, unencrypted PKCS#8, for the eyes of one account alone.
+"""Signing keys as unencrypted PKCS#8 files at `<folder>/<tenant>/<key id>.pem`.
 
-A file that another account owns, that anybody else may read, that is no regular file, or whose key has another id than
-its name says is not used. What was read is remembered for REMEMBERED_FOR_S; a file that is taken away signs no longer
-than that.
+A key file must be a regular file, private to the service's user, and named after its key's id. Keys are cached, so a
+deleted key can still sign for CACHE_TTL_S.
 """
 
 import asyncio
@@ -22,26 +21,24 @@ from postseal.rules.delivery import SealCode
 from postseal.settings import Settings
 from postseal.signing import SigningFailed
 
-REMEMBERED_FOR_S = 5.0
-REMEMBERED_KEYS = 1_000
+CACHE_TTL_S = 5.0
+CACHE_SIZE = 1_000
 MAX_PEM_BYTES = 4_096
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.signing")
 
 
 def folder_of(settings: Settings) -> Path:
-    """Where a deployment keeps its signing keys."""
+    """Return the configured key folder, by default `signing` in the data folder."""
     return Path(settings.signing_keys_dir) if settings.signing_keys_dir else home_of(settings) / "signing"
 
 
 class PemFolder:
-    """The shipped SigningKeys. Its `repr` shows a folder and no key."""
+    """Implements `SigningKeys` with a folder of PEM files."""
 
     def __init__(self, folder: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._folder = folder
-        self._keys: Remembered[tuple[str, str], bytes] = Remembered(
-            entries=REMEMBERED_KEYS, ttl_s=REMEMBERED_FOR_S, clock=clock
-        )
+        self._keys: Remembered[tuple[str, str], bytes] = Remembered(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
 
     def __repr__(self) -> str:
         return f"PemFolder({str(self._folder)!r})"
@@ -50,7 +47,7 @@ class PemFolder:
         """See `SigningKeys`."""
         key = self._keys.peek((tenant, keyid))
         if key is None:
-            # A folder can lie on a network disk, which must not stop the loop.
+            # The folder may be on a network disk, which must not block the event loop.
             key = await asyncio.to_thread(self._read, tenant, keyid)
             self._keys.remember((tenant, keyid), key)
         return ed25519.sign_with(key, message)
@@ -58,7 +55,7 @@ class PemFolder:
     def is_usable(self, keys: Iterable[tuple[str, str]]) -> bool:
         """Whether the folder works for at least one (tenant, key id).
 
-        A file that is missing from its tenant's folder is no fault: operators remove it to stop that tenant's signing.
+        A file missing from its tenant's folder is not a fault: operators remove it to stop that tenant's signing.
         """
         for tenant, keyid in keys:
             try:
@@ -74,11 +71,11 @@ class PemFolder:
         try:
             seed = ed25519.seed_from_pem(read_private(path, MAX_PEM_BYTES))
             if ed25519.thumbprint(ed25519.public_key(seed)) != keyid:
-                raise ValueError("the key in it has another id")
+                raise ValueError("the key id does not match the file name")
         except FileNotFoundError:
-            raise SigningFailed(SealCode.SIGNING_KEY_MISSING, f"there is no {path}") from None
+            raise SigningFailed(SealCode.SIGNING_KEY_MISSING, f"the key file {path} does not exist") from None
         except (OSError, ValueError) as error:
-            # Of these messages none quotes what the file holds.
+            # These messages never quote the file's content.
             why = error.strerror if isinstance(error, OSError) else str(error)
             _log.warning("signing_key_not_used", file=str(path), why=why)
             raise SigningFailed(SealCode.SIGNING_FAILED, f"{path} cannot be used: {why}") from None
@@ -86,14 +83,14 @@ class PemFolder:
 
 
 def path_of(folder: Path, tenant: str, keyid: str) -> Path:
-    """The file of one key. Raises SigningFailed where tenant or key id are none, as no file could be theirs."""
+    """Return the path of a key file. Raises SigningFailed for invalid ids, which could escape the folder."""
     if not (ID.fullmatch(tenant) and KEYID.fullmatch(keyid)):
-        raise SigningFailed(SealCode.SIGNING_KEY_MISSING, "no file can be that key's")
+        raise SigningFailed(SealCode.SIGNING_KEY_MISSING, "the tenant or key id is invalid")
     return folder / tenant / f"{keyid}.pem"
 
 
 def write_key(folder: Path, tenant: str, seed: bytes) -> Path:
-    """Keep a private key in a new file of this account's alone, for certain; returns where. Raises OSError."""
+    """Write a key durably to a new private file and return its path. Raises OSError."""
     path = path_of(folder, tenant, ed25519.thumbprint(ed25519.public_key(seed)))
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     path.parent.mkdir(exist_ok=True, mode=0o700)

@@ -1,0 +1,334 @@
+"""A pool of HTTP/1.1 connections to untrusted receivers, direct or through an egress proxy.
+
+Unlike a general HTTP client, it limits every byte that a receiver sends, including interim responses, and closes a
+connection on unsolicited data. Such data could otherwise be read as the acknowledgement of the next delivery.
+"""
+
+import asyncio
+import base64
+import socket
+import ssl
+import time
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Any, NamedTuple, cast
+from urllib.parse import unquote, urlsplit
+
+import aiohappyeyeballs
+import httptools
+
+from postseal.errors import StartupError
+
+MAX_HEAD_BYTES = 32_768
+MAX_BODY_BYTES = 65_536
+MAX_DRAINING = 64
+DRAIN_TIMEOUT_S = 1.0
+IDLE_TIMEOUT_S = 15.0
+MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
+HAPPY_EYEBALLS_DELAY_S = 0.25  # RFC 8305
+PROXY_CHECK_TIMEOUT_S = 2.0
+PROXY_REFUSALS = {401, 403, 407, 429}  # Other statuses can mean that the receiver is unreachable.
+PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
+
+
+class ResponseTooLarge(OSError):
+    """The response head exceeds MAX_HEAD_BYTES."""
+
+
+class NoResponse(OSError):
+    """The connection closed before the first byte of a response."""
+
+
+class ProxyFailed(OSError):
+    """The egress proxy is unreachable or refuses the request. The message says what to do."""
+
+
+class Response(NamedTuple):
+    """A response head, with lower-case header names."""
+
+    status: int
+    headers: Mapping[str, str]
+
+
+class Origin(NamedTuple):
+    """The pool's key. TLS is verified for `host`; a proxy is asked to connect to `address`, if set."""
+
+    tls: bool
+    host: str
+    port: int
+    address: str | None = None
+
+    @classmethod
+    def parse(cls, url: str) -> "Origin":
+        """Read the origin of an HTTP or HTTPS URL. Raises ValueError."""
+        parts = urlsplit(url)
+        if parts.scheme not in {"http", "https"} or not parts.hostname:
+            raise ValueError("The URL is not an HTTP URL.")
+        tls = parts.scheme == "https"
+        return cls(tls, parts.hostname, parts.port or (443 if tls else 80))
+
+    def authority(self, *, default_port: bool = False) -> str:
+        """Format `host:port`. The scheme's default port is included only on request."""
+        host = self.address or self.host
+        text = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
+        return text if default_port else text.removesuffix(":443" if self.tls else ":80")
+
+
+class Connection(asyncio.Protocol):
+    """Carries one request at a time. It discards the response body in the background, then returns to the pool."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, pool: "Pool", origin: Origin) -> None:
+        self.origin = origin
+        self.opened_s = time.monotonic()
+        self._pool = pool
+        self._reader: _ResponseReader | None = None
+        self._is_connect = False
+
+    async def request(self, request: bytes) -> Response:
+        """Send a serialized request and return the response head. Raises OSError."""
+        if self.transport.is_closing():
+            raise NoResponse
+        reader = self._reader = _ResponseReader()
+        self._is_connect = request.startswith(b"CONNECT ")
+        self.transport.write(request)
+        try:
+            return await reader.head
+        finally:
+            if reader.head.cancelled():  # Once the head has arrived, the next request may own the connection.
+                self.close()
+
+    def close(self, error: Exception | None = None) -> None:
+        """Abort the connection and fail the request in progress."""
+        if self._reader and not self._reader.head.done():
+            incomplete = error or OSError("The response is incomplete.")
+            self._reader.head.set_exception(incomplete if self._reader.size else NoResponse())
+        self._reader = None
+        if hasattr(self, "transport"):  # Connecting may have failed.
+            self.transport.abort()
+        self._pool.remove(self)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport."""
+        self.transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Leave the pool."""
+        self.close(exc)
+
+    def data_received(self, data: bytes) -> None:
+        """Parse response data. Invalid, excessive or unsolicited data closes the connection."""
+        reader = self._reader
+        if reader is None or reader.head.cancelled():
+            self.close()
+            return
+        try:
+            reader.feed(data)
+        except OSError as error:
+            self.close(error)
+            return
+        if not reader.head.done():
+            return
+        if self._is_connect:
+            self._reader = None  # The tunnel follows, not a body.
+        elif not reader.is_complete:
+            self._pool.drain(self)
+        # If the receiver responds without reading, requests would pile up in the write buffer.
+        elif reader.keep_alive and not self.transport.get_write_buffer_size():
+            self._reader = None
+            self._pool.release(self)
+        else:
+            self.close()
+
+
+class _ResponseReader:
+    """Parses exactly one final response. httptools calls the `on_` methods."""
+
+    def __init__(self) -> None:
+        self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        self.size = self._header_size = 0
+        self.is_complete = self.keep_alive = False
+        self._headers: dict[str, str] = {}
+        self._parser = httptools.HttpResponseParser(self)
+
+    def feed(self, data: bytes) -> None:
+        self.size += len(data)
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            if self._header_size <= MAX_HEAD_BYTES:
+                raise OSError("The response is not valid HTTP.") from None
+            raise ResponseTooLarge from None
+        if self.size > MAX_HEAD_BYTES + (MAX_BODY_BYTES if self.head.done() else 0):
+            raise ResponseTooLarge
+        if self.is_complete:
+            del self._parser  # Breaks a reference cycle: the service rarely runs the garbage collector.
+
+    def on_message_begin(self) -> None:
+        if self.is_complete:
+            raise OSError("The receiver sent a second response.")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._header_size += len(name) + len(value)
+        if self._header_size > MAX_HEAD_BYTES:
+            raise ResponseTooLarge
+        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_headers_complete(self) -> None:
+        status = self._parser.get_status_code()
+        if status == HTTPStatus.SWITCHING_PROTOCOLS:
+            raise OSError("The receiver switched protocols.")
+        if status >= HTTPStatus.OK:
+            self.head.set_result(Response(status, self._headers))
+        self._headers = {}  # Keeps interim headers and trailers out of the final head.
+
+    def on_message_complete(self) -> None:
+        self.is_complete, self.keep_alive = self.head.done(), self._parser.should_keep_alive()
+
+
+class Pool:
+    """Opens and reuses connections. Raises StartupError if `proxy_url` is invalid.
+
+    Callers limit their own concurrency. With `size` connections open, a new one replaces an idle one, so that a tenant
+    with thousands of hosts cannot use up the file descriptors. `timeout_s` limits connecting, including TLS.
+    """
+
+    def __init__(self, tls: ssl.SSLContext, proxy_url: str | None, size: int, timeout_s: float) -> None:
+        self._tls, self._size, self._timeout_s = tls, size, timeout_s
+        self.proxy, self.proxy_header = (None, "") if proxy_url is None else _parse_proxy(proxy_url)
+        self.open: set[Connection] = set()
+        # Oldest first, each with the timer that closes it.
+        self._idle: dict[Origin, dict[Connection, asyncio.TimerHandle]] = {}
+        self._draining: dict[Connection, asyncio.TimerHandle] = {}
+
+    def take_idle(self, origin: Origin) -> Connection | None:
+        """Take the most recently used idle connection. The receiver may be about to close it."""
+        if origin not in self._idle:
+            return None
+        connection = next(reversed(self._idle[origin]))
+        self._unlist(connection)
+        return connection
+
+    async def connect(self, origin: Origin, addresses: Sequence[str]) -> Connection:
+        """Connect to the first of the vetted IP addresses that accepts. Raises OSError."""
+        infos = [
+            (socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, origin.port))
+            for address in addresses
+        ]
+        with self._opening(origin) as connection:
+            async with asyncio.timeout(self._timeout_s):
+                sock = await aiohappyeyeballs.start_connection(infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S)  # pyright: ignore[reportUnknownMemberType]
+                await self._attach(connection, origin, sock=sock)
+        return connection
+
+    async def connect_by_proxy(self, origin: Origin, proxy: Origin) -> Connection:
+        """Connect to the proxy, whose own address is not vetted, and open a tunnel for TLS. Raises OSError."""
+        with self._opening(origin) as connection:
+            try:
+                async with asyncio.timeout(self._timeout_s):
+                    await self._attach(connection, proxy, host=proxy.host, port=proxy.port)
+            except OSError:
+                raise ProxyFailed("Cannot connect to the proxy. Check the setting egress_proxy.") from None
+            if origin.tls:
+                async with asyncio.timeout(self._timeout_s):
+                    await self._open_tunnel(connection)
+        return connection
+
+    async def is_proxy_hanging(self) -> bool:
+        """Whether the proxy also times out on a request that involves no receiver."""
+        if self.proxy is None:
+            return False
+        request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
+        try:
+            async with asyncio.timeout(min(self._timeout_s, PROXY_CHECK_TIMEOUT_S)):
+                connection = await self.connect_by_proxy(Origin(tls=False, host="", port=0), self.proxy)
+                await connection.request(request.encode())
+                connection.close()
+        except OSError as error:
+            return isinstance(error, TimeoutError | ProxyFailed)
+        return False
+
+    def drain(self, connection: Connection) -> None:
+        """Give a response body DRAIN_TIMEOUT_S to end. Beyond MAX_DRAINING, close the slowest connection."""
+        if connection not in self._draining:
+            self._draining[connection] = asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, connection.close)
+        if len(self._draining) > MAX_DRAINING:
+            next(iter(self._draining)).close()
+
+    def release(self, connection: Connection) -> None:
+        """Keep a connection for reuse, unless it is too old."""
+        self._unlist(connection)
+        if time.monotonic() - connection.opened_s >= MAX_AGE_S:
+            connection.close()
+        else:
+            timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, connection.close)
+            self._idle.setdefault(connection.origin, {})[connection] = timer
+
+    def remove(self, connection: Connection) -> None:
+        """Forget a closed connection."""
+        self._unlist(connection)
+        self.open.discard(connection)
+
+    def _unlist(self, connection: Connection) -> None:
+        idle = self._idle.get(connection.origin, {})
+        if timer := idle.pop(connection, None) or self._draining.pop(connection, None):
+            timer.cancel()
+        if not idle:
+            self._idle.pop(connection.origin, None)
+
+    @contextmanager
+    def _opening(self, origin: Origin) -> Generator[Connection]:
+        if len(self.open) >= self._size and self._idle:
+            oldest = next(iter(self._idle.values()))
+            next(iter(oldest)).close()
+        connection = Connection(self, origin)
+        self.open.add(connection)
+        try:
+            yield connection
+        except BaseException:
+            connection.close()
+            raise
+
+    async def _attach(self, connection: Connection, peer: Origin, **options: Any) -> None:
+        if peer.tls:
+            options |= {"ssl": self._tls, "server_hostname": peer.host.rstrip(".")}
+        await asyncio.get_running_loop().create_connection(lambda: connection, **options)
+
+    async def _open_tunnel(self, connection: Connection) -> None:
+        target = connection.origin.authority(default_port=True)
+        request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
+        try:
+            status, _ = await connection.request(request.encode())
+        except OSError:
+            raise ProxyFailed(PROXY_SILENT) from None
+        if status in PROXY_REFUSALS:
+            raise ProxyFailed(describe_proxy_refusal(target, status))
+        if status != HTTPStatus.OK or connection.transport.is_closing():
+            raise ConnectionRefusedError
+        tunnel = await asyncio.get_running_loop().start_tls(
+            connection.transport, connection, self._tls, server_hostname=connection.origin.host
+        )
+        if tunnel is None:
+            raise ConnectionResetError
+        connection.transport = tunnel
+
+
+def describe_proxy_refusal(target: str, status: int) -> str:
+    """Explain a status in PROXY_REFUSALS and name the fix."""
+    fixes = {403: "If it allows names only, set egress_proxy_resolves.", 429: "Raise its rate limit."}
+    fix = fixes.get(status, "Check the user and password in egress_proxy.")
+    return f"The proxy refuses to connect to {target} (status {status}). {fix}"
+
+
+def _parse_proxy(url: str) -> tuple[Origin, str]:
+    """Return the proxy's origin and its authorization header line, which may be empty."""
+    try:
+        origin, parts = Origin.parse(url), urlsplit(url)
+    except ValueError:  # The value may contain a password, so the message does not quote it.
+        raise StartupError("egress_proxy must be a URL such as http://proxy.example.net:3128") from None
+    if parts.username is None:
+        return origin, ""
+    credentials = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode())
+    return origin, f"Proxy-Authorization: Basic {credentials.decode()}\r\n"

@@ -1,0 +1,28 @@
+"""The service's event loop, and DNS for the domain `example`."""
+
+import socket
+
+import pytest
+
+from postseal.senders import addresses
+
+
+@pytest.fixture
+def anyio_backend() -> tuple[str, dict[str, bool]]:
+    return "asyncio", {"use_uvloop": True}
+
+
+@pytest.fixture(autouse=True)
+def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str] | Exception]:
+    """DNS records that a test may change. Other names under `example` resolve to 127.0.0.1."""
+    records: dict[str, list[str] | Exception] = {"unknown.example": socket.gaierror()}
+    system = addresses._getaddrinfo
+
+    def look_up(host: str) -> list[str]:
+        result = records.get(host, ["127.0.0.1"]) if host.endswith(".example") else system(host)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    monkeypatch.setattr(addresses, "_getaddrinfo", look_up)
+    return records

@@ -1,0 +1,173 @@
+"""Vetting of resolved addresses, and fair DNS between tenants."""
+
+import asyncio
+import errno
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from ipaddress import ip_network
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, response, to
+
+from postseal.rules.delivery import Attempted, Code
+from postseal.senders import addresses, http
+from postseal.senders.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
+from until import until_async
+
+pytestmark = pytest.mark.anyio
+
+REFUSED_HOSTS = [
+    "127.0.0.1", "127.1", "0x7f.1", "0x7f000001", "2130706433", "017700000001", "localhost", "[::1]",
+    "[::ffff:127.0.0.1]", "[::ffff:7f00:1]", "[::127.0.0.1]", "[64:ff9b::7f00:1]", "[64:ff9b:1::7f00:1]",
+    "[2002:7f00:1::]", "[fe80::1]", "169.254.169.254", "10.0.0.1", "[fd00:ec2::254]", "[::]", "0", "127.0.0.1.",
+]  # fmt: skip
+PUBLIC = ["1.1.1.1"]
+ONLY_LOCALHOST = [ip_network("127.0.0.1")]
+
+
+@pytest.fixture
+def resolver() -> Iterator[Resolver]:
+    with closing(Resolver((), (), queue_timeout_s=0.1, timeout_s=30)) as resolver:
+        yield resolver
+
+
+@pytest.fixture
+def release(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Names that begin with `slow` hang until this event is set. All names resolve to PUBLIC."""
+    event = threading.Event()
+
+    def look_up(host: str) -> list[str]:
+        if host.startswith("slow"):
+            event.wait(60)
+        return PUBLIC
+
+    monkeypatch.setattr(addresses, "_getaddrinfo", look_up)
+    yield event
+    event.set()
+
+
+async def start_hanging(resolver: Resolver, count: int, tenant: str = "acme") -> None:
+    """Start lookups and cancel their callers, which leaves the threads occupied."""
+    tasks = [asyncio.create_task(resolver.resolve(tenant, f"slow-{n}")) for n in range(count)]
+    await asyncio.sleep(0)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert all(task.cancelled() for task in tasks)
+
+
+@pytest.mark.parametrize("host", REFUSED_HOSTS)
+async def test_internal_address_is_refused_in_every_notation(host: str, resolver: Resolver):
+    async with receiving(NO_CONTENT) as receiver:
+        result = await push(f"http://{host}:{receiver.port}/", allowed=())
+    assert (result.code, result.ours, receiver.connections) == (Code.ADDRESS_REFUSED, True, 0)
+    with pytest.raises(AddressRefused):  # The resolver does not rely on URL validation.
+        await resolver.resolve("acme", host.strip("[]"))
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"])
+async def test_allowed_and_denied_networks(host: str):
+    async with receiving(NO_CONTENT) as receiver:
+        url = f"http://{host}:{receiver.port}/"
+        assert await push(url, allowed=ONLY_LOCALHOST) == DELIVERED
+        assert (await push(url, allowed=[ip_network("127.0.0.2")])).code is Code.ADDRESS_REFUSED
+        assert (await push(url, allowed=ONLY_LOCALHOST, denied=ONLY_LOCALHOST)).code is Code.ADDRESS_REFUSED
+
+
+async def test_refused_and_unreadable_addresses_are_dropped(resolver: Resolver, dns: dict[str, Any]):
+    dns["a.example"] = ["10.0.0.1", "1.1.1.1", "::1", "::ffff:127.0.0.1", "1.1.1", "/run/socket", "2606:4700::1"]
+    assert await resolver.resolve("acme", "a.example") == ["1.1.1.1", "2606:4700::1"]
+
+
+async def test_resolved_address_with_a_scope_is_refused(resolver: Resolver, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(return_value=[(0, 0, 0, "", ("2606:4700::1", 0, 0, 2))]))
+    with pytest.raises(AddressRefused):
+        await resolver.resolve("acme", "scoped")
+
+
+async def test_dns_rebinding_is_defeated_by_one_vetted_lookup_per_connection(monkeypatch: pytest.MonkeyPatch):
+    results = [["127.0.0.1"], ["127.0.0.2"], ["127.0.0.2", "127.0.0.1"]]
+    monkeypatch.setattr(addresses, "_getaddrinfo", lambda _: results.pop(0))
+    async with (
+        receiving(response(200, "Connection: close")) as receiver,
+        local_sender(allowed=ONLY_LOCALHOST) as sender,
+    ):
+        mail = to(f"http://rebind.example:{receiver.port}/")
+        assert [(await sender.send(mail)).code for _ in range(3)] == [None, Code.ADDRESS_REFUSED, None]
+
+
+async def test_second_address_is_tried(dns: dict[str, Any]):
+    dns["two.example"] = ["127.0.0.3", "127.0.0.1"]
+    async with receiving(NO_CONTENT) as receiver:
+        assert await push(f"http://two.example:{receiver.port}/") == DELIVERED
+
+
+async def test_failed_lookup_costs_no_attempt(dns: dict[str, Any]):
+    for result in ([], socket.gaierror(), OSError(), UnicodeError(), TimeoutError()):
+        dns["a.example"] = result
+        assert await push("http://a.example/") == Attempted(Code.DNS_FAILED, ours=True)
+    dns["a.example"] = OSError(errno.EMFILE, "")
+    assert await push("http://a.example/") == Attempted(Code.SENDER_FAILED, ours=True)
+
+
+@pytest.mark.parametrize("proxy", [None, "http://127.0.0.1:9"])
+async def test_hanging_lookups_cost_no_attempt_and_log_once(
+    proxy: str | None, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(http, "_log", log := Mock())
+    http._log_resolver_busy_once.cache_clear()
+    async with local_sender(connect_timeout_s=0.2, proxy=proxy) as sender:
+        results = await asyncio.gather(*(sender.send(to(f"http://slow-{n}.example/")) for n in range(11)))
+        assert {tenant for tenant, _ in sender._resolver._running} == {"acme"}
+    assert [result.code for result in results] == [Code.DNS_FAILED] * 8 + [Code.SENDER_FAILED] * 3
+    assert all(result.ours for result in results)
+    assert [call.kwargs["tenant"] for call in log.mock_calls if call.args == ("look_ups_delayed",)] == ["acme"]
+
+
+async def test_hanging_name_uses_one_thread(resolver: Resolver, release: threading.Event):
+    for _ in range(100):
+        await start_hanging(resolver, 1)
+    assert await resolver.resolve("acme", "fast") == PUBLIC
+
+
+async def test_hanging_names_use_only_their_tenants_threads(resolver: Resolver, release: threading.Event):
+    await resolver.resolve("acme", "recent")
+    await start_hanging(resolver, 100)
+    assert len(resolver._running) == MAX_THREADS_PER_TENANT
+    assert await resolver.resolve("globex", "fast") == PUBLIC
+    assert await resolver.resolve("acme", "recent") == PUBLIC
+    with pytest.raises(ResolverBusy):
+        await resolver.resolve("acme", "fast")
+
+
+async def test_total_threads_are_limited(resolver: Resolver, release: threading.Event):
+    for n in range(MAX_THREADS):
+        await start_hanging(resolver, 1, f"tenant-{n}")
+    with pytest.raises(ResolverBusy):
+        await resolver.resolve("acme", "fast")
+    assert len(resolver._running) == MAX_THREADS
+
+
+async def test_waiting_lookups_start_when_threads_are_free(resolver: Resolver, release: threading.Event):
+    resolver._queue_timeout_s = 30
+    await start_hanging(resolver, MAX_THREADS_PER_TENANT)
+    waiting = asyncio.gather(*(resolver.resolve("acme", f"fast-{n}") for n in range(24)))
+    await asyncio.sleep(0)
+    release.set()
+    assert await waiting == [PUBLIC] * 24
+
+
+async def test_known_slow_names_leave_threads_free(
+    resolver: Resolver, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(addresses, "SLOW_LOOKUP_S", 0)
+    await start_hanging(resolver, MAX_THREADS_PER_TENANT)
+    release.set()
+    await until_async(lambda: not resolver._running)
+    release.clear()
+    await start_hanging(resolver, MAX_THREADS_PER_TENANT)
+    assert await resolver.resolve("acme", "new") == PUBLIC
