@@ -20,21 +20,24 @@ from pathlib import Path
 from typing import Any
 
 from bench.rig import Site, peak_rss_mib, publish, site, workplace
-from postseal.admin import devices
-from postseal.admin.actor import Actor
 from postseal.device import Device, Event
 from postseal.device.calls import Answer, Calls
 from postseal.device.enrolling import enrol
 from postseal.device.home import Home
 from postseal.device.keys import key_place
 from postseal.postgres.database import Database, Part
+from postseal.registry.devices import (
+    NewInvitation,
+    invite_device,
+)
+from postseal.registry.operation import Operator
+from postseal.settings import Settings
 
 KIND = "task-status"
 DATA = {"attempt": 1, "progress": 100, "status": "succeeded", "taskId": "019368a0-0000-7000-8000-000000000001"}
 SENDS = 2_000
 AT_ONCE = 1_000
 MOST = 10_000_000
-INVITATION_S = 600
 
 
 def main() -> None:
@@ -105,11 +108,8 @@ def enrolled(measured_site: Site, folder: Path) -> Device:
 
     async def invite() -> str:
         async with Database(measured_site.access.of(Part.ADMIN), prepare=True) as admin:
-            invitation = await admin.transact(
-                lambda connection: devices.invite(
-                    connection, Actor("bench"), "bench", name, projects=["main"], lifetime_s=INVITATION_S
-                ),
-                tenant=None,
+            invitation = await invite_device(
+                Operator(admin, Settings(), "bench", "bench"), NewInvitation(name, ["main"])
             )
             return invitation.code
 

@@ -8,7 +8,7 @@ from psycopg import sql
 
 from fleet import Device, as_owner, enrol
 from outgoing import Destination, new_destination, signing_key, wish
-from postseal.admin import destinations, streams
+from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.envelope.kinds import NO_KINDS
@@ -19,6 +19,8 @@ from postseal.postgres.deliveries import Wanted, claim
 from postseal.postgres.fences import renew
 from postseal.postgres.mail import cancel
 from postseal.postgres.settles import Settle, settle
+from postseal.registry.operation import Operator
+from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
 from postseal.service import running_service
 from postseal.settings import Settings
@@ -67,12 +69,7 @@ async def populate(access: Access, folder: Path) -> Healthy:
         await service.inbox.receive(whole.inbound(whole.envelope(5)))  # a conflict
         await service.inbox.receive(whole.inbound(b"{}"))
     async with Database(access.of(Part.ADMIN), prepare=True) as admin:
-        await admin.transact(
-            lambda connection: streams.raise_floor(
-                connection, Actor(ACCOUNT), "acme", "apollo", "device-02", floor=2, reason="lost"
-            ),
-            tenant=None,
-        )
+        await raise_floor(Operator(admin, Settings(), ACCOUNT, "acme"), NewFloor("apollo", "device-02", 2, "lost"))
     with as_owner(access) as owner:
         owner.execute("DELETE FROM payloads WHERE tenant = 'acme' AND stream = %s AND sequence = 1", [whole.stream])
     orders, held = new_destination(access), new_destination(access, "held")

@@ -16,10 +16,9 @@ Whatever is wrong is answered with the same words, so that nothing can be learnt
 import hashlib
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import NoReturn
+from typing import LiteralString, NoReturn
 from uuid import UUID
 
-from postseal.correlation import new_correlation_id
 from postseal.envelope import ed25519
 from postseal.envelope.credential import new_token
 from postseal.envelope.enrolment import proves
@@ -27,10 +26,11 @@ from postseal.errors import Refused
 from postseal.identity.codes import code_hash
 from postseal.identity.verified import Role
 from postseal.outcomes import Reason
-from postseal.postgres import audit, credentials, destinations, devices, invitations, keys, streams
+from postseal.postgres import destinations, keys
 from postseal.postgres.database import Connection, Database
-from postseal.postgres.invitations import Invitation
 from postseal.postgres.shares import STRANGERS
+from postseal.registry import credentials, devices
+from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 
 
@@ -57,6 +57,39 @@ class _Request:
     max_pending: int
 
 
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """An invitation that has not expired. It is spent once `keyid`, `proof_hash` and `credential_id` are set."""
+
+    tenant: str
+    device: str
+    account: str
+    projects: list[str]
+    adds_key: bool
+    reach: list[str]
+    """The projects for which the inviting operator was authorised: the device's at the time, and the invitation's."""
+    keyid: str | None
+    proof_hash: bytes | None
+    credential_id: UUID | None
+
+
+LOCK_INVITATION: LiteralString = """
+SELECT tenant, device, account, projects, adds_key, reach, keyid, proof_hash, credential_id
+FROM invitations
+WHERE code_hash = %s AND clock_timestamp() < expires_at
+FOR NO KEY UPDATE
+"""
+SPEND_INVITATION: LiteralString = """
+UPDATE invitations SET keyid = %s, proof_hash = %s, credential_id = %s WHERE code_hash = %s
+"""
+INSERT_DEVICE: LiteralString = """
+INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
+"""
+INSERT_STREAMS: LiteralString = """
+INSERT INTO streams (tenant, producer, project) SELECT %s, %s, unnest(%s::text[]) ON CONFLICT DO NOTHING
+"""
+
+
 async def enrol(
     database: Database, *, code: str, public_key: bytes, proof: bytes, credential_lifetime_s: int, max_pending: int
 ) -> Enrolled:
@@ -72,9 +105,10 @@ async def enrol(
     request = _Request(hash_of_code, public_key, ed25519.thumbprint(public_key), proof_hash, max_pending)
 
     async def work(connection: Connection) -> Enrolled:
-        invitation = await invitations.lock_valid(connection, hash_of_code)
-        if invitation is None:
+        row = await (await connection.execute(LOCK_INVITATION, [hash_of_code])).fetchone()
+        if row is None:
             _refuse()
+        invitation = Invitation(*row)
         if not proves(
             public_key,
             proof,
@@ -98,10 +132,10 @@ async def _first_use(connection: Connection, invitation: Invitation, request: _R
     tenant, device = invitation.tenant, invitation.device
     if invitation.adds_key:
         await _lock_open_device(connection, invitation)
-        now = await streams.projects_of_device(connection, tenant, device)
+        now = await devices.projects_of(connection, tenant, device)
         if not set(now) <= set(invitation.reach):
             _refuse()  # the device has come to write where nobody answered for this key
-    elif not await devices.insert_if_new(connection, tenant=tenant, device=device, account=invitation.account):
+    elif not (await connection.execute(INSERT_DEVICE, (tenant, device, invitation.account))).rowcount:
         _refuse()
     is_new = await keys.insert_if_new(
         connection, tenant=tenant, keyid=request.keyid, device=device, public_key=request.public_key
@@ -112,7 +146,7 @@ async def _first_use(connection: Connection, invitation: Invitation, request: _R
     else:
         # The device's own key may open further projects.
         await _require_active_key(connection, invitation, request.keyid)
-    await streams.insert_missing(connection, tenant=tenant, device=device, projects=invitation.projects)
+    await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))
     for project in invitation.projects:
         # One that has its name already stays as it is.
         await destinations.create(
@@ -154,17 +188,12 @@ async def _give_credential(
         lifetime_s=lifetime_s,
         renewed_from=invitation.credential_id,
     )
-    await invitations.spend(
-        connection,
-        request.hash_of_code,
-        keyid=request.keyid,
-        proof_hash=request.proof_hash,
-        credential_id=token.credential_id,
+    await connection.execute(
+        SPEND_INVITATION, (request.keyid, request.proof_hash, token.credential_id, request.hash_of_code)
     )
-    await audit.insert_act(
+    await record_event(
         connection,
         tenant=tenant,
-        project=None,
         account=invitation.account,
         device=device,
         action="device.enrol",
@@ -175,7 +204,6 @@ async def _give_credential(
             "addsKey": invitation.adds_key,
             "again": again,
         },
-        correlation_id=UUID(bytes=new_correlation_id()),
     )
     return Enrolled(tenant, device, projects, request.keyid, token.reveal(), expires_at, again)
 

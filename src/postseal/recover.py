@@ -27,9 +27,9 @@ from postseal.postgres.recovery import (
     release_ended,
     tenants_with_ended_leases,
 )
-from postseal.postgres.streams import Stream
 from postseal.postgres.timelines import begin_timeline, last_return, notice_return
 from postseal.postgres.transaction import Connection
+from postseal.registry.streams import Stream
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,14 +9,15 @@ from datetime import datetime
 from typing import Any, NoReturn
 from uuid import UUID
 
-from postseal.correlation import new_correlation_id
 from postseal.envelope import ed25519
 from postseal.envelope.enrolment import proves
 from postseal.errors import Refused
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import audit, credentials, devices, keys
+from postseal.postgres import keys
 from postseal.postgres.database import Connection, Database
+from postseal.registry import credentials, devices
+from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 
 
@@ -115,15 +116,13 @@ async def _lock_open_device(connection: Connection, tenant: str, device: str) ->
 
 
 async def _audit(connection: Connection, caller: VerifiedIdentity, action: str, detail: dict[str, Any]) -> None:
-    await audit.insert_act(
+    await record_event(
         connection,
         tenant=caller.tenant,
-        project=None,
         account=caller.account,
         device=caller.device,
         action=action,
         detail=detail,
-        correlation_id=UUID(bytes=new_correlation_id()),
     )
 
 

@@ -1,17 +1,17 @@
 """The trail is read a page at a time, the newest last."""
 
 from datetime import UTC, datetime, timedelta
-from functools import partial
 
 import pytest
-from acts import do
+from msgspec.structs import replace
 
-from fleet import as_owner, enrol
-from postseal.admin import audit
-from postseal.postgres import audit as postgres_audit
+from fleet import as_owner, enrol, local_operator
+from postseal.cli.operations import Pager
 from postseal.postgres.access import Access
-from postseal.postgres.audit import BEYOND_ALL_IDS, AuditFilter
 from postseal.postgres.database import Database
+from postseal.registry import audit
+from postseal.registry.audit import EventQuery, list_events
+from postseal.registry.fields import milliseconds
 
 pytestmark = pytest.mark.anyio
 
@@ -24,6 +24,7 @@ IDENTITY = bytes(range(32))
 def ids(access: Access) -> list[int]:
     """Ids of a trail of seven events an hour apart, every other one a refusal in another project."""
     enrol(access, "d1")
+    enrol(access, "d2", project="gemini")
     with as_owner(access) as owner:
         for number in range(EVENTS):
             refused = number % 2 == 1
@@ -46,8 +47,8 @@ async def test_pages_follow_each_other(database: Database, ids: list[int]) -> No
     """The newest page first; older ones before its first, newer ones behind its last; nothing twice."""
 
     async def page(**bounds: int) -> list[int]:
-        found = await do(database, audit.page, "acme", AuditFilter(), rows=3, **bounds)
-        return [event.id for event in found.events]
+        found = await list_events(local_operator(database), EventQuery(limit=3, **bounds))
+        return [event.id for event in found.items]
 
     assert await page() == ids[4:]
     assert await page(before=ids[4]) == ids[1:4]
@@ -60,34 +61,35 @@ async def test_pages_follow_each_other(database: Database, ids: list[int]) -> No
 @pytest.mark.parametrize(
     ("wanted", "places"),
     [
-        (AuditFilter(project="gemini"), [1, 3, 5]),
-        (AuditFilter(reason="key_unknown"), [1, 3, 5]),
-        (AuditFilter(outcome="accepted"), [0, 2, 4, 6]),
-        (AuditFilter(since=BASE + timedelta(hours=5)), [5, 6]),
-        (AuditFilter(project="apollo", since=BASE + timedelta(hours=3)), [4, 6]),
-        (AuditFilter(project="apollo", reason="key_unknown"), []),
+        (EventQuery(project="gemini"), [1, 3, 5]),
+        (EventQuery(reason="key_unknown"), [1, 3, 5]),
+        (EventQuery(outcome="accepted"), [0, 2, 4, 6]),
+        (EventQuery(since_ms=milliseconds(BASE + timedelta(hours=5))), [5, 6]),
+        (EventQuery(project="apollo", since_ms=milliseconds(BASE + timedelta(hours=3))), [4, 6]),
+        (EventQuery(project="apollo", reason="key_unknown"), []),
     ],
 )
-async def test_filters_hold_together(
-    database: Database, ids: list[int], wanted: AuditFilter, places: list[int]
-) -> None:
+async def test_filters_hold_together(database: Database, ids: list[int], wanted: EventQuery, places: list[int]) -> None:
     """An event is shown where all filters let it pass, on pages in both directions."""
     for bounds in ({}, {"after": 0}):
-        found = await do(database, audit.page, "acme", wanted, rows=100, **bounds)
-        assert [event.id for event in found.events] == [ids[place] for place in places]
+        found = await list_events(local_operator(database), replace(wanted, limit=100, **bounds))
+        assert [event.id for event in found.items] == [ids[place] for place in places]
         assert found.next is None
 
 
 @pytest.mark.parametrize("looks", [1, 2, 3, EVENTS, EVENTS + 1])
-async def test_a_page_looks_at_a_bounded_part_of_the_trail(database: Database, ids: list[int], looks: int) -> None:
+async def test_a_page_looks_at_a_bounded_part_of_the_trail(
+    database: Database, ids: list[int], looks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Rare events of a long trail are found by going on, past pages without any, in both directions."""
-    wanted = AuditFilter(project="gemini")
-    for direction, start in (("before", BEYOND_ALL_IDS), ("after", 0)):
+    monkeypatch.setattr(audit, "MAX_SCANNED", looks)
+    wanted = EventQuery(project="gemini")
+    for direction, start in (("before", ids[-1] + 1), ("after", 0)):
         position, seen, pages = start, list[int](), 0
         while position is not None:
             bounds = {"before": None, "after": None, direction: position}
-            found = await do(database, postgres_audit.page, "acme", wanted, rows=2, looks=looks, **bounds)
-            seen += [event.id for event in found.events]
+            found = await list_events(local_operator(database), replace(wanted, limit=2, **bounds))
+            seen += [event.id for event in found.items]
             position, pages = found.next, pages + 1
         assert sorted(seen) == [ids[1], ids[3], ids[5]]
         assert pages >= EVENTS // looks
@@ -97,12 +99,13 @@ async def test_a_full_page_goes_on_by_itself(
     database: Database, ids: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As the command line shows it: in order, with as many events as were asked for."""
-    monkeypatch.setattr(audit.audit, "page", partial(postgres_audit.page, looks=1))
+    monkeypatch.setattr(audit, "MAX_SCANNED", 1)
 
     async def full(rows: int, *, before: int | None = None, after: int | None = None) -> list[int]:
-        wanted = AuditFilter(reason="key_unknown")
-        events = await audit.full_page(database, "acme", wanted, rows=rows, before=before, after=after)
-        return [event.id for event in events]
+        pager = Pager(list_events, EventQuery(reason="key_unknown", limit=rows, before=before, after=after))
+        while pager.request is not None:
+            pager.add(await list_events(local_operator(database), pager.request))
+        return [event.id for event in pager.result.items]
 
     assert await full(2) == [ids[3], ids[5]]
     assert await full(9) == [ids[1], ids[3], ids[5]]
@@ -112,11 +115,11 @@ async def test_a_full_page_goes_on_by_itself(
 
 async def test_an_event_tells_who_what_and_when(database: Database, ids: list[int]) -> None:
     """With the envelope's identity in hexadecimal digits."""
-    [event] = (await do(database, audit.page, "acme", AuditFilter(), rows=1, before=ids[2])).events
+    [event] = (await list_events(local_operator(database), EventQuery(limit=1, before=ids[2]))).items
     assert (event.account, event.device, event.action) == ("ops", "d1", "envelope")
     assert (event.outcome, event.reason, event.project) == ("refused", "key_unknown", "gemini")
     assert event.event_identity == IDENTITY.hex()
-    assert event.at == BASE + timedelta(hours=1)
+    assert event.at_ms == milliseconds(BASE + timedelta(hours=1))
 
 
 async def test_the_administrators_part_cannot_change_the_trail(database: Database, ids: list[int]) -> None:

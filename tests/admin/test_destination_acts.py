@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from acts import do, scalar, trail
 
-from fleet import as_owner, enrol
+from fleet import as_owner, enrol, local_operator
 from outgoing import URL, Destination, new_destination
-from postseal.admin import destinations, devices
+from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.admin.destinations import MAX_SKIPPED
 from postseal.admin.secrets import MAX_SECRETS, ShownSecret
@@ -18,6 +18,10 @@ from postseal.errors import AdminError
 from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
+from postseal.registry.devices import (
+    DeviceName,
+    retire_device,
+)
 from postseal.senders import Scheme
 from postseal.senders.secrets import DeploymentKey
 from until import until_async, waits_for_lock
@@ -172,7 +176,7 @@ async def test_a_retired_device_pulls_no_more(database: Database, access: Access
     enrol(access, "d2")
     mine = [new_destination(access, "d1", project=project, mode="pull") for project in ("apollo", "zeus")]
     other = new_destination(access, "d2", mode="pull")
-    await do(database, devices.retire, ADA, "acme", "d1")
+    await retire_device(local_operator(database), DeviceName("d1"))
     assert (await do(database, destinations.require, "acme", other.project, "d2")).disabled_at is None
     for each in mine:
         found = await do(database, destinations.require, "acme", each.project, "d1")

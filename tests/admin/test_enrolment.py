@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
+from uuid import UUID
 
 import pytest
 from acts import counts, do, scalar, trail
 
-from fleet import as_owner
-from postseal.admin import credentials, devices, keys, tenants
+from fleet import as_owner, local_operator
+from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.enrolment import Enrolled, enrol
 from postseal.envelope import ed25519
@@ -20,7 +21,21 @@ from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
+from postseal.registry.credentials import (
+    CredentialName,
+    revoke_credential,
+)
+from postseal.registry.devices import (
+    DeviceName,
+    NewInvitation,
+    invite_device,
+    retire_device,
+    withdraw_invitations,
+)
+from postseal.registry.operation import Operator
+from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
+from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio
 
@@ -65,23 +80,16 @@ class Applicant:
 @pytest.fixture
 async def applicant(database: Database, actor: Actor) -> Applicant:
     """A device-to-be of a tenant with two projects."""
-    await do(database, tenants.create, actor, "acme")
-    await do(database, tenants.create_project, actor, "acme", "apollo")
-    await do(database, tenants.create_project, actor, "acme", "gemini")
+    await create_tenant(local_operator(database, None), NewTenant("acme"))
+    await create_project(local_operator(database), NewProject("apollo"))
+    await create_project(local_operator(database), NewProject("gemini"))
     return Applicant(database, ed25519.generate())
 
 
 async def invited(applicant: Applicant, *projects: str, device: str = "d1", **options: Any) -> str:
     """A code for the applicant."""
-    invitation = await do(
-        applicant.database,
-        devices.invite,
-        Actor("os:ada"),
-        "acme",
-        device,
-        projects=projects or ("apollo",),
-        lifetime_s=LIFETIME_S,
-        **options,
+    invitation = await invite_device(
+        local_operator(applicant.database), NewInvitation(device, list(projects or ["apollo"]), **options)
     )
     return invitation.code
 
@@ -260,7 +268,7 @@ async def retired_device(applicant: Applicant, access: Access) -> object:
     """A further key for a device that was retired meanwhile."""
     await applicant.send(await invited(applicant))
     code = await invited(applicant, adds_key=True)
-    await do(applicant.database, devices.retire, Actor("os:ada"), "acme", "d1")
+    await retire_device(local_operator(applicant.database), DeviceName("d1"))
     return await Applicant(applicant.database, ed25519.generate()).send(code)
 
 
@@ -268,7 +276,7 @@ async def retired_device_again(applicant: Applicant, access: Access) -> object:
     """A lost answer of a device that was retired meanwhile."""
     code = await invited(applicant)
     await applicant.send(code)
-    await do(applicant.database, devices.retire, Actor("os:ada"), "acme", "d1")
+    await retire_device(local_operator(applicant.database), DeviceName("d1"))
     return await applicant.send(code)
 
 
@@ -304,8 +312,8 @@ async def revoked_credential_again(applicant: Applicant, access: Access) -> obje
     """A lost answer whose credential was revoked meanwhile."""
     code = await invited(applicant)
     enrolled = await applicant.send(code)
-    credential_id = enrolled.credential.split("_")[1]
-    await do(applicant.database, credentials.revoke, Actor("os:ada"), "acme", credential_id)
+    credential_id = str(UUID(enrolled.credential.split("_")[1]))
+    await revoke_credential(local_operator(applicant.database), CredentialName(credential_id))
     return await applicant.send(code)
 
 
@@ -370,8 +378,8 @@ async def test_a_code_reaches_no_further_than_when_it_was_made(applicant: Applic
 async def test_a_withdrawn_code_is_refused(applicant: Applicant) -> None:
     """One that reaches into another project than the caller's stays."""
     code, other = await invited(applicant, "apollo"), await invited(applicant, "apollo", "gemini")
-    withdraw = (devices.withdraw, Actor("os:ada"), "acme", "d1")
-    assert await do(applicant.database, *withdraw, projects=["apollo"]) == 1
+    operator = Operator(applicant.database, Settings(), "ops", "acme", ["apollo"])
+    await withdraw_invitations(operator, DeviceName("d1"))
     with pytest.raises(Refused):
         await applicant.send(code)
     assert (await applicant.send(other)).device == "d1"

@@ -7,7 +7,7 @@ import pytest
 from acts import do, scalar, trail
 
 from fleet import Device, as_owner, enrol, local_operator, payload_of
-from postseal.admin import devices, keys
+from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.admin.removal import sentence
 from postseal.envelope import ed25519
@@ -16,6 +16,10 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.postgres.reading import list_keys
+from postseal.registry.devices import (
+    DeviceName,
+    retire_device,
+)
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.rules.keys import MAX_KEYS, ObstacleKind
 from postseal.service import running_service
@@ -124,7 +128,7 @@ async def test_what_cannot_be_a_key(database: Database, access: Access, device: 
             [ed25519.thumbprint(signing), signing],
         )
     enrol(access, "gone")
-    await do(database, devices.retire, ADA, "acme", "gone")
+    await retire_device(local_operator(database), DeviceName("gone"))
     fresh = new_key()[1]
     for name, public_key, reason in [
         ("d1", bytes(32), Reason.REQUEST_INVALID),

@@ -8,8 +8,8 @@ import psycopg
 import pytest
 from acts import do, scalar, trail
 
-from fleet import Device, as_owner, enrol, locked_stream
-from postseal.admin import devices, keys, streams
+from fleet import Device, as_owner, enrol, local_operator, locked_stream
+from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.envelope.canonical import MAX_INTEGER
 from postseal.errors import AdminError
@@ -17,6 +17,11 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.postgres.ingest import bitmap_to_bytes
+from postseal.registry.devices import (
+    DeviceName,
+    retire_device,
+)
+from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
 from postseal.service import running_service
 from postseal.settings import Settings
 from until import until_async, waits_for_lock
@@ -49,19 +54,19 @@ def stand_at(access: Access, device: Device, *, floor: int = 0, contiguous: int,
 @pytest.mark.parametrize(
     ("act", "row"),
     [
-        (lambda device: (keys.revoke, ADA, "acme", device.keyid), "keys"),
-        (lambda device: (keys.retire, ADA, "acme", device.keyid), "keys"),
-        (lambda device: (devices.retire, ADA, "acme", device.name), "streams"),
+        (lambda database, device: do(database, keys.revoke, ADA, "acme", device.keyid), "keys"),
+        (lambda database, device: do(database, keys.retire, ADA, "acme", device.keyid), "keys"),
+        (lambda database, device: retire_device(local_operator(database), DeviceName(device.name)), "streams"),
     ],
     ids=["key revoke", "key retire", "device retire"],
 )
 async def test_all_streams_are_locked_in_order_before_anything_changes(
-    database: Database, access: Access, act: Callable[[Device], tuple[Any, ...]], row: str
+    database: Database, access: Access, act: Callable[[Database, Device], Any], row: str
 ) -> None:
     """While the last stream is taken, the act holds the first and has changed nothing; then it goes on."""
     first, last = two_streams(access)
     with locked_stream(access, last):
-        acting = asyncio.create_task(do(database, *act(first)))
+        acting = asyncio.create_task(act(database, first))
         await until_async(lambda: waits_for_lock(access))
         with as_owner(access) as owner:
             with pytest.raises(psycopg.errors.LockNotAvailable):
@@ -79,21 +84,24 @@ async def test_all_streams_are_locked_in_order_before_anything_changes(
 @pytest.mark.parametrize(
     ("act", "reason"),
     [
-        (lambda device: (keys.revoke, ADA, "acme", device.keyid), Reason.KEY_REVOKED),
-        (lambda device: (keys.retire, ADA, "acme", device.keyid), Reason.KEY_RETIRED),
-        (lambda device: (devices.retire, ADA, "acme", device.name), Reason.STREAM_RETIRED),
+        (lambda database, device: do(database, keys.revoke, ADA, "acme", device.keyid), Reason.KEY_REVOKED),
+        (lambda database, device: do(database, keys.retire, ADA, "acme", device.keyid), Reason.KEY_RETIRED),
+        (
+            lambda database, device: retire_device(local_operator(database), DeviceName(device.name)),
+            Reason.STREAM_RETIRED,
+        ),
     ],
     ids=["key revoke", "key retire", "device retire"],
 )
 async def test_a_running_service_heeds_the_act_at_once(
-    database: Database, access: Access, act: Callable[[Device], tuple[Any, ...]], reason: Reason
+    database: Database, access: Access, act: Callable[[Database, Device], Any], reason: Reason
 ) -> None:
     """The next new envelope is refused although the service remembers key and credential; a duplicate is answered."""
     device = enrol(access, "d1")
     body = device.envelope(1)
     async with running_service(Settings(), access) as service:
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.ACCEPTED
-        await do(database, *act(device))
+        await act(database, device)
         refusal = await service.inbox.receive(device.inbound(device.envelope(2)))
         assert refusal.reason is reason
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.DUPLICATE
@@ -128,12 +136,14 @@ async def test_the_floor_closes_holes(database: Database, access: Access) -> Non
     device = enrol(access, "d1")
     # 1 and 2 are retained, and 5, 6 and 9 above the hole.
     stand_at(access, device, contiguous=2, highest=9, above=0b1001100)
-    stream = await do(database, streams.show, "acme", "apollo", "d1")
-    assert stream.cursor.holes() == [(3, 4), (7, 8)]
+    stream = await show_stream(local_operator(database), StreamName("apollo", "d1"))
+    assert stream.missing == [Range(3, 4), Range(7, 8)]
 
-    raised = await do(database, streams.raise_floor, ADA, "acme", "apollo", "d1", floor=4, reason="disk lost, see 4711")
-    assert (raised.cursor.floor, raised.cursor.contiguous, raised.cursor.highest) == (4, 6, 9)
-    assert raised == await do(database, streams.show, "acme", "apollo", "d1")
+    raised = await raise_floor(
+        local_operator(database), NewFloor("apollo", "d1", floor=4, reason="disk lost, see 4711")
+    )
+    assert (raised.replay_floor, raised.contiguous_through, raised.highest) == (4, 6, 9)
+    assert raised == await show_stream(local_operator(database), StreamName("apollo", "d1"))
     assert trail(access, "acme") == [
         (
             "os:ada",
@@ -149,10 +159,10 @@ async def test_the_floor_closes_holes(database: Database, access: Access) -> Non
         (4, "lost", "the floor is at 4 and only rises"),
         (3, "lost", "the floor is at 4 and only rises"),
         (10, "lost", "10 is above the highest sequence, 9: "),
-        (MAX_INTEGER + 1, "lost", "a sequence is at most"),
-        (5, " ", "the reason is one line"),
-        (5, "two\nlines", "the reason is one line"),
-        (5, "x" * 501, "the reason is one line"),
+        (MAX_INTEGER + 1, "lost", "floor: expected"),
+        (5, " ", "reason: expected"),
+        (5, "two\nlines", "reason: expected"),
+        (5, "x" * 501, "reason: expected"),
     ],
 )
 async def test_a_floor_that_may_not_be_is_refused(
@@ -161,10 +171,10 @@ async def test_a_floor_that_may_not_be_is_refused(
     """It only rises, to the highest sequence at most, and with a reason that fits a line."""
     device = enrol(access, "d1")
     stand_at(access, device, floor=4, contiguous=6, highest=9, above=0b100)
-    before = await do(database, streams.show, "acme", "apollo", "d1")
+    before = await show_stream(local_operator(database), StreamName("apollo", "d1"))
     with pytest.raises(AdminError, match=line):
-        await do(database, streams.raise_floor, ADA, "acme", "apollo", "d1", floor=floor, reason=reason)
-    assert await do(database, streams.show, "acme", "apollo", "d1") == before
+        await raise_floor(local_operator(database), NewFloor("apollo", "d1", floor=floor, reason=reason))
+    assert await show_stream(local_operator(database), StreamName("apollo", "d1")) == before
     assert trail(access, "acme") == []
 
 
@@ -172,11 +182,11 @@ async def test_force_raises_the_floor_above_all(database: Database, access: Acce
     """Cursor and highest go with it, so that the next sequence is the one behind it."""
     device = enrol(access, "d1")
     stand_at(access, device, contiguous=2, highest=5, above=0b100)
-    raised = await do(
-        database, streams.raise_floor, ADA, "acme", "apollo", "d1", floor=20, reason="new disk", force=True
+    raised = await raise_floor(
+        local_operator(database), NewFloor("apollo", "d1", floor=20, reason="new disk", force=True)
     )
-    assert (raised.cursor.floor, raised.cursor.contiguous, raised.cursor.highest) == (20, 20, 20)
-    assert raised.cursor.holes() == []
+    assert (raised.replay_floor, raised.contiguous_through, raised.highest) == (20, 20, 20)
+    assert raised.missing == []
 
 
 async def test_the_floor_rises_over_what_was_taken_in_meanwhile(database: Database, access: Access) -> None:
@@ -185,11 +195,11 @@ async def test_the_floor_rises_over_what_was_taken_in_meanwhile(database: Databa
     stand_at(access, device, contiguous=1, highest=4, above=0b100)
     with locked_stream(access, device) as group:
         raising = asyncio.create_task(
-            do(database, streams.raise_floor, ADA, "acme", "apollo", "d1", floor=2, reason="lost")
+            raise_floor(local_operator(database), NewFloor("apollo", "d1", floor=2, reason="lost"))
         )
         await until_async(lambda: waits_for_lock(access))
         group.execute("UPDATE streams SET highest = 6, above = %s WHERE stream = %s", [b"\x14", device.stream])
     raised = await raising
-    assert (raised.cursor.floor, raised.cursor.contiguous, raised.cursor.highest) == (2, 2, 6)
-    assert raised.cursor.holes() == [(3, 3), (5, 5)]
-    assert raised == await do(database, streams.show, "acme", "apollo", "d1")
+    assert (raised.replay_floor, raised.contiguous_through, raised.highest) == (2, 2, 6)
+    assert raised.missing == [Range(3, 3), Range(5, 5)]
+    assert raised == await show_stream(local_operator(database), StreamName("apollo", "d1"))

@@ -54,7 +54,7 @@ def test_there_and_back(on_database: Cli, access: Access, tmp_path: Path, monkey
             assert restored["rows"] == told["rows"]
             assert (restored["holds"], restored["counts"], restored["breaches"]) == (True, {}, [])
             assert "is not empty" in on_database("restore", "--from", tmp_path / "first").why
-            assert [row["device"] for row in on_database("device", "list", "acme", "--json").document["devices"]] == [
+            assert [row["device"] for row in on_database("device", "list", "acme", "--json").document["items"]] == [
                 "device-01"
             ]
         finally:

@@ -43,14 +43,14 @@ def near_ms(ahead_ms: int) -> Any:
 
 def test_tenants_and_projects(on_database: Cli) -> None:
     """Create tells what was made; list shows it by name."""
-    assert on_database("tenant", "create", "acme").text == "tenant acme made\n"
+    assert on_database("tenant", "create", "acme").text == "tenant acme created\n"
     assert on_database("tenant", "create", "beta", "--json").document == {"tenant": "beta"}
-    assert on_database("project", "create", "acme", "apollo").text == "project apollo of tenant acme made\n"
+    assert on_database("project", "create", "acme", "apollo").text == "project apollo of tenant acme created\n"
     assert on_database("project", "create", "acme", "gemini", "--json").document == {
         "tenant": "acme",
         "project": "gemini",
     }
-    listed = on_database("tenant", "list", "--json").document["tenants"]
+    listed = on_database("tenant", "list", "--json").document["items"]
     assert [(row["tenant"], row["createdAtMs"]) for row in listed] == [("acme", near_ms(0)), ("beta", near_ms(0))]
     header, acme, beta = on_database("tenant", "list").text.splitlines()
     assert header.split() == ["tenant", "createdAt"]
@@ -58,7 +58,7 @@ def test_tenants_and_projects(on_database: Cli) -> None:
     assert acme.endswith("Z")
     assert beta.startswith("beta    20")
     projects = on_database("project", "list", "acme", "--json").document
-    assert [row["project"] for row in projects["projects"]] == ["apollo", "gemini"]
+    assert [row["project"] for row in projects["items"]] == ["apollo", "gemini"]
     assert on_database("project", "list", "beta").text.split() == ["project", "createdAt"]
 
 
@@ -117,7 +117,7 @@ def test_enrolling_on_this_machine(on_database: Cli, access: Access, tmp_path: P
         "keyFile": str(file),
     }
     [listed] = [
-        row for row in on_database("device", "list", "acme", "--json").document["devices"] if row["device"] == "d1"
+        row for row in on_database("device", "list", "acme", "--json").document["items"] if row["device"] == "d1"
     ]
     assert (listed["account"], listed["projects"], listed["retiredAtMs"]) == ("d1", ["apollo", "gemini"], None)
     assert enrolled["credential"] not in on_database("audit", "list", "acme", "--json").out
@@ -174,7 +174,7 @@ def test_retiring_a_device(on_database: Cli, access: Access) -> None:
     enrol(access, "d2")
     assert on_database("device", "retire", "acme", "d1").text == "device d1 of tenant acme retired\n"
     assert on_database("device", "retire", "acme", "d2", "--json").document == {"tenant": "acme", "device": "d2"}
-    assert [row["retiredAtMs"] for row in on_database("device", "list", "acme", "--json").document["devices"]] == [
+    assert [row["retiredAtMs"] for row in on_database("device", "list", "acme", "--json").document["items"]] == [
         near_ms(0),
         near_ms(0),
     ]
@@ -197,7 +197,7 @@ def test_credentials(on_database: Cli, access: Access) -> None:
     }
     assert "credential    ps_" in on_database(*create, "sender").text
     assert on_database("credential", "revoke", "acme", issued["credentialId"]).text == "credential revoked\n"
-    rows = on_database("credential", "list", "acme", "--json").document["credentials"]
+    rows = on_database("credential", "list", "acme", "--json").document["items"]
     assert [(row["role"], row["account"], row["state"]) for row in rows] == [
         ("device", "owner-1", "valid"),
         ("consumer", "reader", "revoked"),
@@ -228,7 +228,7 @@ def test_a_code_is_withdrawn(on_database: Cli, access: Access) -> None:
     """It has expired; a device without an unused code has none to withdraw."""
     enrol(access, "d1")
     assert on_database("device", "invite", "acme", "d2", "--project", "apollo").code == 0
-    assert on_database("device", "withdraw", "acme", "d2").text == "1 codes of device d2 are withdrawn\n"
+    assert on_database("device", "withdraw", "acme", "d2").text == "unused codes of device d2 withdrawn\n"
     assert "device 'd2' has no unused code" in on_database("device", "withdraw", "acme", "d2").why
     with as_owner(access) as owner:
         assert owner.execute("SELECT expires_at <= clock_timestamp() FROM invitations").fetchall() == [(True,)]
@@ -277,7 +277,7 @@ def test_streams(on_database: Cli, access: Access) -> None:
     beyond = ["stream", "raise-floor", "acme", "apollo", "d1", "20", "--reason", "new"]
     assert "20 is above the highest sequence, 9: " in on_database(*beyond).why
     assert "contiguousThrough  20\n" in on_database(*beyond, "--force").text
-    listed = on_database("stream", "list", "acme", "--json").document["streams"]
+    listed = on_database("stream", "list", "acme", "--json").document["items"]
     assert [(row["producer"], row["highest"]) for row in listed] == [("d1", 20), ("d2", 0)]
     header, only = on_database("stream", "list", "acme", "--project", "gemini").text.splitlines()
     assert header.split()[:3] == ["project", "producer", "contiguousThrough"]
@@ -292,7 +292,7 @@ def test_the_audit_trail(on_database: Cli, access: Access) -> None:
     device = enrol(access, "d1")
     send(access, device, 1, 1)
     on_database("device", "retire", "acme", "d1")
-    trail = on_database("audit", "list", "acme", "--json").document["events"]
+    trail = on_database("audit", "list", "acme", "--json").document["items"]
     assert [(event["action"], event["outcome"], event["reason"]) for event in trail] == [
         ("envelope", "accepted", None),
         ("envelope", "refused", "sequence_conflict"),
@@ -303,7 +303,7 @@ def test_the_audit_trail(on_database: Cli, access: Access) -> None:
     assert len(trail[0]["eventIdentity"]) == 64
 
     def ids(*options: object) -> list[int]:
-        events = on_database("audit", "list", "acme", "--json", *options).document["events"]
+        events = on_database("audit", "list", "acme", "--json", *options).document["items"]
         return [event["id"] for event in events]
 
     first, second, third = (event["id"] for event in trail)
@@ -385,4 +385,4 @@ def test_migrate(on_database: Cli, access: Access) -> None:
     assert "run `postseal migrate`" in on_database("tenant", "list").why
     assert on_database("migrate").text == "".join(f"applied {name}\n" for name in files)
     assert on_database("migrate", "--json").document == {"applied": []}
-    assert on_database("tenant", "list", "--json").document == {"tenants": []}
+    assert on_database("tenant", "list", "--json").document == {"items": []}

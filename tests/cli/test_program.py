@@ -57,12 +57,12 @@ def test_only_the_command_itself_is_imported() -> None:
 import sys
 from postseal.cli.program import program
 program(["tenant", "create", "demo"])
-print("postseal.cli.tenant" in sys.modules, "postseal.cli.demo" in sys.modules)
+print(*(f"postseal.{name}" in sys.modules for name in ("registry.tenants", "registry.devices", "cli.demo")))
 """
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
-    assert done.stdout == "True False\n"
+    assert done.stdout == "True False False\n"
 
 
 def test_help_names_every_command(cli: Cli) -> None:

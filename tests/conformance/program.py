@@ -55,7 +55,7 @@ class Program:
         rows = self.rows.setdefault(tenant, [])
         while True:
             after = ["--after", str(rows[-1]["id"])] if rows else ["--after", "0"]
-            page = self.run("audit", "list", tenant, "--limit", str(PAGE_ROWS), *after)["events"]
+            page = self.run("audit", "list", tenant, "--limit", str(PAGE_ROWS), *after)["items"]
             rows.extend(page)
             if len(page) < PAGE_ROWS:
                 break

@@ -12,9 +12,9 @@ from uuid import uuid4
 
 from loops import in_thread
 
-from fleet import as_owner
+from fleet import as_owner, local_operator
 from outgoing import signing_key, wish
-from postseal.admin import devices, keys, streams
+from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.device import Device
@@ -25,6 +25,15 @@ from postseal.envelope.kinds import NO_KINDS
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.transaction import Connection
+from postseal.registry.devices import (
+    DeviceName,
+    NewInvitation,
+    invite_device,
+    retire_device,
+)
+from postseal.registry.fields import Request
+from postseal.registry.operation import Operator
+from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
@@ -78,14 +87,19 @@ class Plane:
 
         return asyncio.run(run())
 
+    def operate(self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
+        """Run an operation on the tenant."""
+
+        async def run() -> T:
+            async with Database(self.access.of(Part.ADMIN), prepare=False) as database:
+                return await operation(local_operator(database, self.tenant), request)
+
+        return asyncio.run(run())
+
     def invite(self, name: str, *projects: str, adds_key: bool = False) -> str:
         """A one-time code."""
         wanted = projects or (PROJECT,)
-        return self.act(
-            lambda connection: devices.invite(
-                connection, OPERATOR, self.tenant, name, projects=wanted, lifetime_s=3600, adds_key=adds_key
-            )
-        ).code
+        return self.operate(invite_device, NewInvitation(name, list(wanted), adds_key=adds_key)).code
 
     def enrol(self, home: Path, name: str, *projects: str, adds_key: bool = False, url: str | None = None) -> None:
         """Make a home that device's."""
@@ -95,7 +109,7 @@ class Plane:
 
     def retire(self, name: str) -> None:
         """Retire a device."""
-        self.act(lambda connection: devices.retire(connection, OPERATOR, self.tenant, name))
+        self.operate(retire_device, DeviceName(name))
 
     def revoke_key(self, keyid: str) -> None:
         """Revoke a device's key."""
@@ -103,11 +117,7 @@ class Plane:
 
     def raise_floor(self, name: str, floor: int, *, force: bool = False) -> None:
         """Close what is missing in a stream."""
-        self.act(
-            lambda connection: streams.raise_floor(
-                connection, OPERATOR, self.tenant, PROJECT, name, floor=floor, reason="test", force=force
-            )
-        )
+        self.operate(raise_floor, NewFloor(PROJECT, name, floor, "test", force))
 
     def deliver(self, name: str, count: int = 1, **members: Any) -> list[Enqueued]:
         """Seal mail for a device."""

@@ -4,15 +4,18 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from fleet import as_owner
+from fleet import as_owner, local_operator
 from outgoing import new_destination, new_tenant
-from postseal.admin import devices
 from postseal.admin.actor import Actor
 from postseal.enrolment import enrol
 from postseal.envelope import ed25519
 from postseal.envelope.enrolment import prove
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
+from postseal.registry.devices import (
+    NewInvitation,
+    invite_device,
+)
 
 pytestmark = pytest.mark.anyio
 
@@ -29,11 +32,8 @@ async def admin(access: Access) -> AsyncIterator[Database]:
 
 async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool = False) -> None:
     """Invite the device, and let it enrol itself."""
-    invitation = await admin.transact(
-        lambda connection: devices.invite(
-            connection, ADA, "acme", "device-01", projects=projects, lifetime_s=60, adds_key=adds_key
-        ),
-        tenant=None,
+    invitation = await invite_device(
+        local_operator(admin), NewInvitation("device-01", list(projects), adds_key=adds_key)
     )
     public_key = ed25519.public_key(seed)
     keyid = ed25519.thumbprint(public_key)

@@ -1,5 +1,6 @@
 """Destinations: made, listed, switched off and on; the secrets that sign for them; how they fare."""
 
+import asyncio
 from datetime import timedelta
 from uuid import UUID, uuid4
 
@@ -7,11 +8,13 @@ import pytest
 from orders import URL, Place, empty, moment, place, settled, transact
 from psycopg import errors
 
+from fleet import enrol, local_operator
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
-from postseal.postgres.database import Part
+from postseal.postgres.database import Database, Part
 from postseal.postgres.destinations import Destination, EncryptedSecret, ListedSecret, Scope, TargetRow
 from postseal.postgres.transaction import Connection
+from postseal.registry.devices import DeviceName, retire_device
 from postseal.rules.delivery import Code, Verdict
 
 
@@ -168,10 +171,12 @@ def test_what_a_retired_device_pulls_is_disabled(access: Access):
     mine[1].disable()
     before = found(mine[1]).disabled_at
 
-    async def work(connection: Connection) -> dict[str, int]:
-        return await destinations.retire_of_device(connection, "acme", "d1")
+    async def retire() -> None:
+        async with Database(access.of(Part.ADMIN), prepare=False) as database:
+            await retire_device(local_operator(database), DeviceName("d1"))
 
-    assert transact(access, work, Part.ADMIN) == {each.project: each.stream for each in mine}
+    enrol(access, "d1")
+    asyncio.run(retire())
     assert [found(each).disabled_reason for each in mine] == ["retired", "retired"]
     assert (found(mine[0]).disabled_at is None, found(mine[1]).disabled_at) == (False, before)
     assert [found(each).disabled_reason for each in others] == [None, None, None]

@@ -241,7 +241,7 @@ def test_a_created_credential_works(site: Site, operator: str, tenant: str, devi
     assert (made["role"], made["account"], made["projects"]) == ("consumer", "reader", ["apollo"])
     assert site.ask(get("/v1/projects/apollo/streams", made["credential"])).status == 200
     listed = read(site, operator, "/credentials")
-    assert made["credential"].rpartition("_")[2] not in listed.body.decode()
+    assert made["credential"].split("_", 2)[2] not in listed.body.decode()
     assert made["credentialId"] in {item["credentialId"] for item in listed.document["items"]}
     assert made["credential"] not in str(acts(site, tenant))
 

@@ -12,9 +12,8 @@ from fleet import Device, as_owner, enrol, issue
 from postseal.envelope import dsse, ed25519
 from postseal.inbound import reading
 from postseal.postgres.ingest import StreamKey
-from postseal.postgres.streams import Stream
+from postseal.registry.streams import Stream, describe_page
 from postseal.rules.stream import Cursor
-from postseal.web import documents
 
 STREAMS = "/v1/projects/apollo/streams"
 
@@ -88,7 +87,7 @@ def test_a_page_of_streams_has_a_bounded_number_of_ranges() -> None:
     streams = [
         Stream(StreamKey("acme", number), "apollo", f"d{number}", retired=False, cursor=holes) for number in range(30)
     ]
-    page = documents.of_streams(streams, 30)
+    page = describe_page(streams, 30)
     assert [len(item.missing) for item in page.items] == [100] * 20 + [0] * 10
     assert {item.missing_ranges for item in page.items} == {160}
 

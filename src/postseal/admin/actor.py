@@ -2,11 +2,9 @@
 
 from dataclasses import dataclass
 from typing import Any
-from uuid import UUID
 
-from postseal.correlation import new_correlation_id
-from postseal.postgres import audit
 from postseal.postgres.transaction import Connection
+from postseal.registry.operation import record_event
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +23,7 @@ class Actor:
         **detail: Any,
     ) -> None:
         """Write an act on a tenant into its trail. `detail` holds names and numbers, never a secret."""
-        await audit.insert_act(
+        await record_event(
             connection,
             tenant=tenant,
             project=project,
@@ -33,19 +31,14 @@ class Actor:
             device=None,
             action=action,
             detail=detail,
-            correlation_id=_correlation_id(),
         )
 
     async def acted_on_platform(self, connection: Connection, action: str, **detail: Any) -> None:
         """Write an act on the platform itself into its trail."""
-        await audit.insert_platform_act(
+        await record_event(
             connection,
+            tenant=None,
             account=self.account,
             action=action,
             detail=detail,
-            correlation_id=_correlation_id(),
         )
-
-
-def _correlation_id() -> UUID:
-    return UUID(bytes=new_correlation_id())

@@ -10,11 +10,12 @@ from postseal.admin.secrets import MAX_OVERLAP_S, ShownSecret, add_secret, repla
 from postseal.envelope.canonical import MAX_INTEGER
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import dead_letters, destinations, mail, pending, streams
+from postseal.postgres import dead_letters, destinations, mail, pending
 from postseal.postgres.database import Database
 from postseal.postgres.dead_letters import DeadFilter
 from postseal.postgres.destinations import FIRST, SKIPPED, Destination, Mode, Name, Scope, Standing
 from postseal.postgres.transaction import Connection
+from postseal.registry import streams
 from postseal.rules.delivery import Code
 from postseal.senders import Scheme
 from postseal.senders.addresses import check_url

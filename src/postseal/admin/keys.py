@@ -8,17 +8,17 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from postseal.admin.actor import Actor
-from postseal.admin.devices import lock_quiet
 from postseal.admin.names import require_tenant
 from postseal.admin.removal import require_no_obstacles
 from postseal.envelope import ed25519
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import devices, key_uses, keys, signing_keys
+from postseal.postgres import key_uses, keys, signing_keys
 from postseal.postgres.keys import RegisteredKey
 from postseal.postgres.page import WHOLE, ListPart
 from postseal.postgres.transaction import Connection
-from postseal.registry import retention
+from postseal.registry import devices, retention
+from postseal.registry.devices import lock_with_streams
 from postseal.rules.keys import MAX_KEYS, KeyState, Obstacle, Use, free_at, may_become, obstacles_of_device_key
 
 
@@ -86,7 +86,7 @@ async def rotate(
     With 0 they bring nothing new from now on. AdminError as for `register`.
     """
     # First the streams: the new key is not to be retired with the others, and nothing is judged in between.
-    await lock_quiet(connection, tenant, device)
+    await lock_with_streams(connection, tenant, device)
     retiring = await keys.let_retire(connection, tenant, device, overlap_s=overlap_s)
     keyid = await _add(connection, tenant, device, public_key)
     rotation = Rotation(keyid, sorted(retiring), max(retiring.values(), default=None))
@@ -125,7 +125,7 @@ async def remove(connection: Connection, actor: Actor, tenant: str, keyid: str, 
 
     AdminError: no such key, it is removed, or something holds it; the message names all that does.
     """
-    await lock_quiet(connection, tenant, (await _require_key(connection, tenant, keyid)).device)
+    await lock_with_streams(connection, tenant, (await _require_key(connection, tenant, keyid)).device)
     key = await _require_key(connection, tenant, keyid)
     require_no_obstacles(await _obstacles(connection, tenant, key, window_s))
     await _set(connection, actor, tenant, key, "key.remove", KeyState.REMOVED)
@@ -136,7 +136,7 @@ async def _add(connection: Connection, tenant: str, device: str, public_key: byt
         ed25519.check_public_key(public_key)
     except ValueError as error:
         raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
-    if (await lock_quiet(connection, tenant, device)).retired:
+    if (await lock_with_streams(connection, tenant, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
     if await keys.count(connection, tenant, device) >= MAX_KEYS:
         raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke those that are not needed")
@@ -150,7 +150,7 @@ async def _add(connection: Connection, tenant: str, device: str, public_key: byt
 
 
 async def _fall(connection: Connection, actor: Actor, tenant: str, keyid: str, action: str, to: KeyState) -> None:
-    await lock_quiet(connection, tenant, (await _require_key(connection, tenant, keyid)).device)
+    await lock_with_streams(connection, tenant, (await _require_key(connection, tenant, keyid)).device)
     key = await _require_key(connection, tenant, keyid)
     if not may_become(key.state, to):
         raise AdminError(Reason.CONFLICT, f"the key is {key.state} already")

@@ -7,7 +7,7 @@ from postseal.broken_rules import PATTERNS
 from postseal.envelope.names import ID
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import destinations, directory
+from postseal.postgres import destinations
 from postseal.postgres.destinations import Scope
 from postseal.postgres.transaction import Connection
 
@@ -30,7 +30,7 @@ def require_code(code: str | None, codes: type[StrEnum]) -> None:
 
 async def require_tenant(connection: Connection, tenant: str) -> None:
     """Raise AdminError unless there is such a tenant."""
-    if not await directory.tenant_exists(connection, tenant):
+    if not (await connection.execute("SELECT 1 FROM tenants WHERE tenant = %s", [tenant])).rowcount:
         raise AdminError(Reason.NOT_FOUND, f"there is no tenant {tenant!r}: see `postseal tenant list`")
 
 
@@ -40,7 +40,10 @@ async def require_projects(connection: Connection, tenant: str, projects: Sequen
     wanted = sorted(set(projects))
     if not 1 <= len(wanted) <= MAX_PROJECTS:
         raise AdminError(Reason.REQUEST_INVALID, f"{len(wanted)} projects are named: name 1 to {MAX_PROJECTS}")
-    existing = await directory.existing_projects(connection, tenant, wanted)
+    cursor = await connection.execute(
+        "SELECT project FROM projects WHERE tenant = %s AND project = ANY(%s)", (tenant, wanted)
+    )
+    existing = {project for (project,) in await cursor.fetchall()}
     for project in wanted:
         if project not in existing:
             raise AdminError(

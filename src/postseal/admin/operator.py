@@ -7,15 +7,15 @@ credential for one of them, is refused with `role_forbidden`: an act on it would
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from uuid import UUID
 
 from postseal.admin.actor import Actor
 from postseal.errors import AdminError, Refused
 from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import credentials, devices, directory, keys, streams
+from postseal.postgres import keys
 from postseal.postgres.destinations import Scope
 from postseal.postgres.transaction import Connection
+from postseal.registry import devices
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,29 +42,16 @@ class Operator:
         self.require_projects(projects)
         return Scope(self.tenant, projects, destination)
 
-    async def covers_tenant(self, connection: Connection) -> bool:
-        """Whether the operator has all projects that the tenant has now."""
-        projects = await directory.list_projects(connection, self.tenant)
-        return self.projects.issuperset(row.project for row in projects)
-
-    async def require_tenant(self, connection: Connection) -> None:
-        """Raise unless all projects of the tenant are the operator's."""
-        if not await self.covers_tenant(connection):
-            raise Refused(
-                Reason.ROLE_FORBIDDEN,
-                "the credential lacks some of the projects that this changes: use one that has all of them",
-            )
-
     async def require_seen_device(self, connection: Connection, device: str) -> None:
         """AdminError `not_found` unless a device has a stream in one of the operator's projects."""
-        if self.projects.isdisjoint(await streams.projects_of_device(connection, self.tenant, device)):
+        if self.projects.isdisjoint(await devices.projects_of(connection, self.tenant, device)):
             raise _not_found()
 
     async def require_device(self, connection: Connection, device: str) -> None:
         """Lock a device, so that it gets no further streams, and raise unless all that it has are the operator's."""
         if await devices.lock(connection, self.tenant, device) is None:
             raise _not_found()
-        self._require_all(await streams.projects_of_device(connection, self.tenant, device))
+        self._require_all(await devices.projects_of(connection, self.tenant, device))
 
     async def require_key(self, connection: Connection, keyid: str) -> None:
         """The same for the device whose key it is."""
@@ -72,11 +59,6 @@ class Operator:
         if key is None:
             raise _not_found()
         await self.require_device(connection, key.device)
-
-    async def require_credential(self, connection: Connection, credential_id: UUID) -> None:
-        """Raise unless all projects of a credential are the operator's."""
-        projects = await credentials.find_projects(connection, self.tenant, credential_id)
-        self._require_all(projects or [])
 
     def _require_all(self, projects: list[str]) -> None:
         if self.projects.isdisjoint(projects):

@@ -23,7 +23,7 @@ from postseal.inbound.reading import ClosedRange, Page, read_page, read_stream, 
 from postseal.postgres.database import Database, Part
 from postseal.postgres.hint import listen
 from postseal.postgres.reading import EnvelopeRow
-from postseal.postgres.streams import Stream
+from postseal.registry.streams import Stream
 
 PAGE_STREAMS = 500
 PAGE_ENVELOPES = 500

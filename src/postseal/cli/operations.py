@@ -99,14 +99,14 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
         operation = usage.operation
         request = _request(operation, given)
-        tenant = None if "tenant" in operation.fields else given.get("tenant")
+        tenant = given.get("tenant")
         arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
         run = _runner(session, operation, tenant, service_url, credential_file)
 
         # Text output and questions can also use the options.
         inputs = {"tenant": tenant} | _document(request)
         if yes or _is_confirmed(operation, request, inputs, run):
-            result = _document(run(operation, request))
+            result: Document = _document(run(operation, request))
         else:
             result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
 

@@ -10,14 +10,12 @@ from typer import BadParameter, Option, Typer, echo
 from postseal.cli.arguments import parse_time
 from postseal.cli.command import Session, command
 from postseal.cli.output import Record, print_json, print_table, record, text
-from postseal.cli.stream import ranges
 from postseal.ending import run_until_asked
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.recovery import Listed
-from postseal.postgres.streams import Stream
 from postseal.recover import Recovery, recover
-from postseal.web.documents import MAX_RANGES_IN_LISTS, of_stream
+from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
 
 STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
 
@@ -87,7 +85,7 @@ def _of_listed(listed: Listed[Any], rows: Iterable[Record]) -> dict[str, Any]:
 
 
 def _of_stream(stream: Stream) -> dict[str, Any]:
-    standing = msgspec.to_builtins(of_stream(stream, most_ranges=MAX_RANGES_IN_LISTS))
+    standing = msgspec.to_builtins(stream.status(MAX_RANGES_IN_LISTS))
     return {"tenant": stream.key.tenant, **standing}
 
 
@@ -111,7 +109,7 @@ def _print(title: str, listed: Listed[Any], columns: tuple[str, ...]) -> None:
 
 def _print_streams(title: str, listed: Listed[Stream]) -> None:
     rows = [_of_stream(stream) for stream in listed.rows]
-    _print_rows(title, listed, [row | {"missing": ranges(row["missing"])} for row in rows], STREAM_COLUMNS)
+    _print_rows(title, listed, [row | {"missing": format_ranges(row["missing"])} for row in rows], STREAM_COLUMNS)
 
 
 def _print_rows(title: str, listed: Listed[Any], rows: list[dict[str, Any]], columns: tuple[str, ...]) -> None:

@@ -81,7 +81,7 @@ class RemoteService:
             raise Unavailable(problem.detail or problem.reason)
         if status == HTTPStatus.UNAUTHORIZED:
             fail("the service rejected the credential: check that it is complete and not expired or revoked")
-        fail(problem.detail or problem.reason)
+        return fail(problem.detail or problem.reason)
 
     def _send(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
         port = self._port or self._connection_type.default_port

@@ -5,9 +5,9 @@ import time
 
 from postseal.envelope import credential as credential_form
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.postgres import credentials
 from postseal.postgres.database import Database
 from postseal.postgres.shares import STRANGERS
+from postseal.registry import credentials
 from postseal.remembered import Remembered
 
 KNOWN_SECRETS = 100_000

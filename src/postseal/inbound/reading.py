@@ -13,11 +13,11 @@ from postseal.door import require_role
 from postseal.errors import Refused
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import streams
 from postseal.postgres.database import Connection, Database
 from postseal.postgres.ingest import StreamKey
 from postseal.postgres.reading import EnvelopeRow, KeyRow, list_keys, read_envelopes
-from postseal.postgres.streams import Stream
+from postseal.registry import streams
+from postseal.registry.streams import Stream
 
 T = TypeVar("T")
 

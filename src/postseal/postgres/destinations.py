@@ -325,29 +325,6 @@ async def delete(connection: Connection, tenant: str, stream: int) -> None:
     await connection.execute(DELETE_SECRETS, {"tenant": tenant, "stream": stream})
 
 
-LOCK_OF_DEVICE: LiteralString = """
-SELECT project, stream FROM destinations
-WHERE tenant = %(tenant)s AND destination = %(device)s AND mode = 'pull'
-  AND disabled_reason IS DISTINCT FROM 'deleted'
-ORDER BY stream FOR NO KEY UPDATE
-"""
-RETIRE: LiteralString = """
-UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
-WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
-"""
-
-
-async def retire_of_device(connection: Connection, tenant: str, device: str) -> dict[str, int]:
-    """Disable all that a device pulls from, for ever; returns the streams by project.
-
-    What was disabled already keeps its time.
-    """
-    cursor = await connection.execute(LOCK_OF_DEVICE, {"tenant": tenant, "device": device})
-    pulled: dict[str, int] = dict(await cursor.fetchall())
-    await connection.execute(RETIRE, {"tenant": tenant, "streams": list(pulled.values())})
-    return pulled
-
-
 CHANGE: LiteralString = """
 UPDATE destinations
 SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::bigint, max_pending)

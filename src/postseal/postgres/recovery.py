@@ -11,8 +11,8 @@ from typing import Any, Generic, LiteralString, TypeVar
 
 from psycopg.rows import TupleRow
 
-from postseal.postgres.streams import COLUMNS, Stream, stream_of
 from postseal.postgres.transaction import Connection
+from postseal.registry.streams import COLUMNS, Stream, stream_of
 
 MAX_LISTED = 1_000
 MAX_RELEASED = 1_000

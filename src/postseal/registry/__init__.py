@@ -1,6 +1,11 @@
 """What operators manage, one module per subject with its types, SQL and operations."""
 
 OPERATION_MODULES = {
+    "postseal.registry.tenants": ("tenant", "project"),
+    "postseal.registry.devices": ("device",),
+    "postseal.registry.credentials": ("credential",),
+    "postseal.registry.streams": ("stream",),
     "postseal.registry.retention": ("retention", "hold"),
+    "postseal.registry.audit": ("audit",),
 }
 """The modules that define operations, with their command groups. A command imports only the modules of its group."""

@@ -69,7 +69,8 @@ def fields_of(request: type[Request]) -> dict[str, Field]:
         attributes: dict[str, Any] = {}
         while isinstance(info, inspect.Metadata | inspect.UnionType):
             if isinstance(info, inspect.Metadata):
-                info, attributes = info.type, (info.extra or {}) | attributes
+                metadata: Any = info
+                info, attributes = info.type, dict[str, Any](metadata.extra or {}) | attributes
             else:
                 info = info.types[0]
         fields[field.name] = Field(

@@ -99,7 +99,8 @@ class Operator:
         """The pool of the delivery role, for operations that declare `sends`."""
         self.sender = sender
         """The service's shared push sender. A command has none."""
-        self.events_written = 0
+        self.audited: list[str] = []
+        """The actions that the current transaction has written to the audit log."""
         self._connection: Connection | None = None
 
     @property
@@ -139,6 +140,7 @@ class Operator:
         async def work(connection: Connection) -> T:
             operator = copy(self)
             operator._connection = connection  # noqa: SLF001 - a copy of self
+            operator.audited = []
             return await step(operator, *args, **kwargs)
 
         work.__qualname__ = step.__qualname__  # The pool counts repeated failures by this name.
@@ -173,7 +175,7 @@ class Operator:
         await record_event(
             self.connection, tenant=tenant, project=project, account=account, action=action, detail=detail
         )
-        self.events_written += 1
+        self.audited.append(action)
 
     async def covers_tenant(self) -> bool:
         """Whether the operator has every project of the tenant."""
@@ -298,9 +300,9 @@ class Operation(Generic[In, Out]):
 
         async def run(operator: Operator) -> Out:
             await self._authorise(operator, request)
-            before = operator.events_written
+            before = len(operator.audited)
             result = await self.function(operator, request)
-            if self.method == "POST" and not self.may_do_nothing and operator.events_written == before:
+            if self.method == "POST" and not self.may_do_nothing and len(operator.audited) == before:
                 raise RuntimeError(f"{self.function.__name__} wrote no audit event")
             return result
 
@@ -348,7 +350,8 @@ def load_operations(group: str | None = None) -> list[Operation[Any, Any]]:
     for module, groups in OPERATION_MODULES.items():
         if group is None or group in groups:
             members = vars(import_module(module)).values()
-            found += [each for each in members if type(each) is Operation and each.function.__module__ == module]
+            operations: list[Operation[Any, Any]] = [each for each in members if isinstance(each, Operation)]
+            found += [each for each in operations if each.function.__module__ == module]
     return [each for each in found if group is None or each.command.startswith(f"{group} ")]
 
 

@@ -16,52 +16,14 @@ from postseal.envelope import base64url, dsse
 from postseal.inbound import reading
 from postseal.inbound.reading import Page
 from postseal.postgres.reading import EnvelopeRow, KeyRow
-from postseal.postgres.streams import Stream
 from postseal.registry.fields import EPOCH, milliseconds
 
 SCHEMAS: Final = "#/components/schemas/"
 """Where /openapi.json keeps the schemas of documents, each under its type's name."""
 
 
-MAX_RANGES_IN_LISTS: Final = 100
-MAX_RANGES_OF_A_PAGE: Final = 2000
-"""A page of 1000 streams, each with a hole at every other sequence, would else keep the event loop for seconds."""
-
-
 class Nothing(Struct, frozen=True):
     """A query without parameters, or a body that is not there."""
-
-
-class Range(Struct, frozen=True):
-    """Sequences, both ends included."""
-
-    first: int = field(name="from")
-    last: int = field(name="to")
-
-
-class StreamStanding(Struct, frozen=True, rename="camel"):
-    """Where a stream stands. Cursors are advice: only an acknowledgement lets go of an envelope.
-
-    In a list `missing` has at most the first 100 ranges, and a page at most 2,000 in all; if a stream has more,
-    `missingRanges` says how many.
-    """
-
-    project: str
-    producer: str
-    contiguous_through: int
-    highest: int
-    replay_floor: int
-    next_sequence: int
-    missing: list[Range]
-    retired: bool
-    missing_ranges: int | UnsetType = UNSET
-
-
-class StreamList(Struct, frozen=True):
-    """Streams in the order of their producers; `next` is the `after` of the next page, null at the end."""
-
-    items: list[StreamStanding]
-    next: str | None
 
 
 class RetainedEnvelope(Struct, frozen=True, rename="camel"):
@@ -141,32 +103,6 @@ def json_response(document: Struct, status: int = 200) -> Response:
     return Response(
         msgspec.json.encode(document), status, media_type="application/json", headers={"cache-control": "no-store"}
     )
-
-
-def of_stream(stream: Stream, *, most_ranges: int | None = None) -> StreamStanding:
-    """Where a stream stands, with all missing ranges or the first `most_ranges`."""
-    cursor = stream.cursor
-    return StreamStanding(
-        stream.project,
-        stream.producer,
-        cursor.contiguous,
-        cursor.highest,
-        cursor.floor,
-        cursor.highest + 1,
-        [Range(first, last) for first, last in cursor.holes(most_ranges)],
-        stream.retired,
-        cursor.hole_count if most_ranges is not None and cursor.hole_count > most_ranges else UNSET,
-    )
-
-
-def of_streams(streams: list[Stream], limit: int) -> StreamList:
-    """A page of at most `limit` streams."""
-    items: list[StreamStanding] = []
-    left = MAX_RANGES_OF_A_PAGE
-    for stream in streams:
-        items.append(of_stream(stream, most_ranges=min(MAX_RANGES_IN_LISTS, left)))
-        left -= len(items[-1].missing)
-    return StreamList(items, streams[-1].producer if len(streams) == limit else None)
 
 
 def of_page(page: Page) -> EnvelopePage:

@@ -11,9 +11,10 @@ from postseal.inbound.reading import Page, read_keys, read_page, read_stream, re
 from postseal.inbound.waiting import Place, Waiting
 from postseal.postgres.database import Database
 from postseal.registry.fields import Limit
+from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.web import documents
 from postseal.web.calls import Asked, Call, Reception
-from postseal.web.documents import EnvelopePage, Nothing, ProducerKeyList, StreamList, StreamStanding
+from postseal.web.documents import EnvelopePage, Nothing, ProducerKeyList
 from postseal.web.query import IdOrEmpty, Sequence
 from postseal.web.request import TrustedProxies, read_head
 
@@ -65,7 +66,7 @@ class StreamCalls:
         read = reception.read
         return [
             read(STREAMS, self.list_streams, roles=READERS, query=StreamsQuery, answer=StreamList),
-            read(stream, self.get_stream, roles=READERS, query=Nothing, answer=StreamStanding),
+            read(stream, self.get_stream, roles=READERS, query=Nothing, answer=StreamStatus),
             read(
                 stream + "/envelopes",
                 self.list_envelopes,
@@ -80,13 +81,12 @@ class StreamCalls:
         """The streams of a project that the caller may see; a device sees its own."""
         project, limit = asked.path["project"], asked.query.limit
         streams = await read_streams(self._database, asked.caller, project, after=asked.query.after, limit=limit)
-        return documents.of_streams(streams, limit)
+        return describe_page(streams, limit)
 
-    async def get_stream(self, asked: Asked[Nothing, Nothing]) -> StreamStanding:
+    async def get_stream(self, asked: Asked[Nothing, Nothing]) -> StreamStatus:
         """Where one stream stands."""
-        return documents.of_stream(
-            await read_stream(self._database, asked.caller, asked.path["project"], asked.path["producer"])
-        )
+        stream = await read_stream(self._database, asked.caller, asked.path["project"], asked.path["producer"])
+        return stream.status()
 
     async def list_envelopes(self, asked: Asked[EnvelopesQuery, Nothing]) -> EnvelopePage:
         """A page of a stream; with `wait` it comes empty only after so many seconds."""

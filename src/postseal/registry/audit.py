@@ -1,0 +1,130 @@
+"""Reading a tenant's audit log (protocol section 6).
+
+Events are written by the transaction that they describe: see `operation.record_event` and the group commit. An event
+gets its id when it is written but becomes visible at commit, so a lower id can appear after a higher one.
+"""
+
+from collections.abc import Callable
+from typing import Annotated, Any, LiteralString
+
+from msgspec import Meta, structs
+
+from postseal.envelope.canonical import MAX_INTEGER
+from postseal.outcomes import Outcome, Reason
+from postseal.postgres.transaction import SET_PLANS
+from postseal.registry.fields import DEFAULT_LIMIT, Limit, ProjectFilter, Request, Result, Time, doc
+from postseal.registry.operation import Document, Operator, Table, operation
+
+MAX_SCANNED = 10_000
+"""The number of events that one request examines."""
+MAX_BIGINT = 2**63 - 1
+OUTCOMES = (*Outcome, "refused", "done")
+
+EventId = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
+Word = Annotated[str, Meta(pattern=r"^[a-z_]*\Z", max_length=40)]
+
+
+def _one_of(*words: str) -> Callable[[str], str]:
+    def parse(text: str) -> str:
+        if text not in words:
+            raise ValueError(f"use one of {', '.join(words)}")
+        return text
+
+    return parse
+
+
+class EventQuery(Request):
+    """Filters for audit events. Without `before` or `after`, the newest events are returned."""
+
+    project: ProjectFilter = None
+    outcome: Annotated[Word | None, doc(f"Only this outcome: {', '.join(OUTCOMES)}.", parse=_one_of(*OUTCOMES))] = None
+    reason: Annotated[Word | None, doc("Only refusals with this reason.", parse=_one_of(*Reason))] = None
+    since_ms: Annotated[Time | None, doc("Only events at or after this time.")] = None
+    before: Annotated[EventId | None, doc("The last events before this one.", metavar="ID")] = None
+    after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
+    limit: Limit = DEFAULT_LIMIT
+
+    def __post_init__(self) -> None:
+        if self.before is not None and self.after is not None:
+            raise ValueError("give `before` or `after`, not both")
+
+
+class Event(Result):
+    """An audit event. It describes an envelope (`eventIdentity`, in hexadecimal) or an operation (`detail`)."""
+
+    id: int
+    at_ms: int
+    project: str | None
+    account: str
+    device: str | None
+    action: str
+    outcome: str
+    reason: str | None
+    event_identity: str | None
+    undecodable: bool
+    occurrences: int
+    detail: dict[str, Any] | None
+    correlation_id: str
+
+
+class _ScannedEvent(Event):
+    matches: bool | None
+    place: int
+
+
+class EventPage(Result):
+    """Audit events, newest last.
+
+    `next` continues in the same direction, as `after` or `before`. A short or empty page can still have a `next`.
+    """
+
+    items: list[Event]
+    next: int | None
+
+
+# The filters have no index, because it would slow down every envelope. Instead a page scans a bounded number of events.
+# The last scanned event is returned even if it does not match, to say where the next page begins.
+_PAGE: LiteralString = """
+SELECT id, at, project, account, device, action, outcome, reason, encode(event_identity, 'hex') AS event_identity,
+       undecodable, occurrences, detail, correlation_id, matches, place
+FROM (
+    SELECT *, row_number() OVER (ORDER BY {order}) AS place,
+           (%(project)s::text IS NULL OR project = %(project)s)
+           AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
+           AND (%(reason)s::text IS NULL OR reason = %(reason)s)
+           AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
+           AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
+    FROM audit_events
+    WHERE tenant = %(tenant)s AND {bound}
+    ORDER BY {order} LIMIT %(max_scanned)s
+) AS scanned
+WHERE matches OR place = %(max_scanned)s
+ORDER BY {order} LIMIT %(limit)s
+"""
+PAGE_AFTER: LiteralString = _PAGE.format(bound="id > %(after)s", order="id")
+PAGE_BEFORE: LiteralString = _PAGE.format(bound="id < %(before)s", order="id DESC")
+
+
+def _table(page: Document) -> Table:
+    return Table(
+        [event | {"about": event["eventIdentity"] or event["detail"]} for event in page["items"]],
+        ("id", "atMs", "account", "device", "project", "action", "outcome", "reason", "occurrences", "about"),
+    )
+
+
+@operation("GET", "/v1/admin/audit", checks_projects=True, command="audit list TENANT", paged=True, show=_table)
+async def list_events(operator: Operator, request: EventQuery) -> EventPage:
+    """List audit events, newest last. Only operators of all projects see events that have no project."""
+    is_forward = request.after is not None
+    await operator.execute(f"SELECT {SET_PLANS}")
+    rows = await operator.fetch(
+        _ScannedEvent,
+        PAGE_AFTER if is_forward else PAGE_BEFORE,
+        request,
+        before=MAX_BIGINT if request.before is None else request.before,
+        covers_tenant=await operator.covers_tenant(),
+        max_scanned=MAX_SCANNED,
+    )
+    events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
+    has_more = rows and (len(rows) == request.limit or rows[-1].place == MAX_SCANNED)
+    return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)

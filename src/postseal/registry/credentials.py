@@ -1,0 +1,320 @@
+"""Bearer credentials. A public id finds the row, which stores only the SHA-256 of the secret.
+
+Operators create the credentials of consumers, senders and operators. Devices get theirs by enrolment and renewal.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Annotated, Literal, LiteralString
+from uuid import UUID
+
+from postseal.envelope.credential import new_token
+from postseal.errors import AdminError, Refused
+from postseal.identity.verified import Role
+from postseal.outcomes import Reason
+from postseal.postgres.database import Connection
+from postseal.registry.devices import require_visible
+from postseal.registry.fields import (
+    DEFAULT_LIMIT,
+    DeviceFilter,
+    Id,
+    Limit,
+    ProjectFilter,
+    ProjectIds,
+    Request,
+    Result,
+    SecretResult,
+    Uuid,
+    doc,
+    milliseconds,
+)
+from postseal.registry.operation import Operator, operation
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCredential:
+    """A credential that is neither expired nor revoked, by the database's clock."""
+
+    secret_hash: bytes
+    tenant: str
+    account: str
+    device: str | None
+    role: str
+    projects: frozenset[str]
+
+
+FIND_VALID: LiteralString = """
+SELECT secret_hash, tenant, account, device, role, projects
+FROM credentials
+WHERE credential_id = %(id)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
+"""
+
+
+async def find_valid(connection: Connection, credential_id: UUID) -> StoredCredential | None:
+    """Read a credential by its public id. Return None unless it is valid now."""
+    row = await (await connection.execute(FIND_VALID, {"id": credential_id})).fetchone()
+    if row is None:
+        return None
+    secret_hash, tenant, account, device, role, projects = row
+    return StoredCredential(bytes(secret_hash), tenant, account, device, role, frozenset(projects))
+
+
+INSERT: LiteralString = """
+INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, renewed_from)
+VALUES (%(id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
+        clock_timestamp() + make_interval(secs => %(lifetime_s)s), %(renewed_from)s)
+ON CONFLICT DO NOTHING
+RETURNING expires_at
+"""
+
+
+async def insert(
+    connection: Connection,
+    *,
+    credential_id: UUID,
+    secret_hash: bytes,
+    tenant: str,
+    account: str,
+    device: str | None,
+    role: str,
+    projects: list[str],
+    lifetime_s: int,
+    renewed_from: UUID | None = None,
+) -> datetime:
+    """Store a credential and return its expiry.
+
+    Raises Refused `conflict` if the id is taken. This can happen because a renewing device chooses the id.
+    """
+    parameters = {
+        "id": credential_id,
+        "secret_hash": secret_hash,
+        "tenant": tenant,
+        "account": account,
+        "device": device,
+        "role": role,
+        "projects": projects,
+        "lifetime_s": lifetime_s,
+        "renewed_from": renewed_from,
+    }
+    row = await (await connection.execute(INSERT, parameters)).fetchone()
+    if row is None:
+        raise Refused(Reason.CONFLICT, "the id of the credential is taken: make another credential")
+    return row[0]
+
+
+FIND_EXPIRY: LiteralString = """
+SELECT expires_at FROM credentials
+WHERE credential_id = %(id)s AND tenant = %(tenant)s AND device = %(device)s
+  AND revoked_at IS NULL AND clock_timestamp() < expires_at
+"""
+
+
+async def find_expiry(connection: Connection, tenant: str, device: str, credential_id: UUID) -> datetime | None:
+    """Return the expiry of a device's credential, or None if it is not valid."""
+    parameters = {"id": credential_id, "tenant": tenant, "device": device}
+    row = await (await connection.execute(FIND_EXPIRY, parameters)).fetchone()
+    return row[0] if row else None
+
+
+class NewCredential(Request):
+    """A credential to create."""
+
+    role: Annotated[
+        Literal["consumer", "sender", "operator"], doc("The role. Creating an operator needs access to the database.")
+    ]
+    projects: ProjectIds
+    account: Annotated[Id | None, doc("The name in the audit log. Default: the role.")] = None
+
+
+class CreatedCredential(SecretResult):
+    """A new credential. It cannot be shown again."""
+
+    credential_id: str
+    role: Role
+    account: str
+    projects: list[str]
+    credential: str
+    expires_at_ms: int
+
+
+@operation("POST", "/v1/admin/credentials", status=201, command="credential create TENANT")
+async def create_credential(operator: Operator, request: NewCredential) -> CreatedCredential:
+    """Create a credential. It is shown only once."""
+    role, account, projects = Role(request.role), request.account or request.role, sorted(set(request.projects))
+    # Otherwise a stolen operator credential could create a successor that survives its revocation.
+    if role is Role.OPERATOR and not operator.is_local:
+        raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")
+    token = new_token()
+    expires_at = await insert(
+        operator.connection,
+        credential_id=token.credential_id,
+        secret_hash=token.secret_hash,
+        tenant=operator.tenant,
+        account=account,
+        device=None,
+        role=role,
+        projects=projects,
+        lifetime_s=operator.settings.credential_lifetime_s,
+    )
+    credential_id = str(token.credential_id)
+    await operator.audit("credential.create", credentialId=credential_id, account=account, role=role, projects=projects)
+    return CreatedCredential(credential_id, role, account, projects, token.reveal(), milliseconds(expires_at))
+
+
+class CredentialQuery(Request):
+    """A page of credentials."""
+
+    device: DeviceFilter = None
+    after: Uuid | None = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+class Credential(Result):
+    """A credential without its secret. `projects` lists only the operator's projects."""
+
+    credential_id: str
+    role: Role
+    account: str
+    device: str | None
+    projects: list[str]
+    state: Literal["valid", "expired", "revoked"]
+    created_at_ms: int
+    expires_at_ms: int
+    revoked_at_ms: int | None
+
+
+class CredentialList(Result):
+    """Credentials, oldest first. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[Credential]
+    next: str | None
+
+
+LIST: LiteralString = """
+SELECT credential_id, role, account, device, created_at, expires_at, revoked_at,
+       ARRAY(SELECT project FROM unnest(projects) AS project
+             WHERE %(allowed_projects)s::text[] IS NULL OR project = ANY(%(allowed_projects)s)
+             ORDER BY project) AS projects,
+       CASE WHEN revoked_at IS NOT NULL THEN 'revoked'
+            WHEN clock_timestamp() < expires_at THEN 'valid'
+            ELSE 'expired' END AS state
+FROM credentials
+WHERE tenant = %(tenant)s
+  AND (%(device)s::text IS NULL OR device = %(device)s)
+  AND (%(allowed_projects)s::text[] IS NULL OR projects && %(allowed_projects)s)
+  AND (%(after)s::uuid IS NULL
+       OR (created_at, credential_id) > (SELECT c.created_at, c.credential_id FROM credentials c
+                                         WHERE c.tenant = %(tenant)s AND c.credential_id = %(after)s))
+ORDER BY created_at, credential_id LIMIT %(limit)s
+"""
+
+
+@operation(
+    "GET",
+    "/v1/admin/credentials",
+    checks_projects=True,
+    command="credential list TENANT",
+    columns=("credentialId", "role", "account", "device", "projects", "state", "createdAtMs", "expiresAtMs"),
+)
+async def list_credentials(operator: Operator, request: CredentialQuery) -> CredentialList:
+    """List credentials, including those of devices."""
+    if request.device:
+        await require_visible(operator, request.device)
+    items = await operator.fetch(Credential, LIST, request)
+    return CredentialList(items, items[-1].credential_id if len(items) == request.limit else None)
+
+
+def _normalise_id(text: str) -> str:
+    """Also accept an id without hyphens, as it appears inside the credential."""
+    with suppress(ValueError):
+        return str(UUID(text))
+    return text
+
+
+class CredentialName(Request):
+    """One credential."""
+
+    credential: Annotated[Uuid, doc("The credential's id.", metavar="ID", parse=_normalise_id)]
+
+
+# A renewal locks the device too, so any renewal in progress finishes before REVOKE follows the chain.
+LOCK_DEVICE: LiteralString = """
+SELECT FROM devices
+WHERE (tenant, device) = (SELECT tenant, device FROM credentials
+                          WHERE credential_id = %(credential)s AND tenant = %(tenant)s)
+FOR NO KEY UPDATE
+"""
+# After a renewal, a device has two valid credentials for a while and could carry on with the other one. So revoking a
+# valid credential revokes its whole chain of renewals, in both directions.
+REVOKE: LiteralString = """
+WITH RECURSIVE chain AS (
+    SELECT credential_id, renewed_from, clock_timestamp() < expires_at AS is_valid FROM credentials
+    WHERE credential_id = %(credential)s AND tenant = %(tenant)s AND revoked_at IS NULL
+    UNION
+    SELECT c.credential_id, c.renewed_from, true
+    FROM chain l JOIN credentials c
+        ON c.tenant = %(tenant)s AND (c.renewed_from = l.credential_id OR c.credential_id = l.renewed_from)
+    WHERE l.is_valid
+)
+UPDATE credentials c SET revoked_at = clock_timestamp()
+FROM chain l WHERE c.credential_id = l.credential_id AND c.revoked_at IS NULL
+"""
+
+
+@operation(
+    "POST",
+    "/v1/admin/credentials/{credential}/revoke",
+    checks_projects=True,
+    command="credential revoke TENANT ID",
+    show="credential revoked",
+)
+async def revoke_credential(operator: Operator, request: CredentialName) -> None:
+    """Revoke a credential. Running services refuse it within seconds."""
+    cursor = await operator.connection.execute(
+        "SELECT unnest(projects) FROM credentials WHERE tenant = %s AND credential_id = %s",
+        (operator.tenant, request.credential),
+    )
+    operator.require_all([project for (project,) in await cursor.fetchall()])
+    await operator.execute(LOCK_DEVICE, request)
+    if not await operator.execute(REVOKE, request):
+        raise AdminError(
+            Reason.NOT_FOUND,
+            f"tenant {operator.tenant!r} has no such credential, or it is revoked already: "
+            "see `postseal credential list`",
+        )
+    await operator.audit("credential.revoke", credentialId=request.credential)
+
+
+class CredentialFilter(Request):
+    """The credentials to revoke."""
+
+    role: Annotated[Role | None, doc("Only this role.")] = None
+    project: ProjectFilter = None
+    device: DeviceFilter = None
+
+
+class Revoked(Result):
+    """The number of revoked credentials."""
+
+    revoked: int
+
+
+@operation(
+    "POST",
+    atomic=False,
+    command="credential revoke TENANT --all",
+    confirm="Revoke all matching credentials of tenant {tenant}?",
+    show="{revoked} revoked",
+)
+async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
+    """Revoke all valid credentials that match the filters. After a failure, some may already be revoked."""
+    if request.device:
+        await operator.transact(require_visible, request.device)
+    revoked = 0
+    for each in await operator.transact(Operator.fetch, Credential, LIST, request, after=None, limit=None):
+        if each.state == "valid" and request.role in (None, each.role) and request.project in (None, *each.projects):
+            with suppress(AdminError):  # Revoked in the meantime, perhaps as part of a chain of renewals.
+                await revoke_credential(operator, CredentialName(each.credential_id))
+                revoked += 1
+    return Revoked(revoked)

@@ -1,0 +1,332 @@
+"""Devices and their invitations. `postseal.enrolment` turns an invitation into a device.
+
+A retired device keeps its row, so that its id is never reused. Every change to a device, its keys or its set of
+streams locks the device first, then its streams (protocol section 8).
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, LiteralString
+
+from postseal.errors import AdminError
+from postseal.identity.codes import code_hash, new_code
+from postseal.outcomes import Reason
+from postseal.postgres.database import Connection
+from postseal.registry.fields import DEFAULT_LIMIT, DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
+from postseal.registry.operation import Document, Operator, operation
+
+RESERVED_DEVICE = "controlplane"
+"""The producer of the service's own envelopes (protocol section 1)."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredDevice:
+    """The state of a device."""
+
+    account: str
+    retired: bool
+
+
+FIND: LiteralString = "SELECT account, retired_at IS NOT NULL FROM devices WHERE tenant = %s AND device = %s"
+# In the same order as group commits, to avoid deadlocks.
+LOCK_STREAMS: LiteralString = """
+SELECT stream FROM streams WHERE tenant = %s AND producer = %s ORDER BY stream FOR NO KEY UPDATE
+"""
+
+
+async def find(connection: Connection, tenant: str, device: str) -> StoredDevice | None:
+    """Read a device, even if it is retired."""
+    row = await (await connection.execute(FIND, (tenant, device))).fetchone()
+    return StoredDevice(*row) if row else None
+
+
+async def lock(connection: Connection, tenant: str, device: str) -> StoredDevice | None:
+    """Read a device and lock it until the transaction ends."""
+    row = await (await connection.execute(FIND + " FOR NO KEY UPDATE", (tenant, device))).fetchone()
+    return StoredDevice(*row) if row else None
+
+
+async def lock_with_streams(connection: Connection, tenant: str, device: str) -> StoredDevice:
+    """Lock a device so that none of its envelopes is accepted until the transaction ends. Raises `not_found`."""
+    found = await lock(connection, tenant, device)
+    if found is None:
+        raise _not_found(tenant, device)
+    await connection.execute(LOCK_STREAMS, (tenant, device))
+    return found
+
+
+async def projects_of(connection: Connection, tenant: str, device: str) -> list[str]:
+    """List the projects in which a device has a stream, even a retired one."""
+    cursor = await connection.execute(
+        "SELECT project FROM streams WHERE tenant = %s AND producer = %s ORDER BY project", (tenant, device)
+    )
+    return [project for (project,) in await cursor.fetchall()]
+
+
+async def require_visible(operator: Operator, device: str) -> None:
+    """Raise `not_found` unless the device exists in one of the operator's projects."""
+    operator.require_any(await projects_of(operator.connection, operator.tenant, device))
+    if await find(operator.connection, operator.tenant, device) is None:
+        raise _not_found(operator.tenant, device)
+
+
+async def require_owned(operator: Operator, device: str) -> StoredDevice:
+    """Lock a device, so that it joins no more projects, and require that all its projects are the operator's."""
+    found = await lock(operator.connection, operator.tenant, device)
+    # This comes first so that a device of other projects gives the same error as a missing one.
+    operator.require_all(await projects_of(operator.connection, operator.tenant, device))
+    if found is None:
+        raise _not_found(operator.tenant, device)
+    return found
+
+
+def _not_found(tenant: str, device: str) -> AdminError:
+    return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: see `postseal device list`")
+
+
+class NewInvitation(Request):
+    """A device to invite."""
+
+    device: DeviceId
+    projects: ProjectIds
+    account: Annotated[Id | None, doc("The account of a new device. Default: the device's id.")] = None
+    adds_key: Annotated[bool, doc("Add a key or projects to an existing device.", option="--add-key")] = False
+
+
+class DeviceInvitation(SecretResult):
+    """An invitation with its one-time code, which cannot be shown again."""
+
+    device: str
+    projects: list[str]
+    code: str
+    expires_at_ms: int
+
+
+class OpenInvitation(Result):
+    """An invitation that is unused and has not expired."""
+
+    device: str
+    account: str
+    projects: list[str]
+    adds_key: bool
+    expires_at_ms: int
+
+
+# `reach` records the projects for which the operator was authorised. Enrolment refuses the code if the device has
+# joined another project since.
+INSERT_INVITATION: LiteralString = """
+INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at)
+VALUES (%(code_hash)s, %(tenant)s, %(device)s, %(account)s, %(projects)s, %(adds_key)s, %(reach)s,
+        clock_timestamp() + make_interval(secs => %(lifetime_s)s))
+RETURNING device, account, projects, adds_key, expires_at
+"""
+
+
+def _with_next_step(invitation: Document) -> Document:
+    record = {name: invitation[name] for name in ("tenant", *DeviceInvitation.__struct_encode_fields__)}
+    return record | {"onTheDevice": "postseal device init {tenant} {device} --url URL --code {code}".format_map(record)}
+
+
+@operation(
+    "POST",
+    "/v1/admin/devices",
+    status=201,
+    errors=[Reason.CONFLICT],
+    command="device invite TENANT DEVICE",
+    show=_with_next_step,
+)
+async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInvitation:
+    """Create a one-time code with which a device enrolls itself."""
+    device, projects = request.device, sorted(set(request.projects))
+    if device == RESERVED_DEVICE:
+        raise AdminError(Reason.REQUEST_INVALID, f"{device!r} is the service's own name: choose another")
+    if request.adds_key:
+        existing = await require_owned(operator, device)
+        account = existing.account
+        if existing.retired:
+            raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
+        if request.account not in (None, account):
+            raise AdminError(
+                Reason.CONFLICT, f"device {device!r} has the account {account!r}, which cannot change: omit the account"
+            )
+    else:
+        account = request.account or device
+        if await find(operator.connection, operator.tenant, device):
+            raise AdminError(
+                Reason.CONFLICT,
+                f"device {device!r} exists or existed already, and ids are never used again: choose another, "
+                "or add a key to it with --add-key (`addsKey` over HTTP)",
+            )
+    code = new_code()
+    [invitation] = await operator.fetch(
+        OpenInvitation,
+        INSERT_INVITATION,
+        request,
+        code_hash=code_hash(code),
+        account=account,
+        projects=projects,
+        reach=sorted({*projects, *await projects_of(operator.connection, operator.tenant, device)}),
+        lifetime_s=operator.settings.invitation_lifetime_s,
+    )
+    await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
+    return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
+
+
+class InvitationList(Result):
+    """Open invitations, ordered by device."""
+
+    items: list[OpenInvitation]
+
+
+LIST_INVITATIONS: LiteralString = """
+SELECT device, account, projects, adds_key, expires_at FROM invitations
+WHERE tenant = %(tenant)s AND keyid IS NULL AND clock_timestamp() < expires_at
+ORDER BY device, expires_at
+"""
+
+
+@operation("GET", command="device invitations TENANT")
+async def list_invitations(operator: Operator, _: Request) -> InvitationList:
+    """List the invitations that can still be used."""
+    return InvitationList(await operator.fetch(OpenInvitation, LIST_INVITATIONS))
+
+
+class DeviceName(Request):
+    """One device."""
+
+    device: DeviceId
+
+
+WITHDRAW: LiteralString = """
+UPDATE invitations SET expires_at = clock_timestamp()
+WHERE tenant = %(tenant)s AND (%(device)s::text IS NULL OR device = %(device)s)
+  AND keyid IS NULL AND clock_timestamp() < expires_at
+  AND (%(allowed_projects)s::text[] IS NULL OR reach <@ %(allowed_projects)s::text[])
+"""
+
+
+@operation(
+    "POST",
+    "/v1/admin/devices/{device}/withdraw",
+    checks_projects=True,
+    command="device withdraw TENANT DEVICE",
+    show="unused codes of device {device} withdrawn",
+)
+async def withdraw_invitations(operator: Operator, request: DeviceName) -> None:
+    """Revoke a device's unused one-time codes."""
+    count = await operator.execute(WITHDRAW, request)
+    if not count:
+        raise AdminError(
+            Reason.NOT_FOUND,
+            f"device {request.device!r} has no unused code: if the code was used, retire the device or revoke its key",
+        )
+    await operator.audit("device.withdraw", device=request.device, codes=count)
+
+
+class Withdrawn(Result):
+    """The number of withdrawn codes."""
+
+    withdrawn: int
+
+
+@operation(
+    "POST",
+    command="device withdraw TENANT --all",
+    confirm="Withdraw all unused codes of tenant {tenant}?",
+    show="{withdrawn} withdrawn",
+)
+async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
+    """Revoke the unused one-time codes of all devices."""
+    count = await operator.execute(WITHDRAW, device=None)
+    await operator.audit("device.withdraw", device=None, codes=count)
+    return Withdrawn(count)
+
+
+class DeviceQuery(Request):
+    """A page of devices."""
+
+    after: Id | None = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+class Device(Result):
+    """A device. `projects` lists only the operator's projects."""
+
+    device: str
+    account: str
+    projects: list[str]
+    created_at_ms: int
+    retired_at_ms: int | None
+
+
+class DeviceList(Result):
+    """Devices, ordered by id. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[Device]
+    next: str | None
+
+
+LIST: LiteralString = """
+SELECT device, account, projects, created_at, retired_at
+FROM (
+    SELECT d.device, d.account, d.created_at, d.retired_at,
+           ARRAY(SELECT s.project FROM streams s
+                 WHERE s.tenant = d.tenant AND s.producer = d.device
+                   AND (%(allowed_projects)s::text[] IS NULL OR s.project = ANY(%(allowed_projects)s))
+                 ORDER BY s.project) AS projects
+    FROM devices d
+    WHERE d.tenant = %(tenant)s AND (%(after)s::text IS NULL OR d.device > %(after)s)
+) AS listed
+WHERE %(allowed_projects)s::text[] IS NULL OR cardinality(projects) > 0
+ORDER BY device LIMIT %(limit)s
+"""
+
+
+@operation("GET", "/v1/admin/devices", checks_projects=True, command="device list TENANT")
+async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
+    """List devices, including retired ones."""
+    items = await operator.fetch(Device, LIST, request)
+    return DeviceList(items, items[-1].device if len(items) == request.limit else None)
+
+
+LOCK_DESTINATIONS: LiteralString = """
+SELECT project, stream FROM destinations
+WHERE tenant = %s AND destination = %s AND mode = 'pull' AND disabled_reason IS DISTINCT FROM 'deleted'
+ORDER BY stream FOR NO KEY UPDATE
+"""
+DISABLE_DESTINATION: LiteralString = """
+UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+RETIRE_STREAMS: LiteralString = """
+UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s AND NOT retired
+"""
+RETIRE: LiteralString = """
+UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
+"""
+
+
+@operation(
+    "POST",
+    "/v1/admin/devices/{device}/retire",
+    errors=[Reason.CONFLICT],
+    checks_projects=True,
+    command="device retire TENANT DEVICE",
+    show="device {device} of tenant {tenant} retired",
+)
+async def retire_device(operator: Operator, request: DeviceName) -> None:
+    """Retire a device permanently.
+
+    Its new envelopes are refused, its pull destinations are disabled and its id cannot be reused. Its credential stays
+    valid, so duplicates are still acknowledged.
+    """
+    device = request.device
+    if (await require_owned(operator, device)).retired:
+        raise AdminError(Reason.CONFLICT, f"device {device!r} is retired already: nothing is left to do")
+    await operator.connection.execute(LOCK_STREAMS, (operator.tenant, device))
+    await operator.execute(RETIRE_STREAMS, request)
+    await operator.execute(RETIRE, request)
+    await operator.audit("device.retire", device=device)
+    cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, device))
+    for project, stream in sorted(await cursor.fetchall()):
+        await operator.execute(DISABLE_DESTINATION, stream=stream)
+        await operator.audit("destination.disable", project, destination=device, reason="retired")

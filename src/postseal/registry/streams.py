@@ -1,0 +1,247 @@
+"""The position of each stream, and raising its replay floor (protocol section 5)."""
+
+from dataclasses import dataclass, replace
+from typing import Annotated, Final, LiteralString
+
+from msgspec import UNSET, Meta, UnsetType, field
+from psycopg.rows import TupleRow
+
+from postseal.envelope.canonical import MAX_INTEGER
+from postseal.errors import AdminError
+from postseal.outcomes import Reason
+from postseal.postgres.ingest import StreamKey, bitmap_from_bytes, bitmap_to_bytes
+from postseal.postgres.transaction import Connection
+from postseal.registry.fields import (
+    DEFAULT_LIMIT,
+    AuditReason,
+    Id,
+    Limit,
+    ProjectFilter,
+    ProjectId,
+    Request,
+    Result,
+    doc,
+)
+from postseal.registry.operation import Document, Operator, Table, operation
+from postseal.rules.stream import Cursor
+
+MAX_RANGES_IN_LISTS: Final = 100
+MAX_RANGES_OF_A_PAGE: Final = 2000
+"""Without this limit, 1,000 streams with a gap at every other sequence would block the event loop for seconds."""
+
+
+class Range(Result):
+    """A range of sequences, including both ends."""
+
+    first: int = field(name="from")
+    last: int = field(name="to")
+
+
+class StreamStatus(Result):
+    """The position of a stream. Cursors are advisory: a device may drop an envelope only when it is acknowledged.
+
+    In a list, `missing` has at most 100 ranges per stream and 2,000 per page. If ranges were left out, `missingRanges`
+    is their total number.
+    """
+
+    project: str
+    producer: str
+    contiguous_through: int
+    highest: int
+    replay_floor: int
+    next_sequence: int
+    missing: list[Range]
+    retired: bool
+    missing_ranges: int | UnsetType = UNSET
+
+
+class StreamList(Result):
+    """Streams, ordered by producer. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[StreamStatus]
+    next: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """A stored stream."""
+
+    key: StreamKey
+    project: str
+    producer: str
+    retired: bool
+    cursor: Cursor
+
+    def status(self, max_ranges: int | None = None) -> StreamStatus:
+        """Describe the stream, with all its gaps or the first `max_ranges`."""
+        cursor = self.cursor
+        return StreamStatus(
+            self.project,
+            self.producer,
+            cursor.contiguous,
+            cursor.highest,
+            cursor.floor,
+            cursor.highest + 1,
+            [Range(first, last) for first, last in cursor.holes(max_ranges)],
+            self.retired,
+            cursor.hole_count if max_ranges is not None and cursor.hole_count > max_ranges else UNSET,
+        )
+
+
+COLUMNS: LiteralString = """
+SELECT tenant, stream, project, producer, retired, floor, contiguous, highest, above FROM streams
+"""
+FIND: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer = %s"
+PAGE: LiteralString = COLUMNS + "WHERE tenant = %s AND project = %s AND producer > %s ORDER BY producer LIMIT %s"
+LIST_ALL: LiteralString = COLUMNS + "WHERE tenant = %s ORDER BY project, producer"
+
+
+def stream_of(row: TupleRow) -> Stream:
+    """Decode a row of COLUMNS."""
+    tenant, stream, project, producer, retired, floor, contiguous, highest, above = row
+    cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
+    return Stream(StreamKey(tenant, stream), project, producer, retired, cursor)
+
+
+async def find(connection: Connection, tenant: str, project: str, producer: str) -> Stream | None:
+    """Read a stream without locking it."""
+    row = await (await connection.execute(FIND, (tenant, project, producer))).fetchone()
+    return stream_of(row) if row else None
+
+
+async def lock(connection: Connection, tenant: str, project: str, producer: str) -> Stream | None:
+    """Read a stream and keep it from accepting envelopes until the transaction ends."""
+    row = await (await connection.execute(FIND + " FOR NO KEY UPDATE", (tenant, project, producer))).fetchone()
+    return stream_of(row) if row else None
+
+
+async def page(connection: Connection, tenant: str, project: str, *, after: str, rows: int) -> list[Stream]:
+    """Read up to `rows` streams of a project whose producers sort after `after`."""
+    cursor = await connection.execute(PAGE, (tenant, project, after, rows))
+    return [stream_of(row) for row in await cursor.fetchall()]
+
+
+def describe_page(streams: list[Stream], limit: int) -> StreamList:
+    """Describe a page that was read with `limit`."""
+    items: list[StreamStatus] = []
+    ranges_left = MAX_RANGES_OF_A_PAGE
+    for stream in streams:
+        items.append(stream.status(min(MAX_RANGES_IN_LISTS, ranges_left)))
+        ranges_left -= len(items[-1].missing)
+    return StreamList(items, streams[-1].producer if len(streams) == limit else None)
+
+
+def format_ranges(missing: list[dict[str, int]]) -> list[str]:
+    """Format gaps as `4` or `6-8`."""
+    return [str(gap["from"]) if gap["from"] == gap["to"] else f"{gap['from']}-{gap['to']}" for gap in missing]
+
+
+def _record(status: Document) -> Document:
+    record = {name: status[name] for name in ("tenant", *StreamStatus.__struct_encode_fields__) if name in status}
+    return record | {"missing": format_ranges(status["missing"]) + (["..."] if "missingRanges" in status else [])}
+
+
+def _table(streams: Document) -> Table:
+    columns = ("project", "producer", "contiguousThrough", "highest", "replayFloor", "missing", "retired")
+    return Table([_record(status) for status in streams["items"]], columns)
+
+
+class StreamQuery(Request):
+    """A page of a project's streams, or without a project all streams of the tenant."""
+
+    project: ProjectFilter = None
+    after: Id | None = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+@operation("GET", "/v1/admin/projects/{project}/streams", command="stream list TENANT", show=_table)
+async def list_streams(operator: Operator, request: StreamQuery) -> StreamList:
+    """List streams with their positions and gaps."""
+    connection, tenant = operator.connection, operator.tenant
+    if request.project is None:
+        cursor = await connection.execute(LIST_ALL, [tenant])
+        return StreamList([stream_of(row).status(MAX_RANGES_IN_LISTS) for row in await cursor.fetchall()], None)
+    streams = await page(connection, tenant, request.project, after=request.after or "", rows=request.limit)
+    return describe_page(streams, request.limit)
+
+
+class StreamName(Request):
+    """One stream."""
+
+    project: ProjectId
+    producer: Annotated[Id, doc("The device that writes the stream.")]
+
+
+@operation(
+    "GET",
+    "/v1/admin/projects/{project}/streams/{producer}",
+    command="stream show TENANT PROJECT PRODUCER",
+    show=_record,
+)
+async def show_stream(operator: Operator, request: StreamName) -> StreamStatus:
+    """Show a stream's position and all its gaps."""
+    stream = await find(operator.connection, operator.tenant, request.project, request.producer)
+    if stream is None:
+        raise _not_found(request)
+    return stream.status()
+
+
+class NewFloor(StreamName):
+    """A new replay floor."""
+
+    floor: Annotated[int, Meta(ge=1, le=MAX_INTEGER), doc("The new floor.", metavar="SEQUENCE")]
+    reason: AuditReason
+    force: Annotated[bool, doc("Allow a floor above the highest sequence.")] = False
+
+
+SET_CURSOR: LiteralString = """
+UPDATE streams SET floor = %(floor)s, contiguous = %(contiguous)s, highest = %(highest)s, above = %(above)s
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+
+
+@operation(
+    "POST",
+    "/v1/admin/projects/{project}/streams/{producer}/raise-floor",
+    errors=[Reason.CONFLICT],
+    command="stream raise-floor TENANT PROJECT PRODUCER SEQUENCE",
+    show=_record,
+)
+async def raise_floor(operator: Operator, request: NewFloor) -> StreamStatus:
+    """Permanently close a stream's gaps up to a sequence."""
+    stream = await lock(operator.connection, operator.tenant, request.project, request.producer)
+    if stream is None:
+        raise _not_found(request)
+    old = stream.cursor
+    if request.floor <= old.floor:
+        raise AdminError(Reason.CONFLICT, f"the floor is at {old.floor} and only rises: name a higher sequence")
+    if request.floor > old.highest and not request.force:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"{request.floor} is above the highest sequence, {old.highest}: to close sequences that never arrived, "
+            "use --force (`force` over HTTP)",
+        )
+    new = old.raised_to(request.floor)
+    await operator.execute(
+        SET_CURSOR,
+        stream=stream.key.stream,
+        floor=new.floor,
+        contiguous=new.contiguous,
+        highest=new.highest,
+        above=bitmap_to_bytes(new.above),
+    )
+    await operator.audit(
+        "stream.raise-floor",
+        request.project,
+        producer=request.producer,
+        reason=request.reason,
+        forced=request.force,
+        **{"from": old.floor, "to": new.floor},
+    )
+    return replace(stream, cursor=new).status()
+
+
+def _not_found(name: StreamName) -> AdminError:
+    return AdminError(
+        Reason.NOT_FOUND, f"project {name.project!r} has no stream of {name.producer!r}: see `postseal stream list`"
+    )

@@ -1,0 +1,59 @@
+"""What every operation gets without asking for it."""
+
+from dataclasses import replace
+
+import pytest
+from acts import counts
+
+from fleet import enrol, local_operator
+from postseal.errors import AdminError, Refused
+from postseal.postgres.access import Access
+from postseal.postgres.database import Database
+from postseal.registry.fields import ProjectFilter, Request
+from postseal.registry.operation import Operator, operation
+from postseal.settings import Settings
+
+pytestmark = pytest.mark.anyio
+
+
+class Query(Request):
+    """A request that can name a project."""
+
+    project: ProjectFilter = None
+
+
+@operation("GET", "/unchecked")
+async def unchecked(_operator: Operator, _request: Query) -> None:
+    """Check nothing."""
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+async def test_authorisation_is_the_default(database: Database, access: Access, atomic: bool) -> None:
+    """An operator needs the named project, or else all projects."""
+    enrol(access, "d1")
+    enrol(access, "d2", project="zeus")
+    run = replace(unchecked, atomic=atomic)
+    of_one = Operator(database, Settings(), "ops", "acme", ["apollo"])
+    of_all = Operator(database, Settings(), "ops", "acme", ["apollo", "zeus"])
+    await run(of_one, Query("apollo"))
+    await run(of_all, Query())
+    with pytest.raises(AdminError, match="not found"):
+        await run(of_one, Query("zeus"))
+    with pytest.raises(Refused, match="role_forbidden"):
+        await run(of_one, Query())
+    with pytest.raises(Refused, match="role_forbidden"):
+        await replace(run, paths=())(of_all, Query())
+    with pytest.raises(AdminError, match="not found"):
+        of_all.for_tenant("other")
+
+
+async def test_a_write_without_an_audit_event_is_rolled_back(database: Database, access: Access) -> None:
+    """Forgetting the event cannot go unnoticed."""
+
+    @operation("POST")
+    async def forgetful(operator: Operator, _: Request) -> None:
+        await operator.execute("INSERT INTO tenants (tenant) VALUES ('acme')")
+
+    with pytest.raises(RuntimeError, match="wrote no audit event"):
+        await forgetful(local_operator(database, None), Request())
+    assert counts(access)["tenants"] == 0

@@ -1,0 +1,57 @@
+"""Commands that are built from operations."""
+
+import pytest
+from ran import Cli
+
+from postseal.registry.fields import Request, Result
+from postseal.registry.operation import Operator, load_operations, operation
+
+
+class Count(Result):
+    """A number of rows."""
+
+    count: int
+
+
+class Filter(Request):
+    """Says how many rows match."""
+
+    matches: int = 0
+
+
+@operation("GET")
+async def count(_: Operator, request: Filter) -> Count:
+    """Count rows."""
+    return Count(request.matches)
+
+
+@operation(
+    "POST",
+    atomic=False,
+    command="hold clear [TENANT] --all",
+    preview=count,
+    confirm="Clear {count}?",
+    show="{count} cleared",
+)
+async def clear(_: Operator, request: Filter) -> Count:
+    """Clear the counted rows and one that arrived later."""
+    return Count(request.matches + 1)
+
+
+def test_a_bulk_change_needs_confirmation(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a count of zero there is no question, and so no change."""
+    monkeypatch.setattr("postseal.cli.operations.load_operations", lambda _: [clear])
+    words = ("hold", "clear", "--all")
+    unanswered = on_database(*words, "--matches", 3)
+    assert (unanswered.code, unanswered.out) == (1, "")
+    assert unanswered.err.startswith("Clear 3? [y/N]")
+    assert on_database(*words).text == "0 cleared\n"
+    assert on_database(*words, "--matches", 3, "--yes").text == "4 cleared\n"
+    assert on_database("hold", "clear", "--yes").code == 2
+
+
+def test_every_command_is_found_in_its_group(cli: Cli) -> None:
+    """This fails if OPERATION_MODULES lacks a group, or if a usage names an unknown field."""
+    for each in load_operations():
+        if each.command:
+            assert cli(*each.command.split()[:2], "--help").code == 0

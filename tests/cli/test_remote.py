@@ -1,0 +1,126 @@
+"""Commands with `--url`, against a running service."""
+
+import json
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from ran import Cli
+from running import on, started
+
+from fleet import as_owner, enrol, issue
+from postseal.envelope.credential import new_token
+from postseal.postgres.access import Access
+
+
+@pytest.fixture(scope="module")
+def url(shared_access: Access) -> Iterator[str]:
+    """The address of a service."""
+    with started("serve", "--port", "0", "--json", "--no-worker", "--no-sweep", **on(shared_access)) as (_, out, _):
+        yield json.loads(out.next())["url"]
+
+
+@pytest.fixture
+def tenant(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> str:
+    """A new tenant whose operator's credential is in the environment."""
+    name = enrol(shared_access, "d1", tenant=f"tenant-{uuid4()}").tenant
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, name, None, ["apollo"], "operator").reveal())
+    return name
+
+
+@pytest.fixture
+def local(cli: Cli, shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """Runs commands on the service's database."""
+    monkeypatch.setenv("POSTSEAL_ROLES_FILE", str(shared_access.passfile))
+    return lambda *words: cli(*words, "--database-url", shared_access.owner)
+
+
+@pytest.fixture
+def remote(cli: Cli, url: str) -> Cli:
+    """Runs commands on the service, with no database in reach."""
+    return lambda *words: cli(*words, "--url", url, "--database-url", "postgresql://127.0.0.1:1/none")
+
+
+def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str) -> None:
+    """As text and as JSON, for results and for refusals."""
+    assert remote("hold", "place", tenant, "case", "--reason", "claim").code == 0
+    assert remote("device", "retire", tenant, "d1", "--json").document == {"tenant": tenant, "device": "d1"}
+    for line in (
+        "hold list {}",
+        "retention set {} --days 7",
+        "retention set {} --project apollo --default",
+        "project list {}",
+        "device list {}",
+        "credential list {} --device d1",
+        "stream list {} --project apollo",
+        "stream show {} apollo d1",
+        "audit list {} --outcome done --since 2020-01-01 --limit 2",
+    ):
+        words = line.format(tenant).split()
+        assert remote(*words).text == local(*words).text
+        assert remote(*words, "--json").document == local(*words, "--json").document
+    assert remote("device", "retire", tenant, "d1").why == local("device", "retire", tenant, "d1").why
+
+
+def test_a_list_is_read_to_its_end(local: Cli, remote: Cli, tenant: str, shared_access: Access) -> None:
+    """A page has at most 1,000 items."""
+    with as_owner(shared_access) as owner:
+        owner.execute(
+            "INSERT INTO credentials (credential_id, secret_hash, tenant, account, role, projects, expires_at)"
+            " SELECT gen_random_uuid(), sha256(''), %s, 'a', 'sender', '{apollo}', now() FROM generate_series(1, 1000)",
+            [tenant],
+        )
+    for run in (local, remote):
+        items = run("credential", "list", tenant, "--json").document["items"]
+        assert len(items) == len({item["credentialId"] for item in items}) == 1002
+
+
+def test_naming_another_tenant_changes_neither(local: Cli, remote: Cli, tenant: str, shared_access: Access) -> None:
+    """The command must not fall back to the credential's own tenant."""
+    other = enrol(shared_access, "d1", tenant=f"other-{uuid4()}").tenant
+    assert local("hold", "place", other, "theirs", "--reason", "x").code == 0
+    assert "for another tenant" in remote("hold", "place", other, "case", "--reason", "x").why
+    assert "for another tenant" in remote("hold", "list", other).why
+    assert remote("hold", "list", "--json").document == {"items": []}
+    assert [item["hold"] for item in local("hold", "list", other, "--json").document["items"]] == ["theirs"]
+
+
+def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Path, shared_access: Access) -> None:
+    """The file takes precedence over the environment."""
+    file = tmp_path / "credential"
+    for credential, message in (
+        (new_token().reveal(), "rejected the credential"),
+        (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "a sender credential"),
+        ("ps_two\nlines", "credential is required"),
+        ("", "credential is required"),
+    ):
+        file.write_text(credential + "\n")
+        why = remote("device", "list", tenant, "--credential-file", file).why
+        assert message in why
+        assert "ps_" not in why
+
+
+def test_unusable_urls(cli: Cli, tenant: str) -> None:
+    """An empty URL, as from an unset shell variable, does not select the local database."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        for url, message in (
+            (f"http://127.0.0.1:{closed.getsockname()[1]}", "cannot connect to the service at 127.0.0.1:"),
+            ("http://service.invalid", "use https://"),
+            ("https://user:secret@localhost", "is not valid"),
+            ("", "is not valid"),
+        ):
+            assert message in cli("device", "list", tenant, "--url", url).why
+
+
+def test_operations_without_a_route_need_the_database(remote: Cli, tenant: str) -> None:
+    """A credential cannot create tenants or operators."""
+    assert remote("tenant", "create", "new").code == 2
+    assert "access to the database" in remote("credential", "revoke", tenant, "--all", "--yes").why
+    assert (
+        "access to the database"
+        in remote("credential", "create", tenant, "--project", "apollo", "--role", "operator").why
+    )
+    assert "needs a project" in remote("stream", "list", tenant).why
