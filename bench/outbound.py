@@ -23,14 +23,11 @@ from psycopg.conninfo import make_conninfo
 
 from bench.rig import HERE
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
+from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
 from postseal.envelope import ed25519
 from postseal.garbage import collect_rarely
-from postseal.outbound.marks import Marks
-from postseal.outbound.scheduler import LANE
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database, Part
-from postseal.postgres.deliveries import Claimed, Claiming, Wanted, claim_for_certain
-from postseal.postgres.settles import Settle, settle_for_certain
 from postseal.rules.delivery import Attempted, Verdict
 from postseal.senders import Mail, Scheme, Secret, Sender
 from postseal.senders.http import HttpSender
@@ -329,35 +326,32 @@ BUSY = DESTINATIONS[:CLAIMED_A_DESTINATION]
 
 
 class _Claiming:
-    """Claims and settles as the worker's cycles do, with their marks."""
+    """Claims and settles as the worker does."""
 
     def __init__(self, database: Database, streams: Sequence[int]) -> None:
         self._database = database
         self._streams = streams
-        self._marks = Marks(time.monotonic)
 
     async def claim_and_settle(self) -> float:
         """How many milliseconds the claim of 100 took. RuntimeError if it brought less."""
         tenant, share = TENANTS[0], CLAIMED_A_DESTINATION
-        began = {stream: self._marks.of(tenant, stream) for stream in self._streams}
-        wanted = [Wanted(stream, share, share, mark.since, mark.retries_since) for stream, mark in began.items()]
+        wanted = [ClaimLimit(stream, share, share) for stream in self._streams]
 
         async def lease(connection: Connection) -> Claimed:
-            return await claim_for_certain(connection, Claiming(tenant, wanted, Settings().lease_s), LANE)
+            return await claim(connection, tenant, wanted, lane="push", lease_s=Settings().lease_s, commit=True)
 
         before = time.perf_counter()
         claimed = await self._database.exchange(lease, tenant=None)
         took_ms = (time.perf_counter() - before) * 1e3
         if len(claimed.leases) != BATCH:
             raise RuntimeError(f"a claim brought {len(claimed.leases)}")
-        for stream, mark in claimed.marks.items():
-            self._marks.keep(tenant, stream, began=began[stream], reached=mark, found=share)
         settles = [
-            Settle(each.stream, each.sequence, each.attempt, each.token, Verdict.DELIVERED) for each in claimed.leases
+            Settlement(each.stream, each.sequence, each.attempt, each.token, Verdict.DELIVERED)
+            for each in claimed.leases
         ]
 
         async def write(connection: Connection) -> set[tuple[int, int]]:
-            return await settle_for_certain(connection, tenant, settles)
+            return (await settle(connection, tenant, settles, commit=True)).fenced
 
         if fenced := await self._database.exchange(write, tenant=None):
             raise RuntimeError(f"{len(fenced)} of a claim were fenced")

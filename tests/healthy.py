@@ -11,14 +11,12 @@ from outgoing import Destination, new_destination, signing_key, wish
 from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.queue import ClaimLimit, Settlement, claim, renew, settle
 from postseal.envelope.kinds import NO_KINDS
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.dead_letters import redrive_one
-from postseal.postgres.deliveries import Wanted, claim
-from postseal.postgres.fences import renew
 from postseal.postgres.mail import cancel
-from postseal.postgres.settles import Settle, settle
 from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
@@ -103,13 +101,13 @@ async def populate(access: Access, folder: Path) -> Healthy:
 
 async def _order(database: Database, outbox: Outbox, orders: Destination) -> None:
     await _seal(outbox, orders, *([{}] * 5), {"attempt_limit": 1}, {})
-    wanted = [Wanted(orders.stream, 7, 0)]
+    wanted = [ClaimLimit(orders.stream, 7, 0)]
     claimed = await database.transact(
         lambda connection: claim(connection, orders.tenant, wanted, lane="push", lease_s=LEASE_S), tenant=None
     )
     one, two, three, _, five, six, seven = sorted(claimed.leases, key=lambda lease: lease.sequence)
     ends = [
-        Settle(orders.stream, lease.sequence, lease.attempt, lease.token, verdict, code, LEASE_S)
+        Settlement(orders.stream, lease.sequence, lease.attempt, lease.token, verdict, code, LEASE_S)
         for lease, verdict, code in (
             (one, Verdict.DELIVERED, None),
             (two, Verdict.DEAD, Code.REJECTED),
@@ -117,7 +115,8 @@ async def _order(database: Database, outbox: Outbox, orders: Destination) -> Non
             (seven, Verdict.DEAD, Code.REJECTED),
         )
     ]
-    assert await database.transact(lambda connection: settle(connection, orders.tenant, ends), tenant=None) == set()
+    settled = await database.transact(lambda connection: settle(connection, orders.tenant, ends), tenant=None)
+    assert not settled.fenced
     lost = [five, six]
     assert (
         await database.transact(lambda connection: renew(connection, orders.tenant, lost, lease_s=-60.0), tenant=None)

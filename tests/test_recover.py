@@ -14,12 +14,11 @@ from healthy import Healthy, dump, populate
 from outgoing import wish
 from postseal.admin.actor import Actor
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.envelope.kinds import NO_KINDS
 from postseal.inbound.inbox import Inbound
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
-from postseal.postgres.deliveries import Wanted, claim
-from postseal.postgres.settles import Settle, settle
 from postseal.recover import Recovery, recover
 from postseal.rules.delivery import Verdict
 from postseal.service import running_service
@@ -132,14 +131,13 @@ def test_what_was_released_is_sent_again_and_its_last_holder_is_fenced(healthy: 
 
     async def flow() -> tuple[set[tuple[int, int]], list[tuple[int, int]]]:
         async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as database:
-            late = [Settle(orders, 5, attempt, token, Verdict.DELIVERED)]
-            fenced = await database.transact(lambda connection: settle(connection, "acme", late), tenant=None)
-            now = datetime.now(UTC)
-            wanted = [Wanted(orders, 0, 10, retries_since=now - timedelta(minutes=1))]
+            late = [Settlement(orders, 5, attempt, token, Verdict.DELIVERED)]
+            settled = await database.transact(lambda connection: settle(connection, "acme", late), tenant=None)
+            wanted = [ClaimLimit(orders, 0, 10)]
             claimed = await database.transact(
                 lambda connection: claim(connection, "acme", wanted, lane="push", lease_s=60), tenant=None
             )
-            return fenced, sorted((lease.sequence, lease.attempt) for lease in claimed.leases)
+            return settled.fenced, sorted((lease.sequence, lease.attempt) for lease in claimed.leases)
 
     assert asyncio.run(flow()) == ({(orders, 5)}, [(5, 2), (6, 2), (7, 2)])
 

@@ -18,13 +18,12 @@ from fleet import Device, as_owner, enrol
 from healthy import Healthy, dump, populate
 from outgoing import new_destination, signing_key, wish
 from postseal.delivery.enqueue import Outbox
+from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import StartupError
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part, connect
-from postseal.postgres.deliveries import Wanted, claim
 from postseal.postgres.invariants import SET_BOUNDS, Breach, Invariant, open_snapshot
-from postseal.postgres.settles import Settle, settle
 from postseal.rules.delivery import Verdict
 from postseal.service import running_service
 from postseal.settings import Settings
@@ -646,14 +645,14 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
     orders = new_destination(access)
     async with Database(access.of(Part.DELIVERY), prepare=True) as database:
         outbox = Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=2)
-        wanted = [Wanted(orders.stream, 10, 10)]
+        wanted = [ClaimLimit(orders.stream, 10, 10)]
         while not done.is_set():
             await outbox.enqueue("acme", "apollo", [wish() for _ in range(10)], "owner-1")
             claimed = await database.transact(
                 lambda c: claim(c, "acme", wanted, lane="push", lease_s=0.01), tenant=None
             )
             settles = [
-                Settle(lease.stream, lease.sequence, lease.attempt, lease.token, verdict)
+                Settlement(lease.stream, lease.sequence, lease.attempt, lease.token, verdict)
                 for lease, verdict in zip(claimed.leases, [Verdict.DELIVERED, Verdict.RELEASE] * 10, strict=False)
             ]
             if settles:

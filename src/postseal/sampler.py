@@ -16,6 +16,7 @@ import structlog
 from prometheus_client import Counter, ProcessCollector
 from structlog.typing import FilteringBoundLogger
 
+from postseal.delivery.worker import Worker
 from postseal.door import Door
 from postseal.errors import Unavailable
 from postseal.inbound.commit import Committer
@@ -23,7 +24,6 @@ from postseal.inbound.inbox import Inbox
 from postseal.limits import RateLimiter
 from postseal.logs import where
 from postseal.metrics import Became, Limiter, Lost, Memory, Metrics, Pool
-from postseal.outbound.worker import Worker
 from postseal.postgres.access import Access
 from postseal.postgres.backlog import Backlog, OutboundBacklog, read_backlog, read_outbound_backlog
 from postseal.postgres.database import Database
@@ -137,7 +137,7 @@ class Sampler:
         self._bring(metrics.turns_lost[Lost.LIMITED], counts.limited)
         self._bring(metrics.turns_lost[Lost.FAILED], worker.failed_turns)
         self._bring(metrics.turns_lost[Lost.CUT_OFF], worker.timed_out_turns)
-        metrics.deliveries_out.set(worker.out)
+        metrics.deliveries_out.set(worker.in_flight)
 
     def _sample_sweep(self, sweeper: Sweeper) -> None:
         metrics = self.metrics

@@ -13,14 +13,11 @@ from pathlib import Path
 
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.relay import Relay
+from postseal.delivery.schedule import RoundRobin, TenantScheduler
+from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
 from postseal.errors import Unavailable
 from postseal.kinds_folder import kinds_of
 from postseal.limits import Rate
-from postseal.outbound.cycle import CycleReport
-from postseal.outbound.means import Pace
-from postseal.outbound.scheduler import RoundRobin, TenantScheduler
-from postseal.outbound.targets import Targets
-from postseal.outbound.worker import SLOTS_A_CYCLE, Worker
 from postseal.postgres.access import Access
 from postseal.postgres.connections import worker_connections
 from postseal.postgres.database import Database, Part
@@ -49,7 +46,7 @@ class Delivery:
     sealer: Relay
     worker: Worker
 
-    async def once(self) -> CycleReport | None:
+    async def once(self) -> BatchReport | None:
         """Seal what waits, then use one turn and report it; None if nothing is due.
 
         Raises Unavailable, and TimeoutError where the turn was cut off.
@@ -64,7 +61,7 @@ def worker_files(settings: Settings) -> int:
 
 
 def _push_connections(settings: Settings) -> int:
-    return 2 * SLOTS_A_CYCLE * settings.worker_cycles
+    return 2 * PUSHES_PER_CYCLE * settings.worker_cycles
 
 
 @asynccontextmanager
@@ -169,9 +166,9 @@ def deployment_key_file(settings: Settings) -> Path:
     return Path(settings.deployment_key_file) if settings.deployment_key_file else home_of(settings) / "deployment.key"
 
 
-def pace_of(settings: Settings) -> Pace:
+def pace_of(settings: Settings) -> WorkerConfig:
     """How the settings want the worker to go about it."""
-    return Pace(
+    return WorkerConfig(
         cycles=settings.worker_cycles,
         lease_s=settings.lease_s,
         destination_concurrency=settings.destination_concurrency,

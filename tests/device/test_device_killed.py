@@ -10,7 +10,6 @@ from plane import Plane, beat
 
 from fleet import as_owner
 from postseal.device import Device
-from postseal.outbound import marks
 
 
 def key(number: int) -> str:
@@ -43,9 +42,8 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
     assert plane.cursor("sensor") == (len(retained), len(retained))
 
 
-def test_killed_while_it_receives(plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_while_it_receives(plane: Plane, home: Path, device: Device) -> None:
     """Each event is handled, and twice only where the process died between its handler and the next commit."""
-    monkeypatch.setattr(marks, "FROM_THE_START_EVERY_S", 0.0)
     handled: Counter[int] = Counter()
     with lives() as program, as_owner(plane.access) as owner:
         for steps in count(1):

@@ -25,17 +25,10 @@ from postseal.device import (
 )
 from postseal.device.calls import Answer, Calls
 from postseal.envelope import ed25519
-from postseal.outbound import marks
 from postseal.settings import Settings
 from postseal.signing.pem_folder import write_key
 
 SETTLE = "/v1/deliveries/settle"
-
-
-@pytest.fixture(autouse=True)
-def all_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each claim of the service looks from the start, and so sees what a test made due."""
-    monkeypatch.setattr(marks, "FROM_THE_START_EVERY_S", 0.0)
 
 
 def make_due(plane: Plane) -> None:

@@ -11,11 +11,10 @@ import psycopg
 
 from fleet import as_owner
 from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
+from postseal.delivery.queue import Claimed, ClaimLimit, Lane, Lease, Settlement, claim, settle
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
-from postseal.postgres.deliveries import Claimed, Lease, Wanted, WorkLane, claim
-from postseal.postgres.settles import Settle, settle
 from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict
 
@@ -73,11 +72,9 @@ class Place:
 
         return transact(self.access, work)
 
-    def claim(
-        self, *, fresh: int = 100, retries: int = 100, lane: WorkLane = "push", lease_s: float = 60, **since: Any
-    ) -> Claimed:
+    def claim(self, *, fresh: int = 100, retries: int = 100, lane: Lane = "push", lease_s: float = 60) -> Claimed:
         """Claim from this destination alone."""
-        wanted = Wanted(self.stream, fresh, retries, **since)
+        wanted = ClaimLimit(self.stream, fresh, retries)
 
         async def work(connection: Connection) -> Claimed:
             return await claim(connection, self.tenant, [wanted], lane=lane, lease_s=lease_s)
@@ -89,11 +86,11 @@ class Place:
         [lease] = self.claim(**options).leases
         return lease
 
-    def settle(self, *settles: Settle) -> set[tuple[int, int]]:
+    def settle(self, *settles: Settlement) -> set[tuple[int, int]]:
         """Settle, and return the fenced ones."""
 
         async def work(connection: Connection) -> set[tuple[int, int]]:
-            return await settle(connection, self.tenant, settles)
+            return (await settle(connection, self.tenant, settles)).fenced
 
         return transact(self.access, work)
 
@@ -213,12 +210,12 @@ def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
     return DeliveryRow(**members | changes)
 
 
-def settled(lease: Lease, verdict: Verdict, code: Code | None = None, **more: Any) -> Settle:
+def settled(lease: Lease, verdict: Verdict, code: Code | None = None, **more: Any) -> Settlement:
     """What becomes of a lease."""
-    return Settle(lease.stream, lease.sequence, lease.attempt, lease.token, verdict, code, **more)
+    return Settlement(lease.stream, lease.sequence, lease.attempt, lease.token, verdict, code, **more)
 
 
-def delivered(leases: Sequence[Lease]) -> list[Settle]:
+def delivered(leases: Sequence[Lease]) -> list[Settlement]:
     """All of them were."""
     return [settled(lease, Verdict.DELIVERED) for lease in leases]
 

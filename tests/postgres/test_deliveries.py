@@ -20,11 +20,11 @@ from orders import (
 
 from fleet import as_owner
 from postseal.delivery.enqueue import insert_deliveries, lock_destinations
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.envelope import dsse
 from postseal.errors import Unavailable
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
-from postseal.postgres.deliveries import Claimed, Claiming, Lease, Wanted, claim, claim_for_certain
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 
@@ -39,7 +39,7 @@ def access(shared_access: Access) -> Access:
 LATE = timedelta(seconds=2)
 
 
-def claim_from(access: Access, *wanted: Wanted, tenant: str = "acme") -> Claimed:
+def claim_from(access: Access, *wanted: ClaimLimit, tenant: str = "acme") -> Claimed:
     """Claim from several streams at once."""
 
     async def work(connection: Connection) -> Claimed:
@@ -103,7 +103,7 @@ def test_at_most_a_hundred_are_claimed_in_all(access: Access):
     first, second = place(access, "first"), place(access, "second")
     first.seal(70)
     second.seal(70)
-    claimed = claim_from(access, Wanted(first.stream, 100, 100), Wanted(second.stream, 100, 100))
+    claimed = claim_from(access, ClaimLimit(first.stream, 100, 100), ClaimLimit(second.stream, 100, 100))
     assert len(claimed.leases) == 100
     assert sorted(lease.sequence for lease in claimed.leases if lease.stream == first.stream) == list(range(1, 71))
     assert sorted(lease.sequence for lease in claimed.leases if lease.stream == second.stream) == list(range(1, 31))
@@ -136,7 +136,7 @@ def test_a_tenant_gets_nothing_of_another(access: Access):
     """Whatever stream it names."""
     orders = place(access)
     orders.seal()
-    assert claim_from(access, Wanted(orders.stream, 10, 10), tenant="other").leases == []
+    assert claim_from(access, ClaimLimit(orders.stream, 10, 10), tenant="other").leases == []
 
 
 def test_lanes_are_apart(access: Access):
@@ -246,9 +246,9 @@ def test_two_at_once_get_different_deliveries(access: Access):
 
     async def outer(connection: Connection) -> list[Lease]:
         async def inner(connection: Connection) -> Claimed:
-            return await claim(connection, "acme", [Wanted(orders.stream, 10, 10)], lane="push", lease_s=60)
+            return await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
 
-        first = await claim(connection, "acme", [Wanted(orders.stream, 2, 2)], lane="push", lease_s=60)
+        first = await claim(connection, "acme", [ClaimLimit(orders.stream, 2, 2)], lane="push", lease_s=60)
         second = await transact_in_loop(access, inner)
         return first.leases + second.leases
 
@@ -264,7 +264,7 @@ def test_what_is_being_settled_is_passed_over(access: Access):
         await connection.execute("SELECT FROM queue WHERE sequence = 1 FOR UPDATE")
 
         async def inner(connection: Connection) -> Claimed:
-            return await claim(connection, "acme", [Wanted(orders.stream, 10, 10)], lane="push", lease_s=60)
+            return await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
 
         return await transact_in_loop(access, inner)
 
@@ -280,7 +280,7 @@ def test_a_claim_that_rolls_back_leaves_everything(access: Access):
         pass
 
     async def work(connection: Connection) -> None:
-        await claim(connection, "acme", [Wanted(orders.stream, 10, 10)], lane="push", lease_s=60)
+        await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
         raise Gone
 
     with pytest.raises(Gone):
@@ -288,54 +288,14 @@ def test_a_claim_that_rolls_back_leaves_everything(access: Access):
     assert orders.lease().attempt == 1
 
 
-def test_claims_go_on_from_a_mark(access: Access):
-    """It never lies behind what may still come, and never before what was claimed already."""
-    orders = place(access)
-    orders.seal(2)
-    orders.as_owner("UPDATE queue SET due_at = clock_timestamp() - make_interval(mins => 10 - sequence::integer)")
-    begin = moment(access)
-    mark = orders.claim(fresh=1).marks[orders.stream]
-    assert mark.since is not None
-    assert mark.retries_since is not None
-    assert timedelta(minutes=9) <= begin - mark.since < timedelta(minutes=9) + LATE
-    assert begin - timedelta(seconds=10) - LATE < mark.retries_since < moment(access) - timedelta(seconds=9)
-    claimed = orders.claim(since=mark.since, retries_since=mark.retries_since)
-    assert sequences(claimed) == [2]
-    further = claimed.marks[orders.stream]
-    assert further.since is not None
-    assert further.since > mark.since
-    assert orders.claim(since=further.since, retries_since=further.retries_since).leases == []
-    orders.seal()
-    assert sequences(orders.claim(since=further.since, retries_since=further.retries_since)) == [3]
-
-
-def test_a_mark_stands_where_the_claim_was_full(access: Access):
-    """What it did not come to is still looked for."""
-    first, second = place(access, "first"), place(access, "second")
-    first.seal(100)
-    second.seal(1)
-    claimed = claim_from(access, Wanted(first.stream, 100, 1), Wanted(second.stream, 1, 1))
-    assert claimed.marks[second.stream].since is None
-    assert claimed.marks[second.stream].retries_since is None
-    assert claimed.marks[first.stream].retries_since is None
-
-
-def test_ended_leases_are_found_from_the_beginning(access: Access):
-    """With a mark they are not looked for, so that their dead entries cost nothing."""
-    orders = place(access)
-    orders.seal()
-    mark = orders.claim().marks[orders.stream]
-    orders.end_leases()
-    assert orders.claim(retries_since=mark.retries_since).leases == []
-    assert sequences(orders.claim()) == [1]
-
-
 def exchange(access: Access, orders: Place) -> Claimed:
     """Claim by one exchange through a pool."""
 
     async def main() -> Claimed:
         async def work(connection: Connection) -> Claimed:
-            return await claim_for_certain(connection, Claiming("acme", [Wanted(orders.stream, 10, 10)], 60), "push")
+            return await claim(
+                connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60, commit=True
+            )
 
         async with Database(access.of(Part.DELIVERY), prepare=True, size=1) as database:
             return await database.exchange(work, tenant=None)

@@ -3,11 +3,11 @@
 import pytest
 from orders import empty, place, settled, transact
 
+from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
 from postseal.postgres.access import Access
 from postseal.postgres.backlog import read_outbound_backlog
 from postseal.postgres.destinations import Mode
 from postseal.postgres.transaction import Connection
-from postseal.postgres.turns import END, LAST_STREAM, START, Due, Position, due_turns, pending_turns
 from postseal.rules.delivery import Code, Verdict
 
 
@@ -52,29 +52,18 @@ def test_what_a_disabled_or_paused_destination_keeps_back_is_not_overdue(access:
     assert 60 <= backlog.overdue_s < 3000
 
 
-def walked(
-    access: Access, after: Position = START, through: Position = END, limit: int = 100, *, lane: Mode = "push"
-) -> list[Due]:
+def walked(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
     """The streams that have mail in the lane, with what of it is due."""
 
     async def work(connection: Connection) -> list[Due]:
-        return await due_turns(connection, lane=lane, after=after, through=through, limit=limit)
+        return await find_due(connection, after=after, through=through, limit=limit)
 
     return transact(access, work)
 
 
-def due(access: Access, *, lane: Mode = "push") -> list[Due]:
+def due(access: Access) -> list[Due]:
     """What is due."""
-    return [each for each in walked(access, lane=lane) if each.fresh_due or each.retries_due]
-
-
-def pending(access: Access, after: Position = START, through: Position = END, *, lane: Mode = "push") -> list[int]:
-    """The streams that have mail pending."""
-
-    async def work(connection: Connection) -> list[Due]:
-        return await pending_turns(connection, lane=lane, after=after, through=through, limit=100)
-
-    return [each.stream for each in transact(access, work) if each.fresh_due or each.retries_due]
+    return [each for each in walked(access) if each.fresh_due or each.retries_due]
 
 
 def test_streams_with_something_due_are_found(access: Access):
@@ -99,7 +88,6 @@ def test_streams_with_something_due_are_found(access: Access):
         Due("acme", places["ended"].stream, fresh_due=False, retries_due=True),
         Due("acme", places["both"].stream, fresh_due=True, retries_due=True),
     ]
-    assert due(access, lane="pull") == [Due("acme", device.stream, fresh_due=True, retries_due=False)]
 
 
 def test_streams_are_found_in_pages(access: Access):
@@ -124,22 +112,6 @@ def test_streams_are_found_within_bounds(access: Access):
     mine = sorted(each.stream for each in places if each.tenant == "tenant-0")
     bounds = ("tenant-0", mine[0]), ("tenant-0", LAST_STREAM)
     assert [each.stream for each in walked(access, *bounds)] == mine[1:]
-    assert pending(access, *bounds) == mine[1:]
     for each in places[:4]:
         each.disable()
     assert [(each.fresh_due, each.retries_due) for each in walked(access, limit=1)] == [(False, False)]
-
-
-def test_what_is_pending_is_told_without_the_queue(access: Access):
-    """Waiting for a retry or out, until it is settled; not of a disabled destination, and not of another lane."""
-    names = ["fresh", "later", "out", "delivered", "disabled", "empty"]
-    places = {name: place(access, name) for name in names}
-    device = place(access, "device-01", mode="pull")
-    for each in [*(places[name] for name in names[:-1]), device]:
-        each.seal()
-    places["later"].settle(settled(places["later"].lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
-    places["out"].lease()
-    places["delivered"].settle(settled(places["delivered"].lease(), Verdict.DELIVERED))
-    places["disabled"].disable()
-    assert pending(access) == [places[name].stream for name in ("fresh", "later", "out")]
-    assert pending(access, lane="pull") == [device.stream]

@@ -9,14 +9,19 @@ import pytest
 from orders import Place, empty, place, require_whole, seal, settled
 
 from postseal.delivery.enqueue import lock_destinations
+from postseal.delivery.queue import (
+    ClaimLimit,
+    Lease,
+    Settlement,
+    claim,
+    renew,
+    settle,
+)
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
 from postseal.postgres.dead_letters import DeadFilter, redrive_some
-from postseal.postgres.deliveries import Claiming, Lease, Wanted, claim, claim_for_certain
-from postseal.postgres.fences import renew
 from postseal.postgres.mail import cancel
-from postseal.postgres.settles import Settle, settle, settle_for_certain
 from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict
 
@@ -59,7 +64,7 @@ class Crowd:
 
     async def claim(self, connection: Connection) -> None:
         """From all destinations, in any order: in a transaction that stays open for a while, or in one exchange."""
-        wanted = [Wanted(each.stream, 5, 5) for each in self.chance.sample(self.places, len(self.places))]
+        wanted = [ClaimLimit(each.stream, 5, 5) for each in self.chance.sample(self.places, len(self.places))]
 
         async def slowly(connection: Connection) -> list[Lease]:
             claimed = await claim(connection, "acme", wanted, lane="push", lease_s=self.chance.choice((0, 60)))
@@ -69,14 +74,14 @@ class Crowd:
         if self.chance.random() < 0.5:
             self.leases += await in_transaction(connection, slowly)
         else:
-            claimed = await claim_for_certain(connection, Claiming("acme", wanted, 60), "push")
+            claimed = await claim(connection, "acme", wanted, lane="push", lease_s=60, commit=True)
             self.leases += claimed.leases
 
     def some(self) -> list[Lease]:
         """Some leases, perhaps the same that somebody else has in hand, in any order."""
         return self.chance.sample(self.leases, min(len(self.leases), self.chance.randint(1, 30)))
 
-    def decided(self, lease: Lease) -> Settle:
+    def decided(self, lease: Lease) -> Settlement:
         """Any verdict; now and then the destination is gone."""
         verdict = self.chance.choice(list(Verdict))
         code = Code.STATUS_5XX if verdict in (Verdict.RETRY, Verdict.DEAD) else None
@@ -85,7 +90,7 @@ class Crowd:
     async def settle(self, connection: Connection) -> None:
         """Whatever is at hand."""
         if settles := [self.decided(lease) for lease in self.some()]:
-            await settle_for_certain(connection, "acme", settles)
+            await settle(connection, "acme", settles, commit=True)
 
     async def settle_all_alike(self, connection: Connection) -> None:
         """The short way, in a transaction that does more afterwards."""

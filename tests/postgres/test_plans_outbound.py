@@ -14,20 +14,18 @@ from test_plans import Plan, collect
 
 from fleet import as_owner
 from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
+from postseal.delivery.queue import CLAIM, LOCK_GONE, READ_FENCES, RENEW, SETTLE, SETTLE_GONE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
+from postseal.delivery.schedule import FIND_DUE
 from postseal.postgres.access import Access
 from postseal.postgres.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
-from postseal.postgres.deliveries import CLAIM
 from postseal.postgres.delivery_pages import PAGE as FOUND
 from postseal.postgres.delivery_pages import PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE
-from postseal.postgres.fences import READ_FENCES, RENEW
 from postseal.postgres.mail import CANCEL, SHOW
 from postseal.postgres.payloads import DATE_ENDED, DELETE_EXPIRED, LOCK_TENANTS
 from postseal.postgres.pending import CANCEL as CANCEL_ALL
 from postseal.postgres.pending import SEND_NOW
-from postseal.postgres.settles import LOCK_GONE, SETTLE, SETTLE_GONE
-from postseal.postgres.transaction import SET_BOUNDS, SET_BOUNDS_AND_PLANS
-from postseal.postgres.turns import DUE_TURNS, PENDING_TURNS, SET_WALK
+from postseal.postgres.transaction import SET_BOUNDS_AND_PLANS
 
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, {tenants}) AS n;
@@ -128,8 +126,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("settle gone", SETTLE_GONE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
-    ("due", DUE_TURNS["push"], [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("push")] * 3),
-    ("due pull", DUE_TURNS["pull"], [("queue_pull", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("pull")] * 3),
+    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("push")] * 3),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
@@ -231,14 +228,6 @@ def test_tenants_with_intents_are_found_by_index(database: Access):
     assert in_order(probes) == in_order([("intents_fresh", due), ("intents_again", due)])
 
 
-def test_pending_mail_is_found_by_a_walk(database: Access):
-    """From one place on, and no further than was asked for: nothing is sorted."""
-    plan = planned(database, PENDING_TURNS, f"{SET_BOUNDS}, {SET_WALK}")
-    probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in plan.nodes if "Index Name" in node]
-    assert probes == [DESTINATION, HEALTH]
-    assert not {kind for kind in plan.types if "Sort" in kind}
-
-
 def test_locks_are_taken_in_order(database: Access):
     """Each lock of several rows follows a sort by stream and sequence, or by stream."""
     for statement, order in (
@@ -292,11 +281,8 @@ def test_a_claim_reads_what_it_claims(access: Access):
         "tenant": "'{acme,acme}'",
         "stream": f"'{{{orders.stream},{orders.stream}}}'",
         "stage": "'{fresh,retry}'",
-        "most": "'{100,100}'",
-        "since": "'{NULL,NULL}'",
-        "leased": "'{f,t}'",
-        "most_in_all": "100",
-        "ending": "true",
+        "max_rows": "'{100,100}'",
+        "total": "100",
         "lease": "interval '1 minute'",
         "token": "gen_random_uuid()",
     }

@@ -10,11 +10,18 @@ from orders import Place, delivered, empty, moment, place, require_whole, settle
 from psycopg import errors
 
 from fleet import as_owner
+from postseal.delivery.queue import (
+    ClaimLimit,
+    Fence,
+    Lease,
+    Settlement,
+    claim,
+    read_fences,
+    renew,
+    settle,
+)
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
-from postseal.postgres.deliveries import Lease, Wanted, claim
-from postseal.postgres.fences import Fence, read_fences, renew
-from postseal.postgres.settles import Settle, settle, settle_for_certain
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 from until import until_async, waits_for_lock
@@ -312,10 +319,10 @@ def test_a_lease_that_is_lost_in_the_same_moment_disables_nothing(access: Access
     orders.end_leases()
 
     async def settle_gone() -> set[tuple[int, int]]:
-        return await transact_in_loop(access, lambda connection: settle(connection, "acme", [said]))
+        return (await transact_in_loop(access, lambda connection: settle(connection, "acme", [said]))).fenced
 
     async def claim_meanwhile(connection: Connection) -> asyncio.Task[set[tuple[int, int]]]:
-        claimed = await claim(connection, "acme", [Wanted(orders.stream, 0, 1)], lane="push", lease_s=60)
+        claimed = await claim(connection, "acme", [ClaimLimit(orders.stream, 0, 1)], lane="push", lease_s=60)
         assert [lease.attempt for lease in claimed.leases] == [2]
         settling = asyncio.create_task(settle_gone())
         await until_async(lambda: waits_for_lock(access))
@@ -355,12 +362,12 @@ def test_one_exchange_settles_and_commits(access: Access):
     require_whole(access)
 
 
-def settled_for_certain(orders: Place, *settles: Settle) -> set[tuple[int, int]]:
+def settled_for_certain(orders: Place, *settles: Settlement) -> set[tuple[int, int]]:
     """Settle as a worker does; returns the fenced ones."""
 
     async def main() -> set[tuple[int, int]]:
         async def work(connection: Connection) -> set[tuple[int, int]]:
-            return (await settle_for_certain(connection, orders.tenant, settles)).fenced
+            return (await settle(connection, orders.tenant, settles, commit=True)).fenced
 
         async with Database(orders.access.of(Part.DELIVERY), prepare=True, size=1) as database:
             return await database.exchange(work, tenant=None)
@@ -406,4 +413,4 @@ def test_the_schema_refuses_half_a_lease(access: Access):
 
 def test_a_settle_shows_no_token(access: Access):
     """It may get into a log."""
-    assert "token" not in repr(Settle(1, 2, 3, uuid4(), Verdict.DELIVERED))
+    assert "token" not in repr(Settlement(1, 2, 3, uuid4(), Verdict.DELIVERED))

@@ -20,11 +20,11 @@ from wire import Answer, request
 from fleet import Device, as_owner, enrol
 from outgoing import Destination, register
 from postseal import door
+from postseal.delivery.queue import Lease
 from postseal.envelope import dsse, ed25519, v1
 from postseal.outbound import pulling
 from postseal.outbound.pulling import Pulling
 from postseal.postgres.access import Access
-from postseal.postgres.deliveries import Lease
 from until import until
 
 CLAIM, SETTLE = "/v1/deliveries/claim", "/v1/deliveries/settle"

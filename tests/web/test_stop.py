@@ -8,8 +8,8 @@ from served import running_site
 from wire import get, post
 
 from fleet import as_owner, enrol, stored
+from postseal.delivery import worker
 from postseal.open_files import allow_open_files
-from postseal.outbound import out
 from postseal.postgres.access import Access
 from postseal.settings import Settings
 from postseal.web import server
@@ -22,7 +22,7 @@ HOLD_S = 0.3
 def test_a_process_ends_before_docker_kills_it() -> None:
     """After 10 s, with whatever it has in flight: requests and pushes have their graces beside each other."""
     assert server.GRACE_S + server.CANCEL_S < 10
-    assert Settings().stop_grace_s + out.CUT_S + out.HAND_BACK_S < 10
+    assert Settings().stop_grace_s + worker.CANCEL_TIMEOUT_S + worker.FINAL_SETTLE_TIMEOUT_S < 10
 
 
 def test_idle_connections_are_closed_and_a_retry_heals(access: Access) -> None:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 from mailing import StillClock, delivering
 
-from postseal.outbound import out
+from postseal.delivery import worker
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from until import PATIENCE_S
@@ -20,7 +20,7 @@ def anyio_backend() -> str:
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give a cycle that is cut off all the time that it needs to hand back its deliveries."""
-    monkeypatch.setattr(out, "HAND_BACK_S", PATIENCE_S)
+    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", PATIENCE_S)
 
 
 @pytest.fixture

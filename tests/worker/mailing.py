@@ -9,10 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fleet import as_owner
-from postseal.outbound.means import Pace
-from postseal.outbound.scheduler import RoundRobin, TenantScheduler
-from postseal.outbound.targets import Targets
-from postseal.outbound.worker import Worker
+from postseal.delivery.schedule import RoundRobin, TenantScheduler
+from postseal.delivery.worker import Targets, Worker, WorkerConfig
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.rules.delivery import Attempted
@@ -216,7 +214,7 @@ def make_worker(
     targets: Targets | None = None,
     seed: float = 7,
     clock: Clock | None = None,
-    **pace: Any,
+    **config: Any,
 ) -> Worker:
     """A worker, not entered, with short waits."""
     clock = clock or Clock()
@@ -225,7 +223,7 @@ def make_worker(
         scheduler or RoundRobin(database, clock),
         sender,
         targets or Targets(database, KEY, clock),
-        Pace(**({"poll_s": NO_WAIT_S, "stop_grace_s": 1.0} | pace)),
+        WorkerConfig(**({"poll_s": NO_WAIT_S, "stop_grace_s": 1.0} | config)),
         clock=clock,
         chance=random.Random(seed).random,
     )
@@ -233,5 +231,5 @@ def make_worker(
 
 def cut_off(worker: Worker) -> None:
     """Let the time be over that the worker's turns may take."""
-    for cycle in worker._used:
-        cycle._bound.reschedule(asyncio.get_running_loop().time())
+    for batch in worker._batches:
+        batch.timeout.reschedule(asyncio.get_running_loop().time())

@@ -9,7 +9,7 @@ import pytest
 from mailing import FakeSender, at_once, fill, make_all_due, make_box, make_worker, stages
 
 from fleet import as_owner
-from postseal.outbound import scheduler
+from postseal.delivery import schedule
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.rules.delivery import Attempted, Code
@@ -23,7 +23,7 @@ MANY = 1_000
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker looks whenever it likes."""
-    monkeypatch.setattr(scheduler, "LOOK_GAP_S", 0.0)
+    monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
 class Cancelled:
@@ -77,7 +77,7 @@ async def a_turn(access: Access, database: Database, at: int, again: int = MANY)
     one = make_worker(database, sender)
     turn = Cancelled(one.run_once(), at, again)
     await driven(turn)
-    assert one.out == 0
+    assert one.in_flight == 0
     assert sender.now.total() == 0
     begun = bool(sender.begun)
     left = stages(access, box)

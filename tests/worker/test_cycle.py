@@ -24,12 +24,10 @@ from mailing import (
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.delivery import schedule, worker
+from postseal.delivery.worker import Counts, Target, Targets
 from postseal.errors import Unavailable
 from postseal.limits import Rate
-from postseal.outbound import out, scheduler
-from postseal.outbound.marks import FROM_THE_START_EVERY_S
-from postseal.outbound.means import Counts
-from postseal.outbound.targets import Target, Targets
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database, Part
 from postseal.postgres.destinations import resume
@@ -47,7 +45,7 @@ T = TypeVar("T")
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is known is settled soon."""
-    monkeypatch.setattr(out, "SETTLE_EVERY_S", 0.02)
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.02)
 
 
 def row_of(access: Access, sequence: int) -> dict[str, Any]:
@@ -72,7 +70,7 @@ async def test_nothing_is_begun_once_the_worker_stops(access: Access, database: 
     report = await one.run_once()
     assert report is not None
     assert report.counts == Counts()
-    assert one._means.limiter.granted.requests == 0
+    assert one._limiter.granted.requests == 0
     assert row_of(access, 1)["attempt"] == 0
 
 
@@ -89,9 +87,9 @@ async def test_a_limited_tenant_claims_nothing_and_the_next_has_its_turn(access:
         ("globex", 5, 0),
         ("acme", 0, 1),
     ]
-    assert one._means.limiter.refused.requests == 1
+    assert one._limiter.refused.requests == 1
     assert await one.run_once() is None
-    assert one._means.limiter.refused.requests == 1
+    assert one._limiter.refused.requests == 1
     assert stages(access, acme, globex) == {"delivered": 21, "fresh": 24}
 
 
@@ -101,7 +99,7 @@ async def test_a_permit_is_for_a_claim_of_whatever_size(access: Access, database
     one = make_worker(database, at_once(), destination_concurrency=1000)
     reports = [await one.run_once() for _ in range(3)]
     assert [report.counts.claimed for report in reports if report] == [100, 100, 50]
-    assert one._means.limiter.granted.permits == 3
+    assert one._limiter.granted.permits == 3
 
 
 async def test_a_destination_has_no_more_on_their_way_than_its_cap(access: Access, database: Database):
@@ -363,30 +361,12 @@ async def test_a_claim_whose_answer_was_lost_sends_nothing(access: Access, fault
     one = make_worker(faulty, sender)
     with pytest.raises(Unavailable):
         await one.run_once()
-    assert (sender.begun, one.out) == ([], 0)
+    assert (sender.begun, one.in_flight) == ([], 0)
     make_all_due(access)
     report = await make_worker(faulty, sender).run_once()
     assert report is not None
     assert report.counts.delivered == 5
     assert {mail.attempt for mail in sender.begun} == {2}
-
-
-async def test_what_a_lost_claim_has_is_due_when_its_lease_ends(access: Access, faulty: Faulty):
-    """Also for the worker that made the claim: a connection that broke is no reason to look less often for leases."""
-    box, clock = make_box(access), Clock()
-    fill(access, box, 1, stage="retry")
-    one = make_worker(faulty, at_once(), clock=clock)
-    await one.run_once()
-    clock.ahead_s += FROM_THE_START_EVERY_S
-    fill(access, box, 5, stage="retry")
-    faulty.forgets = {faulty.exchanges + CLAIM}
-    with pytest.raises(Unavailable):
-        await one.run_once()
-    assert stages(access, box) == {"delivered": 1, "leased": 5}
-    make_all_due(access)
-    clock.ahead_s += scheduler.LOOK_GAP_S
-    await one.run_once()
-    assert stages(access, box) == {"delivered": 6}
 
 
 async def test_what_cannot_be_addressed_is_released(access: Access, faulty: Faulty):
@@ -400,7 +380,7 @@ async def test_what_cannot_be_addressed_is_released(access: Access, faulty: Faul
         await one.run_once()
     assert one.totals == Counts(claimed=3, released=3)
     assert row_of(access, 1) == {"stage": "fresh", "attempt": 1, "attempt_limit": 9, "code": None, "waits": False}
-    assert (sender.begun, one.out) == ([], 0)
+    assert (sender.begun, one.in_flight) == ([], 0)
     report = await make_worker(faulty, sender).run_once()
     assert report is not None
     assert report.counts.delivered == 3
@@ -412,16 +392,16 @@ async def test_what_was_claimed_when_the_worker_stops_is_released(access: Access
     fill(access, box, 3)
 
     class Stopping(Targets):
-        async def of(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+        async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
             one.stop()
-            return await super().of(tenant, streams)
+            return await super().get(tenant, streams)
 
     sender = at_once()
     one = make_worker(database, sender, targets=Stopping(database, KEY, asyncio.get_running_loop().time))
     report = await one.run_once()
     assert report is not None
     assert report.counts == Counts(claimed=3, released=3)
-    assert (sender.begun, one.out) == ([], 0)
+    assert (sender.begun, one.in_flight) == ([], 0)
     assert stages(access, box) == {"fresh": 3}
 
 
@@ -432,9 +412,9 @@ async def test_nothing_is_begun_whose_lease_may_be_over(access: Access, database
     clock = Clock()
 
     class Frozen(Targets):
-        async def of(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+        async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
             clock.ahead_s += 30
-            return await super().of(tenant, streams)
+            return await super().get(tenant, streams)
 
     sender = at_once()
     report = await make_worker(
@@ -448,8 +428,8 @@ async def test_what_only_expired_does_not_hide_what_is_due(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """A claim that ended a hundred expired ones asks again, without another look."""
-    monkeypatch.setattr(scheduler, "LOOK_GAP_S", 60.0)
-    monkeypatch.setattr(scheduler, "LOOK_EVERY_S", 60.0)
+    monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 60.0)
+    monkeypatch.setattr(schedule, "SCAN_EVERY_S", 60.0)
     box = make_box(access)
     fill(access, box, 150)
     with as_owner(access) as owner:
@@ -465,10 +445,10 @@ async def test_mail_of_a_destination_that_was_just_disabled_is_released(access: 
     fill(access, box, 3)
 
     class Late(Targets):
-        async def of(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+        async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
             with as_owner(access) as owner:
                 owner.execute("UPDATE destinations SET disabled_at = clock_timestamp(), disabled_reason = 'operator'")
-            return await super().of(tenant, streams)
+            return await super().get(tenant, streams)
 
     sender = at_once()
     one = make_worker(database, sender, targets=Late(database, KEY, asyncio.get_running_loop().time))
@@ -644,7 +624,7 @@ async def test_a_turn_that_takes_too_long_is_cut_off_and_handed_back(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """What was on its way counts as an attempt and is due again; what is known is settled; nothing stays leased."""
-    monkeypatch.setattr(out, "SETTLE_EVERY_S", 60.0)  # No settlement is under way when the turn is cut off.
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 60.0)  # No settlement is under way when the turn is cut off.
     slow, quick = make_box(access, "slow"), make_box(access, "quick")
     fill(access, slow, 3)
     fill(access, quick, 3)
@@ -664,7 +644,7 @@ async def test_a_turn_that_takes_too_long_is_cut_off_and_handed_back(
     assert one.totals == Counts(claimed=6, delivered=3, retried=3)
     assert len(sender.cut) == 3
     assert stages(access, slow, quick) == {"delivered": 3, "retry": 3}
-    assert one.out == 0
+    assert one.in_flight == 0
 
 
 async def test_a_turn_has_no_more_time_than_it_may_take(access: Access, database: Database):
@@ -673,14 +653,14 @@ async def test_a_turn_has_no_more_time_than_it_may_take(access: Access, database
     one = make_worker(database, while_closed(asyncio.Event()), cycle_timeout_s=0.001)
     with pytest.raises(TimeoutError):
         await one.run_once()
-    assert one.out == 0
+    assert one.in_flight == 0
 
 
 async def test_a_sender_that_does_not_hear_is_left_behind(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """A turn ends in bounded time whatever a sender does; its lease brings the delivery back."""
-    monkeypatch.setattr(out, "CUT_S", 0.05)
+    monkeypatch.setattr(worker, "CANCEL_TIMEOUT_S", 0.05)
     box = make_box(access)
     fill(access, box, 1)
     gate, begun = asyncio.Event(), asyncio.Event()
@@ -702,16 +682,16 @@ async def test_a_sender_that_does_not_hear_is_left_behind(
         await turn
     assert one.totals == Counts(claimed=1, left=1)
     assert stages(access, box) == {"leased": 1}
-    assert one.out == 1
+    assert one.in_flight == 1
     gate.set()
-    await until_async(lambda: one.out == 0)
+    await until_async(lambda: one.in_flight == 0)
 
 
 async def test_what_is_cut_off_while_the_database_is_away_ends_in_bounded_time(
     access: Access, faulty: Faulty, monkeypatch: pytest.MonkeyPatch
 ):
     """It is left to its leases."""
-    monkeypatch.setattr(out, "HAND_BACK_S", 0.1)
+    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 0.1)
     box = make_box(access)
     fill(access, box, 4)
     sender = while_closed(asyncio.Event())
@@ -724,7 +704,7 @@ async def test_what_is_cut_off_while_the_database_is_away_ends_in_bounded_time(
         await turn
     assert one.totals == Counts(claimed=4, left=4)
     assert stages(access, box) == {"leased": 4}
-    assert one.out == 0
+    assert one.in_flight == 0
 
 
 @pytest.mark.parametrize(("code", "limit"), [(Code.GONE, 3), (Code.RATE_LIMITED, 1)])

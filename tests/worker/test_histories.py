@@ -19,11 +19,9 @@ import pytest
 from mailing import Box, FakeSender, at_once, delivering, fill, make_all_due, make_box, make_worker
 
 from fleet import as_owner
+from postseal.delivery import schedule, worker
+from postseal.delivery.worker import BatchReport, Counts, Worker
 from postseal.errors import Unavailable
-from postseal.outbound import out, scheduler
-from postseal.outbound.cycle import CycleReport
-from postseal.outbound.means import Counts
-from postseal.outbound.worker import Worker
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database
 from postseal.rules.delivery import Attempted, Code
@@ -90,7 +88,7 @@ class Player:
 
     worker: Worker
     database: Frail
-    turn: asyncio.Task[CycleReport | None]
+    turn: asyncio.Task[BatchReport | None]
     sender: FakeSender
     out: list[tuple[Mail, asyncio.Future[Attempted]]] = field(default_factory=list)
 
@@ -359,9 +357,9 @@ async def campaign(access: Access, seed: int, histories: int) -> None:
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is known is settled at once, and a worker looks whenever it likes. Some settlements never get an answer."""
-    monkeypatch.setattr(out, "HAND_BACK_S", 1.0)
-    monkeypatch.setattr(out, "SETTLE_EVERY_S", 0.005)
-    monkeypatch.setattr(scheduler, "LOOK_GAP_S", 0.0)
+    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.005)
+    monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
 async def test_workers_do_what_the_model_says(access: Access, seed: int):

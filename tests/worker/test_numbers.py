@@ -11,7 +11,7 @@ from mailing import answering, at_once, fill, make_all_due, make_box
 from worker_process import Setting, make_key, receiving
 
 from fleet import as_owner
-from postseal.outbound.worker import Worker
+from postseal.delivery.worker import Worker
 from postseal.postgres.access import Access
 from postseal.rules.delivery import Attempted, Code
 from postseal.senders import Sender
@@ -55,7 +55,7 @@ async def test_what_a_worker_does_is_counted(access: Access, tmp_path: Path):
     fill(access, failing, 3)
     sender = answering(Attempted(Code.STATUS_5XX))
     async with serving(access, tmp_path, sender) as (service, worker):
-        await until_async(lambda: worker.totals.retried + worker.totals.dead == 5 and worker.out == 0)
+        await until_async(lambda: worker.totals.retried + worker.totals.dead == 5 and worker.in_flight == 0)
         for _ in range(2):
             assert shown(service, "deliveries_total", became="dead") == 2
             assert shown(service, "deliveries_total", became="retried") == 3
@@ -65,7 +65,7 @@ async def test_what_a_worker_does_is_counted(access: Access, tmp_path: Path):
         make_all_due(access)
         await until_async(lambda: worker.totals.delivered == 3)
         assert shown(service, "deliveries_total", became="delivered") == 3
-        await until_async(lambda: worker.out == 0)
+        await until_async(lambda: worker.in_flight == 0)
 
         async def wait(_mail: object) -> Attempted:
             await gate.wait()
@@ -73,11 +73,11 @@ async def test_what_a_worker_does_is_counted(access: Access, tmp_path: Path):
 
         sender.answer = wait
         fill(access, box, 4)
-        await until_async(lambda: worker.out == 4)
+        await until_async(lambda: worker.in_flight == 4)
         assert shown(service, "deliveries_out") == 4
         assert (shown(service, "pool_connections", pool="worker", state="idle") or 0) > 0
         gate.set()
-        await until_async(lambda: worker.out == 0)
+        await until_async(lambda: worker.in_flight == 0)
         assert shown(service, "deliveries_out") == 0
 
 

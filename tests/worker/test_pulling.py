@@ -10,6 +10,7 @@ from mailing import Box, fill, make_all_due, make_box, stages
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.door import RateLimited
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Rate
@@ -17,7 +18,6 @@ from postseal.outbound.pulling import Pulling, PullSettle, PullVerdict
 from postseal.outcomes import Reason
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database
-from postseal.postgres.deliveries import Claimed, Lease, Wanted, claim
 from until import PATIENCE_S, until_async
 
 pytestmark = pytest.mark.anyio
@@ -229,15 +229,15 @@ async def test_a_wait_ends(access: Access, database: Database):
     assert await asyncio.wait_for(pulling.claim(caller(box), wait_s=30), 3) == []
 
 
-async def test_the_end_of_a_lease_is_seen_though_claims_pass_over_what_is_old(access: Access, database: Database):
-    """A claim that goes on from the last one may miss it; the next one does not."""
+async def test_the_next_claim_gets_an_expired_lease(access: Access, database: Database):
+    """The delivery comes back as a second attempt."""
     box = pull_box(access)
     fill(access, box, 1)
     pulling = pulling_on(database)
-    assert len(await pulling.claim(caller(box))) == 1
+    [first] = await pulling.claim(caller(box))
     make_all_due(access)
-    assert await pulling.claim(caller(box)) == []
-    assert len(await pulling.claim(caller(box))) == 1
+    [second] = await pulling.claim(caller(box))
+    assert (second.delivery, second.attempt) == (first.delivery, 2)
 
 
 async def test_a_waiting_device_that_goes_away_leaves_no_trace(access: Access, database: Database):
@@ -320,7 +320,7 @@ async def test_many_projects_are_one_question(access: Access, database: Database
     """For one permit a device in very many projects costs one statement a look, and gets as many as it wants."""
     asked: list[int] = []
 
-    async def count(connection: Connection, tenant: str, wanted: Sequence[Wanted], **options: Any) -> Claimed:
+    async def count(connection: Connection, tenant: str, wanted: Sequence[ClaimLimit], **options: Any) -> Claimed:
         asked.append(len(wanted))
         return await claim(connection, tenant, wanted, **options)
 

@@ -7,9 +7,8 @@ from mailing import FakeSender, answering, fill, make_all_due, make_box, make_wo
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.outbound import out, reports
-from postseal.outbound.outage import Outage
-from postseal.outbound.reports import Event, Reports
+from postseal.delivery import worker
+from postseal.delivery.worker import OutageDetector, Reports
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
 from postseal.rules.delivery import Attempted, Code
@@ -21,11 +20,11 @@ pytestmark = pytest.mark.anyio
 
 async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.MonkeyPatch):
     """With their number, their codes, and some of their destinations."""
-    monkeypatch.setattr(reports, "REPORT_EVERY_S", 0.0)
+    monkeypatch.setattr(worker, "REPORT_EVERY_S", 0.0)
     collected = Reports()
     with capture_logs() as logs:
         for n in range(10_000):
-            collected.add(Event.DEAD, f"acme/apollo/box-{n % 30:02}", Code.STATUS_5XX)
+            collected.add("dead", f"acme/apollo/box-{n % 30:02}", Code.STATUS_5XX)
         await until_async(lambda: bool(logs))
     assert logs == [
         {
@@ -95,7 +94,7 @@ async def test_a_destination_that_recovers_gets_its_waiting_retries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """They would have waited for an hour, and are spread over the next moments."""
-    monkeypatch.setattr(out, "SPREAD_S", 0.2)
+    monkeypatch.setattr(worker, "SPREAD_S", 0.2)
     box = make_box(access)
     fill(access, box, 50, stage="retry", due_in_s=3600)
     fill(access, box, 1)
@@ -122,13 +121,15 @@ async def test_while_nobody_can_be_reached_no_attempt_counts(access: Access, dat
 
 def test_an_answer_shows_that_our_network_works():
     """Whatever it says. Receivers that cannot be reached then have a fault of their own."""
-    outage, refused = Outage(), Attempted(Code.CONNECT_FAILED)
+    outage, refused = OutageDetector(), Attempted(Code.CONNECT_FAILED)
     for answer in (Attempted(), Attempted(Code.STATUS_5XX)):
-        assert [outage.judge(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [True] * 2
-        assert outage.judge(answer, "https://e.example/") == answer
-        assert not outage.judge(refused, "https://a.example/").ours
+        assert [outage.classify(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [
+            True
+        ] * 2
+        assert outage.classify(answer, "https://e.example/") == answer
+        assert not outage.classify(refused, "https://a.example/").ours
 
 
 def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
     """The count of unreachable hosts overruled the sender, so the attempt counted."""
-    assert Outage().judge(Attempted(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours
+    assert OutageDetector().classify(Attempted(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours

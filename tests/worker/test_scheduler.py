@@ -6,12 +6,10 @@ from typing import Any
 import pytest
 from mailing import Box, StillClock, fill, make_box
 
-from fleet import as_owner
-from postseal.outbound import scheduler
-from postseal.outbound.scheduler import FixedTenants, RoundRobin, TenantScheduler, Turn
+from postseal.delivery import schedule
+from postseal.delivery.schedule import Due, FixedTenants, Position, RoundRobin, TenantScheduler, Turn, find_due
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database
-from postseal.postgres.turns import Due, Position, due_turns
 
 pytestmark = pytest.mark.anyio
 
@@ -49,14 +47,13 @@ async def test_each_tenant_has_one_turn_then_the_next(access: Access, database: 
     taken = await turns(RoundRobin(database, clock), 6)
     assert [turn.tenant for turn in taken] == ["acme", "globex", "initech"] * 2
     assert [len(turn.due) for turn in taken[:3]] == [4, 1, 2]
-    assert taken[0].identity == "tenant-scheduler/acme"
 
 
 async def test_destinations_of_a_tenant_take_turns(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """Where a turn is for fewer than are due, the others come first next time."""
-    monkeypatch.setattr(scheduler, "STREAMS_A_TURN", 2)
+    monkeypatch.setattr(schedule, "STREAMS_PER_TURN", 2)
     streams = [box.stream for box in with_mail(access, "acme", "a", "b", "c", "d", "e")]
     taken = await turns(RoundRobin(database, clock), 5)
     served = [due.stream for turn in taken for due in turn.due]
@@ -88,12 +85,12 @@ async def test_new_mail_is_seen_when_nothing_else_is_due_and_within_a_second(
     assert await of.next_turn(always) is None
     with_mail(access, "globex", "a")
     assert await of.next_turn(always) is None
-    clock.now_s += 2 * scheduler.LOOK_GAP_S
+    clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
     [first] = await turns(of, 1)
     assert first.tenant == "globex"
     with_mail(access, "acme", "a")
     assert {turn.tenant for turn in await turns(of, 3)} == {"globex"}
-    clock.now_s += scheduler.LOOK_EVERY_S
+    clock.now_s += schedule.SCAN_EVERY_S
     assert {turn.tenant for turn in await turns(of, 2)} == {"globex", "acme"}
 
 
@@ -105,7 +102,7 @@ async def test_what_is_used_up_is_gone_until_it_is_seen_again(access: Access, da
     assert turn is not None
     of.done(turn, ())
     assert await of.next_turn(always) is None
-    clock.now_s += 2 * scheduler.LOOK_GAP_S
+    clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
     assert await of.next_turn(always) is not None
 
 
@@ -113,8 +110,8 @@ async def test_a_tenant_with_very_many_destinations_hides_nobody(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """In one look all tenants are seen; in some more all of its destinations, though no look reads them all."""
-    monkeypatch.setattr(scheduler, "PAGE_STREAMS", 3)
-    monkeypatch.setattr(scheduler, "PAGES_A_LOOK", 4)
+    monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
+    monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 4)
     many = with_mail(access, "acme", *(f"box-{n:02}" for n in range(17)))
     with_mail(access, "aaa", "a")
     with_mail(access, "zzz", "a")
@@ -124,7 +121,7 @@ async def test_a_tenant_with_very_many_destinations_hides_nobody(
     for _ in range(7):
         [turn] = [turn for turn in await turns(of, 3) if turn.tenant == "acme"]
         seen |= {due.stream for due in turn.due}
-        clock.now_s += scheduler.LOOK_EVERY_S
+        clock.now_s += schedule.SCAN_EVERY_S
     assert seen == {box.stream for box in many}
 
 
@@ -132,23 +129,23 @@ async def test_what_is_known_to_be_due_is_bounded(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """A worker that cannot keep up does not remember more and more."""
-    monkeypatch.setattr(scheduler, "MAX_SEEN_STREAMS", 5)
-    monkeypatch.setattr(scheduler, "PAGE_STREAMS", 5)
-    monkeypatch.setattr(scheduler, "PAGES_A_LOOK", 1)
+    monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", 5)
+    monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 5)
+    monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 1)
     for n in range(20):
         with_mail(access, f"tenant-{n:02}", "a")
     of = RoundRobin(database, clock)
     for _ in range(8):
-        clock.now_s += scheduler.LOOK_EVERY_S
+        clock.now_s += schedule.SCAN_EVERY_S
         assert await of.next_turn(lambda _due: False) is None
-        assert of._turns._streams == 5
+        assert of._waiting_count == 5
     served: set[str] = set()
     for _ in range(8):
-        clock.now_s += scheduler.LOOK_EVERY_S
+        clock.now_s += schedule.SCAN_EVERY_S
         while turn := await of.next_turn(always):
             served.add(turn.tenant)
             of.done(turn, ())
-        assert of._turns._streams <= 5
+        assert of._waiting_count <= 5
     assert len(served) == 20
 
 
@@ -156,12 +153,12 @@ async def test_a_tenant_whose_destinations_fill_the_line_hides_nobody(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """However many of them wait for room: another tenant's new mail is seen with the next look."""
-    monkeypatch.setattr(scheduler, "MAX_SEEN_STREAMS", 8)
+    monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", 8)
     with_mail(access, "acme", *(f"box-{n:02}" for n in range(12)))
     of = RoundRobin(database, clock)
     assert await of.next_turn(lambda _due: False) is None
     with_mail(access, "globex", "a")
-    clock.now_s += scheduler.LOOK_EVERY_S
+    clock.now_s += schedule.SCAN_EVERY_S
     turn = await of.next_turn(lambda due: due.tenant != "acme")
     assert turn is not None
     assert turn.tenant == "globex"
@@ -175,21 +172,21 @@ async def test_everybody_has_a_turn_however_short_the_line(
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     for _ in range(20):
-        monkeypatch.setattr(scheduler, "STREAMS_A_TURN", chance.randint(1, 4))
-        monkeypatch.setattr(scheduler, "PAGE_STREAMS", chance.randint(2, 5))
-        monkeypatch.setattr(scheduler, "PAGES_A_LOOK", chance.randint(1, 4))
-        monkeypatch.setattr(scheduler, "MAX_SEEN_STREAMS", chance.choice([8, 12, 20]))
+        monkeypatch.setattr(schedule, "STREAMS_PER_TURN", chance.randint(1, 4))
+        monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", chance.randint(2, 5))
+        monkeypatch.setattr(schedule, "PAGES_PER_SCAN", chance.randint(1, 4))
+        monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", chance.choice([8, 12, 20]))
         tenants = sorted(f"tenant-{chance.randrange(5)}" for _ in range(chance.randrange(5, 40)))
         busy = [Due(tenant, stream, fresh_due=True, retries_due=False) for stream, tenant in enumerate(tenants)]
         waiting = {due.stream for due in busy if due.tenant != hanging}
 
         async def read(after: Position, _through: Position, busy: list[Due] = busy) -> list[Due]:
-            return [due for due in busy if (due.tenant, due.stream) > after][: scheduler.PAGE_STREAMS]
+            return [due for due in busy if (due.tenant, due.stream) > after][: schedule.STREAMS_PER_PAGE]
 
         of = RoundRobin(database, clock)
-        monkeypatch.setattr(of._pages, "read", read)
+        monkeypatch.setattr(of, "_read_page", read)
         for _ in range(10_000):
-            clock.now_s += scheduler.LOOK_EVERY_S / 4
+            clock.now_s += schedule.SCAN_EVERY_S / 4
             if turn := await of.next_turn(lambda due: due.tenant != hanging):
                 waiting -= {due.stream for due in turn.due}
                 of.done(turn, turn.due)
@@ -211,7 +208,7 @@ async def test_a_fixed_tenant_with_very_many_destinations_shows_them_all(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     """Page after page, look after look."""
-    monkeypatch.setattr(scheduler, "PAGE_STREAMS", 3)
+    monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
     many = with_mail(access, "acme", *(f"box-{n}" for n in range(8)))
     of = FixedTenants(database, ["acme"], clock)
     seen: list[int] = []
@@ -219,7 +216,7 @@ async def test_a_fixed_tenant_with_very_many_destinations_shows_them_all(
         while turn := await of.next_turn(always):
             seen += [due.stream for due in turn.due]
             of.done(turn, ())
-        clock.now_s += scheduler.LOOK_EVERY_S
+        clock.now_s += schedule.SCAN_EVERY_S
     assert sorted(seen) == [box.stream for box in many]
 
 
@@ -229,10 +226,10 @@ def walked(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
     pages: list[list[Due]] = []
 
     async def read(connection: Connection, **options: Any) -> list[Due]:
-        pages.append(await due_turns(connection, **options))
+        pages.append(await find_due(connection, **options))
         return pages[-1]
 
-    monkeypatch.setattr(scheduler, "due_turns", read)
+    monkeypatch.setattr(schedule, "find_due", read)
     return pages
 
 
@@ -240,8 +237,8 @@ async def test_streams_in_backoff_cost_no_look_more_than_its_pages(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, walked: list[list[Due]]
 ):
     """However many wait for a retry; who has something due behind them is served some looks later."""
-    monkeypatch.setattr(scheduler, "PAGE_STREAMS", 3)
-    monkeypatch.setattr(scheduler, "PAGES_A_LOOK", 2)
+    monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
+    monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 2)
     for n in range(20):
         fill(access, make_box(access, f"box-{n:02}", tenant=f"tenant-{n % 5}"), 1, stage="retry", due_in_s=3600)
     with_mail(access, "zzz", "a")
@@ -252,7 +249,7 @@ async def test_streams_in_backoff_cost_no_look_more_than_its_pages(
         assert len(walked) == 2 * looks
         if turn is not None:
             break
-        clock.now_s += 2 * scheduler.LOOK_GAP_S
+        clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
     assert turn is not None
     assert turn.tenant == "zzz"
     assert max(len(page) for page in walked) == 3
@@ -269,41 +266,10 @@ async def test_fixed_tenants_walk_over_nobody_elses_streams(
     assert {due.tenant for page in walked for due in page} == {"globex"}
 
 
-async def test_a_snapshot_that_stays_open_keeps_nobody_from_turns(
-    access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, walked: list[list[Due]]
-):
-    """The queue then takes too long to read: for a while turns go to whoever has mail pending."""
-    monkeypatch.setattr("postseal.postgres.turns.LOOK_TIMEOUT", "1ms")
-    [gone] = with_mail(access, "acme", "a")
-    fill(access, gone, 30_000)
-    backing_off = make_box(access, "b", tenant="acme")
-    fill(access, backing_off, 1, stage="retry", due_in_s=3600)
-    make_box(access, "silent", tenant="acme")
-    make_box(access, "device-01", tenant="acme", mode="pull")
-    [due] = with_mail(access, "globex", "a")
-    of = RoundRobin(database, clock)
-    with as_owner(access) as snapshot, snapshot.transaction():
-        snapshot.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        snapshot.execute("SELECT FROM queue LIMIT 1")
-        with as_owner(access) as owner:
-            owner.execute("DELETE FROM queue WHERE stream = %s", [gone.stream])
-            owner.execute("UPDATE destination_health SET settled = 30001 WHERE stream = %s", [gone.stream])
-        taken = await turns(of, 2)
-        assert [[each.stream for each in turn.due] for turn in taken] == [[backing_off.stream], [due.stream]]
-        assert walked == []
-        monkeypatch.setattr("postseal.postgres.turns.LOOK_TIMEOUT", "1min")
-        clock.now_s += scheduler.LOOK_EVERY_S
-        await turns(of, 2)
-        assert walked == []
-    clock.now_s += scheduler.BY_PENDING_S
-    await turns(of, 1)
-    assert len(walked) == 1
-
-
 async def test_the_end_of_a_turn_keeps_retries_found_meanwhile(database: Database, clock: StillClock):
     """The turn's older view replaced the newer one."""
     of, fresh = RoundRobin(database, clock), Due("acme", 1, fresh_due=True, retries_due=False)
     both = Due("acme", 1, fresh_due=True, retries_due=True)
-    of._turns.add([both])
+    of._add([both])
     of.done(Turn("acme", [fresh]), [fresh])
     assert await of.next_turn(always) == Turn("acme", [both])

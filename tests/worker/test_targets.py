@@ -7,7 +7,7 @@ from mailing import KEY, NOWHERE, SHARED, Box, delivering, make_box
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.outbound.targets import REMEMBERED_FOR_S, Target, Targets
+from postseal.delivery.worker import TARGET_TTL_S, Target, Targets
 from postseal.postgres.access import Access
 from postseal.private_files import write_private
 from postseal.rules.delivery import Code
@@ -25,14 +25,14 @@ async def test_a_new_url_counts_within_seconds(access: Access):
         targets = Targets(database, KEY, lambda: now_s)
 
         async def url() -> str:
-            return (await targets.of(box.tenant, [box.stream]))[box.stream].url
+            return (await targets.get(box.tenant, [box.stream]))[box.stream].url
 
         assert await url() == NOWHERE
         with as_owner(access) as owner:
             owner.execute("UPDATE destinations SET url = %s", [ELSEWHERE])
-        now_s = REMEMBERED_FOR_S - 0.1
+        now_s = TARGET_TTL_S - 0.1
         assert await url() == NOWHERE
-        now_s = REMEMBERED_FOR_S + 0.1
+        now_s = TARGET_TTL_S + 0.1
         assert await url() == ELSEWHERE
 
 
@@ -42,7 +42,7 @@ async def test_a_secret_from_before_the_key_was_lost(access: Access):
 
     async def target_of(box: Box) -> Target:
         async with delivering(access) as database:
-            return (await Targets(database, KEY, lambda: 0.0).of(box.tenant, [box.stream]))[box.stream]
+            return (await Targets(database, KEY, lambda: 0.0).get(box.tenant, [box.stream]))[box.stream]
 
     with as_owner(access) as owner:
         owner.execute(
@@ -62,12 +62,12 @@ async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Pa
     async with delivering(access) as database:
         targets = Targets(database, DeploymentKey(bytes(32)), lambda: now_s, file)
         with capture_logs() as logged:
-            await targets.of(box.tenant, [box.stream])
+            await targets.get(box.tenant, [box.stream])
         assert logged[0]["file"] == str(file)
         assert "Restore" in logged[0]["advice"]
         write_private(file, bytes(range(32)))
-        now_s = REMEMBERED_FOR_S + 0.1
-        assert (await targets.of(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]
+        now_s = TARGET_TTL_S + 0.1
+        assert (await targets.get(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]
 
 
 async def test_a_wrong_key_file_does_not_replace_the_right_key(access: Access, tmp_path: Path):
@@ -78,5 +78,5 @@ async def test_a_wrong_key_file_does_not_replace_the_right_key(access: Access, t
         owner.execute("INSERT INTO deployment_key (fingerprint) VALUES (%s)", [KEY.fingerprint])
     async with delivering(access) as database:
         targets = Targets(database, KEY, lambda: now_s, file)
-        now_s = REMEMBERED_FOR_S + 0.1
-        assert (await targets.of(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]
+        now_s = TARGET_TTL_S + 0.1
+        assert (await targets.get(box.tenant, [box.stream]))[box.stream].secrets == [SHARED]

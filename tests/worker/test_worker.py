@@ -22,9 +22,9 @@ from structlog.testing import capture_logs
 
 from fleet import as_owner
 from own_server import own_server
+from postseal.delivery import schedule, worker
+from postseal.delivery.schedule import HasRoom, RoundRobin, Turn
 from postseal.limits import Rate
-from postseal.outbound import scheduler, worker
-from postseal.outbound.scheduler import HasRoom, RoundRobin, Turn
 from postseal.postgres import database as pools
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database
@@ -55,9 +55,9 @@ class Watched(RoundRobin):
             self.turns.append((turn.tenant, self.looks))
         return turn
 
-    async def _look(self) -> None:
+    async def _scan(self) -> None:
         self.looks += 1
-        await super()._look()
+        await super()._scan()
 
 
 async def test_what_is_due_is_delivered_once(access: Access, database: Database):
@@ -71,7 +71,7 @@ async def test_what_is_due_is_delivered_once(access: Access, database: Database)
     assert stages(access, *boxes) == {"delivered": 600}
     assert len({mail.delivery for mail in sender.ended}) == 600
     assert one.totals.delivered == one.totals.claimed == 600
-    assert one.out == 0
+    assert one.in_flight == 0
 
 
 async def test_workers_beside_each_other_share_the_work(access: Access, database: Database):
@@ -106,7 +106,7 @@ async def leaves_with_the_next_look(access: Access, rows: int) -> None:
             await until_async(lambda: len(sender.ended) == 1)
             assert "globex" in [tenant for tenant, _ in watched.turns[:2]]
             # Now everything that the first one may have out hangs; a newcomer is seen with the next look.
-            await until_async(lambda: one.out >= 160)
+            await until_async(lambda: one.in_flight >= 160)
             for count in range(2, 5):
                 looks, turns = watched.looks, len(watched.turns)
                 fill(access, alive, 1)
@@ -114,7 +114,7 @@ async def leaves_with_the_next_look(access: Access, rows: int) -> None:
                 # Another look may have met it before it was claimed.
                 seen_after = next(after for tenant, after in watched.turns[turns:] if tenant == "globex")
                 assert seen_after <= looks + 1
-            await until_async(lambda: one.out == 160)
+            await until_async(lambda: one.in_flight == 160)
     assert stages(access, alive) == {"delivered": 4}
     assert stages(access, *dead)["leased"] == 0
 
@@ -144,7 +144,7 @@ async def test_hanging_receivers_do_not_keep_the_tenants_others_waiting(access: 
         return Attempted()
 
     async with make_worker(database, FakeSender(answer), cycles=1, stop_grace_s=0.0) as one:
-        await until_async(lambda: one.out >= worker.SLOTS_A_CYCLE // 2)
+        await until_async(lambda: one.in_flight >= worker.PUSHES_PER_CYCLE // 2)
         fill(access, alive, 20)
         await until_async(lambda: stages(access, alive) == {"delivered": 20})
 
@@ -184,7 +184,7 @@ async def test_many_dead_endpoints_of_many_tenants_leave_room_for_one_more(acces
     sender = FakeSender(answer)
     async with make_worker(database, sender, cycles=2, stop_grace_s=0.0) as one:
         await until_async(
-            lambda: one.out >= 2 * worker.SLOTS_A_CYCLE - 16,
+            lambda: one.in_flight >= 2 * worker.PUSHES_PER_CYCLE - 16,
         )
         fill(access, alive, 3)
         await until_async(lambda: stages(access, alive) == {"delivered": 3})
@@ -231,8 +231,8 @@ async def test_a_hint_right_after_a_look_is_not_lost(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """The scheduler looks again as soon as it may."""
-    monkeypatch.setattr(scheduler, "LOOK_GAP_S", 1.0)
-    monkeypatch.setattr(worker, "LOOK_GAP_S", 1.0)
+    monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 1.0)
+    monkeypatch.setattr(worker, "MIN_SCAN_GAP_S", 1.0)
     box = make_box(access)
     sender, watched = at_once(), Watched(database, asyncio.get_running_loop().time)
     async with make_worker(database, sender, scheduler=watched, poll_s=60.0) as one:
@@ -262,7 +262,7 @@ async def test_what_is_limited_comes_back_by_itself(access: Access, database: Da
         began_s = time.monotonic()
         await until_async(lambda: len(sender.ended) == 64)
         assert time.monotonic() - began_s >= 0.55
-        assert one._means.limiter.granted.permits >= 4
+        assert one._limiter.granted.permits >= 4
     assert stages(access, box) == {"delivered": 64}
 
 
@@ -276,7 +276,7 @@ async def test_stopping_lets_what_is_on_its_way_end(access: Access, database: Da
     running = asyncio.create_task(one.run(stop))
     await until_async(lambda: len(sender.begun) == 16)
     stop.set()
-    await one._stopping.wait()
+    await until_async(lambda: one._is_stopping)
     gate.set()
     await running
     assert (len(sender.begun), sender.cut) == (16, [])
@@ -291,7 +291,7 @@ async def test_stopping_cuts_off_what_does_not_end(access: Access, database: Dat
     one = make_worker(database, sender, stop_grace_s=0.1)
     async with one:
         await until_async(lambda: len(sender.begun) == 16)
-    assert (len(sender.cut), one.totals.released, one.out) == (16, 16, 0)
+    assert (len(sender.cut), one.totals.released, one.in_flight) == (16, 16, 0)
     assert stages(access, box) == {"fresh": 100}
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM attempts").fetchall() == []
@@ -356,7 +356,7 @@ async def test_a_fault_in_one_turn_is_not_the_next_ones(access: Access, database
 async def test_a_database_that_goes_away_and_comes_back(monkeypatch: pytest.MonkeyPatch):
     """The worker waits, and goes on by itself; what it had out is settled."""
     monkeypatch.setattr(pools, "POOL_WAIT_S", 0.5)
-    monkeypatch.setattr(worker, "AGAIN_S", 0.2)
+    monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.2)
     with own_server() as server, capture_logs() as logs:
         box = make_box(server.access)
         fill(server.access, box, 40)

@@ -16,11 +16,10 @@ from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.failures import fail
 from postseal.cli.output import print_json, print_record
+from postseal.delivery.worker import BatchReport, Counts
 from postseal.ending import ending_asked_by_signals, run_until_asked
 from postseal.garbage import collect_rarely
 from postseal.open_files import allow_open_files
-from postseal.outbound.cycle import CycleReport
-from postseal.outbound.means import Counts
 from postseal.postgres.access import Access
 from postseal.settings import Settings
 from postseal.worker_service import composed_worker, running_worker, worker_files
@@ -62,7 +61,7 @@ def worker(
     log.info("stopped")
 
 
-async def _once(settings: Settings, access: Access) -> CycleReport | None:
+async def _once(settings: Settings, access: Access) -> BatchReport | None:
     async with composed_worker(settings, access) as delivery:
         return await delivery.once()
 
@@ -74,12 +73,12 @@ async def _run(settings: Settings, access: Access, ready: Callable[[], None]) ->
             collect_rarely()
             ready()
             await ending.asked.wait()
-            log.info("worker_stops", out=delivery.worker.out)
+            log.info("worker_stops", out=delivery.worker.in_flight)
     worker = delivery.worker
     log.info("worker_stopped", turns=worker.turns, **asdict(worker.totals))
 
 
-def _document(report: CycleReport | None) -> dict[str, Any]:
+def _document(report: BatchReport | None) -> dict[str, Any]:
     counts = asdict(report.counts if report else Counts())
     return {
         "tenant": report.tenant if report else None,

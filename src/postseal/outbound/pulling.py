@@ -19,18 +19,25 @@ from uuid import UUID
 from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
+from postseal.delivery.queue import (
+    MAX_CLAIMED,
+    Claimed,
+    ClaimLimit,
+    Fence,
+    Lease,
+    Settlement,
+    claim,
+    read_fences,
+    settle,
+)
+from postseal.delivery.worker import Reports
 from postseal.door import RateLimited
 from postseal.errors import Refused
 from postseal.identity.verified import VerifiedIdentity
 from postseal.limits import Rate, RateLimiter
-from postseal.outbound.marks import Marks
-from postseal.outbound.reports import Event, Reports
 from postseal.outcomes import Reason
 from postseal.postgres.database import Connection, Database
-from postseal.postgres.deliveries import MAX_CLAIMED, Claimed, Lease, Mark, Wanted, claim
-from postseal.postgres.fences import Fence, read_fences
 from postseal.postgres.pulls import Pulled, count_up, read_pulled
-from postseal.postgres.settles import Settle, settle
 from postseal.remembered import Remembered
 from postseal.rules.delivery import Attempted, Backoff, Code, Verdict, decide
 
@@ -44,9 +51,6 @@ TENANT_SHARES = 2
 REMEMBERED_FOR_S = 5.0
 REMEMBERED_DEVICES = 10_000
 MAX_WAIT_S = 60.0
-
-Marked = dict[int, Mark]
-"""From where on in time to look, by stream; in the order in which they are looked at."""
 
 
 class PullVerdict(StrEnum):
@@ -121,7 +125,6 @@ class Pulling:
         self._backoff = backoff or Backoff()
         self._clock = clock
         self._chance = chance
-        self._marks = Marks(clock)
         self._reports = Reports()
         self._taken: Counter[str] = Counter()
         """Waiting places, by tenant."""
@@ -197,7 +200,7 @@ class Pulling:
                 self._settle_of(stream, settles[number], fences[stream, sequence])
                 for (stream, sequence), number in good.items()
             ]
-            fenced = await settle(connection, caller.tenant, written) if written else set[tuple[int, int]]()
+            fenced = (await settle(connection, caller.tenant, written)).fenced if written else set[tuple[int, int]]()
             dead.clear()
             dead.update(
                 (number, each.code)
@@ -208,12 +211,14 @@ class Pulling:
 
         settled = await self._database.transact(write, tenant=caller.tenant)
         for number, code in dead.items():
-            self._reports.add(Event.DEAD, f"{caller.tenant}/{settles[number].project}/{caller.device}", code)
+            self._reports.add("dead", f"{caller.tenant}/{settles[number].project}/{caller.device}", code)
         return [number in settled for number in range(len(settles))]
 
     async def release(self, tenant: str, leases: Sequence[Lease]) -> None:
         """Give back deliveries that the device never saw. Their attempt does not count. Raises Unavailable."""
-        released = [Settle(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases]
+        released = [
+            Settlement(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases
+        ]
         await self._database.transact(lambda connection: settle(connection, tenant, released), tenant=tenant)
 
     def wake(self, tenant: str, device: str) -> None:
@@ -257,23 +262,14 @@ class Pulling:
         if not streams:
             return []
         first = int(self._chance() * len(streams))
-        began = {stream: self._marks.of(caller.tenant, stream) for stream in streams[first:] + streams[:first]}
-        claimed = Claimed([], 0, began, Counter())
         while True:
-            some = await self._look(caller.tenant, claimed.marks, most)
-            claimed = Claimed(some.leases, claimed.ended + some.ended, some.marks, some.dead)
-            self._reports.add_exhausted(some.dead)
-            if some.leases or not some.ended or self._ended or self._clock() >= until_s:
-                break
+            claimed = await self._look(caller.tenant, streams[first:] + streams[:first], most)
+            self._reports.add_exhausted(claimed.dead)
+            if claimed.leases or not claimed.ended or self._ended or self._clock() >= until_s:
+                return claimed.leases
             _require_not_cancelled()
-        found = Counter(lease.stream for lease in claimed.leases)
-        for stream, reached in claimed.marks.items():
-            self._marks.keep(
-                caller.tenant, stream, began=began[stream], reached=reached, found=found[stream] + claimed.ended
-            )
-        return claimed.leases
 
-    async def _look(self, tenant: str, marks: Marked, most: int) -> Claimed:
+    async def _look(self, tenant: str, streams: Sequence[int], most: int) -> Claimed:
         """One transaction: at least half for first attempts and the rest for others; to either what the other leaves.
 
         A single one is for either, so that neither waits for ever.
@@ -281,23 +277,21 @@ class Pulling:
         fresh = (most + 1) // 2 if most > 1 else round(self._chance())
 
         async def lease(connection: Connection) -> Claimed:
-            claimed = await self._claim_of(connection, tenant, marks, fresh, most - fresh, most)
+            claimed = await self._claim_of(connection, tenant, streams, fresh, most - fresh, most)
             left = most - len(claimed.leases)
             if not left or (most > 1 and not claimed.leases and not claimed.ended):
                 return claimed
-            more = await self._claim_of(connection, tenant, claimed.marks, left, left, left)
-            return Claimed(
-                [*claimed.leases, *more.leases], claimed.ended + more.ended, more.marks, claimed.dead + more.dead
-            )
+            more = await self._claim_of(connection, tenant, streams, left, left, left)
+            return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)
 
     async def _claim_of(
-        self, connection: Connection, tenant: str, marks: Marked, fresh: int, retries: int, most: int
+        self, connection: Connection, tenant: str, streams: Sequence[int], fresh: int, retries: int, most: int
     ) -> Claimed:
         """So many of either kind from each stream, and at most `most` in all."""
-        wanted = [Wanted(stream, fresh, retries, mark.since, mark.retries_since) for stream, mark in marks.items()]
-        return await claim(connection, tenant, wanted, lane=LANE, lease_s=self._lease_s, most=most)
+        wanted = [ClaimLimit(stream, fresh, retries) for stream in streams]
+        return await claim(connection, tenant, wanted, lane=LANE, lease_s=self._lease_s, total=most)
 
     async def find_destinations(self, caller: VerifiedIdentity) -> Pulled:
         """The destinations that the device pulls from. Raises Unavailable."""
@@ -315,7 +309,7 @@ class Pulling:
                 self._pulled.remember(key, pulled)
         return pulled
 
-    def _settle_of(self, stream: int, told: PullSettle, fence: Fence) -> Settle:
+    def _settle_of(self, stream: int, told: PullSettle, fence: Fence) -> Settlement:
         decision = decide(
             Attempted(_CODES[told.verdict], told.retry_after_s, ours=told.verdict is PullVerdict.RELEASE),
             attempt=told.attempt,
@@ -324,7 +318,7 @@ class Pulling:
             backoff=self._backoff,
             random=self._chance(),
         )
-        return Settle(
+        return Settlement(
             stream, told.sequence, told.attempt, told.token, decision.verdict, decision.code, decision.delay_s
         )
 

@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any, Final, Literal, LiteralString
 from uuid import UUID
 
-from postseal.postgres.retries import bring_forward
+from postseal.delivery.queue import bring_forward
 from postseal.postgres.transaction import Connection
 
 Mode = Literal["push", "pull"]

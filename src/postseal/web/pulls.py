@@ -10,12 +10,12 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.envelope import dsse
 from postseal.errors import Refused, Unavailable
 from postseal.identity.verified import Role
 from postseal.outbound.pulling import Pulling, PullSettle, PullVerdict
 from postseal.outcomes import Reason
-from postseal.postgres.deliveries import MAX_CLAIMED, Lease
 from postseal.web.calls import Asked, Call, Reception, decode_body
 from postseal.web.documents import SCHEMAS, Nothing, milliseconds
 from postseal.web.query import Id, Uuid

@@ -1,0 +1,560 @@
+"""The delivery queue: claim deliveries under a lease, renew the lease, settle the result (protocol section 7).
+
+Every change to a leased row must present the lease's attempt number and token. A change with any other pair is
+*fenced*: it has no effect.
+
+To avoid deadlocks, all code that touches these tables takes its locks in this order:
+
+1. `destinations`, by stream
+2. `queue` and `settlements`, by stream and sequence
+3. `destination_health`, by stream
+
+A generic plan outlives the statistics it was made for, and a queue is often empty. The statements therefore leave the
+planner only one choice, which the plan tests check:
+
+* Joins use a row range, `(q.a, q.b) BETWEEN (p.a, p.b) AND (p.a, p.b)`. With equality, the planner scans a whole index
+  if the table had one row at planning time. The tenant is a join column for the same reason.
+* Lookups in a table with several unique indexes use `ORDER BY ... LIMIT 1` to select the right index.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from datetime import datetime, timedelta
+from functools import cache
+from operator import attrgetter
+from typing import Any, Literal, LiteralString
+from uuid import UUID, uuid4
+
+from msgspec import Struct
+from psycopg.rows import TupleRow
+
+from postseal.correlation import new_correlation_id
+from postseal.envelope import dsse
+from postseal.postgres import arrays
+from postseal.postgres.exchange import Statement
+from postseal.postgres.transaction import SET_PLANS, Connection, in_one_exchange
+from postseal.rules.delivery import Code, Verdict
+
+MAX_CLAIMED = 100
+MAX_BROUGHT_FORWARD = 1_000
+
+Lane = Literal["push", "pull"]
+QueueKey = tuple[int, int]
+"""The stream and sequence of a tenant's delivery."""
+
+# When the destination's uninterrupted run of failures began, or NULL. A pending delivery is tried at least every two
+# hours. After a longer gap the destination was idle or no worker ran, so earlier failures do not count.
+_ONGOING_SINCE: LiteralString = (
+    "CASE WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' THEN h.failing_since END"
+)
+
+
+class Lease(Struct, frozen=True, gc=False):
+    """A delivery that belongs to the caller until `lease_ends`."""
+
+    tenant: str
+    stream: int
+    sequence: int
+    delivery: UUID
+    attempt: int
+    attempt_limit: int
+    schedule_attempt: int
+    """The number of attempts before the retry schedule began."""
+    project: str
+    destination: str
+    keyid: str
+    payload: bytes
+    signature: bytes
+    failing_long: bool
+    """Whether the destination has been failing for three days."""
+    token: UUID
+    lease_ends: datetime
+
+    def __repr__(self) -> str:
+        return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
+
+    @property
+    def destination_path(self) -> str:
+        """The destination's name in logs."""
+        return f"{self.tenant}/{self.project}/{self.destination}"
+
+    @property
+    def event_identity(self) -> bytes:
+        """The hash that identifies the envelope."""
+        return dsse.identity_of(self.payload)
+
+
+class ClaimLimit(Struct, frozen=True):
+    """The maximum first attempts and retries to claim from one stream. An expired lease counts as a retry."""
+
+    stream: int
+    fresh: int
+    retries: int
+
+
+class Claimed(Struct, frozen=True):
+    """The result of a claim."""
+
+    leases: list[Lease]
+    ended: int
+    """Deliveries that the claim settled because they had expired or had no attempt left."""
+    dead: Counter[str]
+    """The dead letters among them, by destination path."""
+
+
+# Expiry takes precedence over exhausted attempts, because an expired delivery cannot be redriven.
+#
+# A worker that dies with a lease is our fault, so that attempt is free. The bound of 5,000 (over three days of leases)
+# ends a delivery that itself crashes workers. A device's expired lease counts as an attempt.
+_CLAIM: LiteralString = """
+WITH limits AS MATERIALIZED (
+    SELECT w.*
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[])
+         AS w (tenant, stream, stage, max_rows)
+), picked AS MATERIALIZED (
+    SELECT w.tenant, w.stream, d.project, d.destination, h.failing_long, q.*,
+           q.expires_at <= statement_timestamp() IS TRUE AS expired,
+           q.expires_at <= statement_timestamp() IS TRUE OR q.attempt >= q.attempt_limit AS ends
+    FROM limits w
+    CROSS JOIN LATERAL (
+        SELECT d.project, d.destination FROM destinations d
+        WHERE d.tenant = w.tenant AND d.stream BETWEEN w.stream AND w.stream AND d.disabled_at IS NULL
+        ORDER BY d.stream LIMIT 1
+    ) AS d
+    CROSS JOIN LATERAL (
+        SELECT {ongoing_since} <= statement_timestamp() - interval '3 days' IS TRUE AS failing_long
+        FROM destination_health h
+        WHERE h.tenant = w.tenant AND h.stream BETWEEN w.stream AND w.stream
+          AND h.paused_until > statement_timestamp() IS NOT TRUE
+        ORDER BY h.stream LIMIT 1
+    ) AS h
+    CROSS JOIN LATERAL (
+        SELECT * FROM (
+            SELECT q.ctid AS row_id, q.sequence, q.stage, q.attempt,
+                   q.attempt_limit + ({free} AND q.attempt < 5000)::integer AS attempt_limit, q.expires_at,
+                   q.schedule_attempt + ({free} AND q.attempt < 5000)::integer AS schedule_attempt
+            FROM queue q
+            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = 'leased'
+              AND q.due_at <= statement_timestamp() AND w.stage = 'retry'
+            ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
+        ) AS expired_leases
+        UNION ALL
+        SELECT * FROM (
+            SELECT q.ctid AS row_id, q.sequence, q.stage, q.attempt, q.attempt_limit, q.expires_at,
+                   q.schedule_attempt
+            FROM queue q
+            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = w.stage
+              AND q.due_at <= statement_timestamp()
+            ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
+        ) AS others
+        LIMIT w.max_rows
+    ) AS q
+    LIMIT %(total)s::bigint
+), ended AS (
+    DELETE FROM queue q USING picked p
+    WHERE p.ends AND q.ctid = p.row_id
+    RETURNING p.*
+), settled AS (
+    INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
+    SELECT e.tenant, e.stream, e.sequence,
+           CASE WHEN e.expired THEN 'expired' ELSE 'dead' END,
+           CASE WHEN NOT e.expired THEN 'attempts_exhausted' END,
+           CASE WHEN NOT e.expired THEN e.project END, e.attempt, e.attempt_limit
+    FROM ended e
+), claimed AS (
+    UPDATE queue q
+    SET stage = 'leased', due_at = statement_timestamp() + %(lease)s::interval, attempt = q.attempt + 1,
+        attempt_limit = p.attempt_limit, schedule_attempt = p.schedule_attempt, token = %(token)s::uuid,
+        code = CASE WHEN p.stage = 'leased' THEN 'lease_expired' ELSE q.code END
+    FROM picked p
+    WHERE NOT p.ends AND q.ctid = p.row_id
+    RETURNING p.*
+), tried AS (
+    INSERT INTO attempts (tenant, stream, sequence, attempt, code)
+    SELECT tenant, stream, sequence, attempt, 'lease_expired'
+    FROM (
+        SELECT tenant, stream, sequence, attempt, stage FROM claimed
+        UNION ALL
+        SELECT tenant, stream, sequence, attempt, stage FROM ended
+    ) AS p
+    WHERE p.stage = 'leased'
+), health AS MATERIALIZED (
+    SELECT h.tenant, h.stream, e.number
+    FROM (SELECT tenant, stream, count(*) AS number FROM ended GROUP BY tenant, stream) AS e
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (e.tenant, e.stream) AND (e.tenant, e.stream)
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
+), counted AS (
+    UPDATE destination_health h SET settled = h.settled + f.number
+    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+)
+SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
+       c.stream, c.sequence, b.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
+       c.project, c.destination, b.keyid, b.payload, b.signature, c.failing_long
+FROM claimed c
+JOIN payloads b ON (b.tenant, b.stream, b.sequence)
+                   BETWEEN (c.tenant, c.stream, c.sequence) AND (c.tenant, c.stream, c.sequence)
+UNION ALL
+SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+FROM ended e
+""".replace("{ongoing_since}", _ONGOING_SINCE)
+CLAIM: dict[Lane, LiteralString] = {
+    "push": _CLAIM.replace("{lane}", "push").replace("{free}", "true"),
+    "pull": _CLAIM.replace("{lane}", "pull").replace("{free}", "false"),
+}
+
+
+async def claim(
+    connection: Connection,
+    tenant: str,
+    limits: Sequence[ClaimLimit],
+    *,
+    lane: Lane,
+    lease_s: float,
+    total: int = MAX_CLAIMED,
+    commit: bool = False,
+) -> Claimed:
+    """Lease at most `total` due deliveries, in the order of `limits` and oldest first.
+
+    Skips locked rows, and destinations that are disabled or paused. Runs in the caller's transaction, or with `commit`
+    in its own. Raises Unavailable if that commit is uncertain; nothing may be sent then.
+    """
+    token = uuid4()
+    ranges = [
+        (limit.stream, stage, count)
+        for limit in limits
+        for stage, count in (("fresh", limit.fresh), ("retry", limit.retries))
+        if count > 0
+    ]
+    parameters = {
+        "tenant": arrays.repeated(tenant, len(ranges)),
+        "stream": arrays.int8s([stream for stream, _, _ in ranges]),
+        "stage": arrays.texts([stage for _, stage, _ in ranges]),
+        "max_rows": arrays.int8s([count for _, _, count in ranges]),
+        "total": arrays.int8(total),
+        "lease": arrays.interval(timedelta(seconds=lease_s)),
+        "token": arrays.uuid(token.bytes),
+    }
+    rows = await _execute(connection, (CLAIM[lane], parameters), commit=commit)
+    leases = [Lease(tenant, *row[2:], token=token, lease_ends=row[1]) for row in rows if row[1] is not None]
+    return Claimed(leases, len(rows) - len(leases), Counter(row[0] for row in rows if row[0] is not None))
+
+
+class Settlement(Struct, frozen=True, gc=False):
+    """The result of one lease."""
+
+    stream: int
+    sequence: int
+    attempt: int
+    token: UUID
+    verdict: Verdict
+    code: Code | None = None
+    delay_s: float = 0.0
+    """The wait before a retried or released delivery is due again."""
+    gone: bool = False
+    """Disables the destination if it has been failing for three days."""
+    pause_s: float = 0.0
+    """Pauses the destination for all workers."""
+
+    def __repr__(self) -> str:
+        return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
+
+
+class StateChange(Struct, frozen=True, gc=False):
+    """A destination's new state, and how long it had been failing."""
+
+    stream: int
+    state: Literal["failing", "recovered", "disabled"]
+    lasted_s: float | None
+
+
+class Settled(Struct, frozen=True, gc=False):
+    """The result of `settle`."""
+
+    fenced: set[QueueKey]
+    changes: list[StateChange]
+
+
+# `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
+# A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
+_SETTLE: LiteralString = """
+WITH presented AS MATERIALIZED (
+    SELECT a.*
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
+                %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
+                %(gone)s::bool[], %(pause_ms)s::bigint[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, gone, pause_ms)
+), owned AS MATERIALIZED (
+    SELECT a.*, q.attempt_limit
+    FROM presented a
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+                AND q.attempt = a.attempt AND q.token = a.token
+    ORDER BY a.stream, a.sequence
+    FOR NO KEY UPDATE OF q
+), ended AS (
+    DELETE FROM queue q USING owned m
+    WHERE m.verdict IN ('delivered', 'dead')
+      AND (q.tenant, q.stream, q.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+), returned AS (
+    UPDATE queue q
+    SET stage = CASE WHEN m.verdict = 'release' AND q.code IS NULL THEN 'fresh' ELSE 'retry' END,
+        due_at = least(clock_timestamp() + m.delay_ms * interval '1 ms', q.expires_at),
+        token = NULL, code = coalesce(m.code, q.code),
+        attempt_limit = q.attempt_limit + (m.verdict = 'release')::integer,
+        schedule_attempt = q.schedule_attempt + (m.verdict = 'release')::integer
+    FROM owned m
+    WHERE m.verdict IN ('retry', 'release')
+      AND (q.tenant, q.stream, q.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+){disable}, settled AS (
+    INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
+    SELECT m.tenant, m.stream, m.sequence, m.verdict, m.code,
+           CASE WHEN m.verdict = 'dead' THEN (
+               SELECT d.project FROM destinations d WHERE d.tenant = m.tenant AND d.stream = m.stream
+           ) END,
+           m.attempt, m.attempt_limit
+    FROM owned m WHERE m.verdict IN ('delivered', 'dead')
+), tried AS (
+    INSERT INTO attempts (tenant, stream, sequence, attempt, code)
+    SELECT m.tenant, m.stream, m.sequence, m.attempt, m.code FROM owned m WHERE m.verdict IN ('retry', 'dead')
+), health AS MATERIALIZED (
+    SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
+           {ongoing_since} AS ongoing_since,
+           m.failed OR coalesce(h.last_success_at < clock_timestamp() - interval '10 minutes', true) AS failing
+    FROM (
+        SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
+               bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,
+               nullif(max(pause_ms), 0) AS pause_ms,
+               bool_or(verdict <> 'release' OR code NOT IN ('status_429', 'status_4xx', 'status_5xx')) AS failed
+        FROM owned WHERE verdict <> 'release' OR code IS NOT NULL GROUP BY tenant, stream
+    ) AS m
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
+), counted AS (
+    UPDATE destination_health h
+    SET settled = h.settled + f.ended,
+        failing_since = CASE
+            WHEN f.delivered THEN NULL
+            WHEN f.failing THEN coalesce(f.ongoing_since, clock_timestamp())
+            ELSE h.failing_since
+        END,
+        last_success_at = CASE WHEN f.delivered THEN clock_timestamp() ELSE h.last_success_at END,
+        last_failure_at = CASE WHEN f.last_code IS NULL THEN h.last_failure_at ELSE clock_timestamp() END,
+        last_code = coalesce(f.last_code, h.last_code),
+        paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
+    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+)
+SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned
+UNION ALL
+SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END,
+       extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
+FROM health f
+WHERE CASE WHEN f.delivered THEN f.was_failing_since IS NOT NULL ELSE f.failing AND f.ongoing_since IS NULL END
+{disabled}
+""".replace("{ongoing_since}", _ONGOING_SINCE)
+SETTLE: LiteralString = _SETTLE.replace("{disable}", "").replace("{disabled}", "")
+
+# A gateway may answer 410 for a while, so a receiver must fail for three days before its destination is disabled.
+_DISABLED: LiteralString = """gone AS MATERIALIZED (
+    SELECT d.ctid AS row_id
+    FROM (SELECT DISTINCT tenant, stream FROM owned WHERE gone) AS m
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
+                             AND {ongoing_since} <= clock_timestamp() - interval '3 days'
+    CROSS JOIN LATERAL (
+        SELECT d.ctid FROM destinations d
+        WHERE d.tenant = m.tenant AND d.stream BETWEEN m.stream AND m.stream AND d.disabled_at IS NULL
+        ORDER BY d.stream LIMIT 1
+    ) AS d
+), disabled AS (
+    UPDATE destinations d SET disabled_at = clock_timestamp(), disabled_reason = 'gone'
+    FROM gone g WHERE d.ctid = g.row_id
+    RETURNING d.tenant, d.stream, d.project, d.destination
+), audited AS (
+    INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
+    SELECT tenant, project, 'controlplane', 'destination.disable', 'done',
+           jsonb_build_object('destination', destination, 'reason', 'gone'), %(correlation_id)s::uuid
+    FROM disabled
+)""".replace("{ongoing_since}", _ONGOING_SINCE)
+SETTLE_GONE: LiteralString = _SETTLE.replace("{disable}", f", {_DISABLED}").replace(
+    "{disabled}", "UNION ALL SELECT stream, NULL, 'disabled', NULL FROM disabled"
+)
+
+_PRESENTED: LiteralString = """presented AS MATERIALIZED (
+    SELECT a.*
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
+                %(token)s::uuid[]) AS a (tenant, stream, sequence, attempt, token)
+)"""
+
+# Destinations come first in the lock order, so this checks the fences without a lock. SETTLE_GONE checks them again.
+LOCK_GONE: LiteralString = """
+WITH {presented}, gone AS MATERIALIZED (
+    SELECT DISTINCT a.tenant, a.stream
+    FROM presented a
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+                AND q.attempt = a.attempt AND q.token = a.token
+    ORDER BY a.stream
+)
+SELECT FROM gone g
+CROSS JOIN LATERAL (
+    SELECT FROM destinations d
+    WHERE d.tenant = g.tenant AND d.stream BETWEEN g.stream AND g.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
+) AS locked
+""".replace("{presented}", _PRESENTED)
+
+
+async def settle(
+    connection: Connection, tenant: str, settlements: Sequence[Settlement], *, commit: bool = False
+) -> Settled:
+    """Record the results of leases and update the health of their destinations.
+
+    An expired lease can be settled until the delivery is claimed again. Of two settlements for one lease, the first
+    counts. `commit` is as for `claim`. After an uncertain commit it is safe to repeat the call.
+    """
+    if len({(each.stream, each.sequence) for each in settlements}) < len(settlements):
+        first = {(each.stream, each.sequence, each.attempt, each.token): each for each in reversed(settlements)}
+        settlements = list(first.values())
+    settlements = sorted(settlements, key=attrgetter("stream", "sequence"))
+    parameters = _pack_fences(tenant, settlements) | {
+        "verdict": arrays.texts([each.verdict for each in settlements]),
+        "code": arrays.texts([each.code for each in settlements]),
+        "delay_ms": arrays.int8s([round(each.delay_s * 1000) for each in settlements]),
+        "gone": arrays.bools([each.gone for each in settlements]),
+        "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
+    }
+    if gone := [each for each in settlements if each.gone]:
+        parameters["correlation_id"] = arrays.uuid(new_correlation_id())
+        fences = _pack_fences(tenant, gone)
+        rows = await _execute(connection, (LOCK_GONE, fences), (SETTLE_GONE, parameters), commit=commit)
+    else:
+        rows = await _execute(connection, (SETTLE, parameters), commit=commit)
+    return Settled(
+        fenced={(each.stream, each.sequence) for each in settlements}.difference(row[:2] for row in rows),
+        changes=[StateChange(stream, state, lasted_s) for stream, _, state, lasted_s in rows if state is not None],
+    )
+
+
+RENEW: LiteralString = """
+WITH {presented}, owned AS MATERIALIZED (
+    SELECT q.tenant, q.stream, q.sequence
+    FROM presented a
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+                AND q.attempt = a.attempt AND q.token = a.token
+    ORDER BY q.stream, q.sequence
+    FOR NO KEY UPDATE OF q
+)
+UPDATE queue q SET due_at = clock_timestamp() + %(lease)s::interval
+FROM owned m WHERE (q.tenant, q.stream, q.sequence)
+                  BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+RETURNING q.stream, q.sequence
+""".replace("{presented}", _PRESENTED)
+
+
+async def renew(connection: Connection, tenant: str, leases: Sequence[Lease], *, lease_s: float) -> set[QueueKey]:
+    """Extend leases to `lease_s` seconds from now. Returns the fenced leases, which the caller has lost."""
+    parameters = _pack_fences(tenant, leases) | {"lease": arrays.interval(timedelta(seconds=lease_s))}
+    renewed = await _execute(connection, (RENEW, parameters))
+    return {(lease.stream, lease.sequence) for lease in leases}.difference(renewed)
+
+
+class Fence(Struct, frozen=True, gc=False):
+    """The attempt and token that a settlement must present, and the delivery's position in its retry schedule."""
+
+    attempt: int
+    token: UUID
+    attempt_limit: int
+    schedule_attempt: int
+
+    def __repr__(self) -> str:
+        return f"Fence({self.attempt} of {self.attempt_limit})"
+
+
+READ_FENCES: LiteralString = """
+SELECT a.stream, a.sequence, q.attempt, q.token, q.attempt_limit, q.schedule_attempt
+FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)
+JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+            AND q.stage = 'leased'
+"""
+
+
+async def read_fences(connection: Connection, tenant: str, keys: Collection[QueueKey]) -> dict[QueueKey, Fence]:
+    """Read the fences of leased deliveries. No lock is needed: the other fields change only with the token."""
+    parameters = {
+        "tenant": arrays.repeated(tenant, len(keys)),
+        "stream": arrays.int8s([stream for stream, _ in keys]),
+        "sequence": arrays.int8s([sequence for _, sequence in keys]),
+    }
+    rows = await _execute(connection, (READ_FENCES, parameters))
+    return {(stream, sequence): Fence(*fence) for stream, sequence, *fence in rows}
+
+
+# Each lane has its own partial index. A destination has rows in only one of them.
+BRING_FORWARD: LiteralString = """
+WITH found AS MATERIALIZED (
+    (
+        SELECT q.tenant, q.stream, q.sequence FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'push' AND q.stage = 'retry'
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+        ORDER BY q.due_at LIMIT %(limit)s
+    )
+    UNION ALL
+    (
+        SELECT q.tenant, q.stream, q.sequence FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'pull' AND q.stage = 'retry'
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+        ORDER BY q.due_at LIMIT %(limit)s
+    )
+), owned AS MATERIALIZED (
+    SELECT q.tenant, q.stream, q.sequence
+    FROM found f
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+                AND q.stage = 'retry'
+    ORDER BY q.sequence FOR NO KEY UPDATE OF q SKIP LOCKED
+), moved AS (
+    UPDATE queue q
+    SET due_at = clock_timestamp() + make_interval(secs => %(from_s)s + random() * (%(to_s)s - %(from_s)s))
+    FROM owned m WHERE (q.tenant, q.stream, q.sequence)
+                      BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+)
+SELECT count(*) FROM found
+"""
+
+
+async def bring_forward(connection: Connection, tenant: str, stream: int, *, from_s: float, to_s: float) -> int:
+    """Move a destination's later retries to random times between `from_s` and `to_s` seconds from now.
+
+    Returns the number found, at most MAX_BROUGHT_FORWARD. Skips locked rows.
+    """
+    parameters = {"tenant": tenant, "stream": stream, "from_s": from_s, "to_s": to_s, "limit": MAX_BROUGHT_FORWARD}
+    [(found,)] = await _execute(connection, (BRING_FORWARD, parameters))
+    return found
+
+
+def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:
+    return {
+        "tenant": arrays.repeated(tenant, len(leases)),
+        "stream": arrays.int8s([lease.stream for lease in leases]),
+        "sequence": arrays.int8s([lease.sequence for lease in leases]),
+        "attempt": arrays.int8s([lease.attempt for lease in leases]),
+        "token": arrays.uuids([lease.token.bytes for lease in leases]),
+    }
+
+
+_parse_statement = cache(Statement)
+
+
+async def _execute(
+    connection: Connection, *statements: tuple[LiteralString, dict[str, Any]], commit: bool = False
+) -> list[TupleRow]:
+    """Run statements in one round trip, with BEGIN and COMMIT if `commit`. Returns the last statement's rows."""
+    if commit:
+        calls = [_parse_statement(sql)(**parameters) for sql, parameters in statements]
+        return (await in_one_exchange(connection, calls))[-1].rows
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        cursors = [await connection.execute(sql, parameters, binary=True) for sql, parameters in statements]
+    return await cursors[-1].fetchall()

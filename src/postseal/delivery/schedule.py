@@ -1,0 +1,323 @@
+"""Fairness between tenants and destinations (protocol section 7, "Fairness").
+
+The scheduler decides which tenant the worker serves next. `Concurrency` decides how many pushes that tenant may start.
+"""
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from math import inf
+from random import sample
+from typing import LiteralString, Protocol
+
+from msgspec import Struct
+
+from postseal.postgres.database import Connection, Database
+from postseal.postgres.transaction import SET_PLANS
+from postseal.rules.flow import Flow
+
+STREAMS_PER_TURN = 100
+STREAMS_PER_PAGE = 1_000
+PAGES_PER_SCAN = 8
+SCAN_EVERY_S = 1.0
+"""How often a busy worker scans for newly due deliveries."""
+MIN_SCAN_GAP_S = 0.05
+MAX_WAITING_STREAMS = 20_000
+MAX_FLOWS = 20_000
+MIN_FREE_SHARE = 0.25
+"""A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
+
+Position = tuple[str, int]
+"""A tenant and a stream."""
+LAST_STREAM = 2**63 - 1
+START: Position = ("", 0)
+END: Position = ("~", LAST_STREAM)
+
+
+class Due(Struct, frozen=True, gc=False):
+    """Whether a destination has first attempts or retries due. An expired lease counts as a retry."""
+
+    tenant: str
+    stream: int
+    fresh_due: bool
+    retries_due: bool
+
+
+# A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
+FIND_DUE: LiteralString = """
+WITH RECURSIVE streams AS (
+    (
+        SELECT q.tenant, q.stream FROM queue q
+        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (%(tenant)s, %(stream)s)
+          AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
+        ORDER BY q.tenant, q.stream LIMIT 1
+    )
+    UNION ALL
+    SELECT n.tenant, n.stream
+    FROM streams s
+    CROSS JOIN LATERAL (
+        SELECT q.tenant, q.stream FROM queue q
+        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
+          AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
+        ORDER BY q.tenant, q.stream LIMIT 1
+    ) AS n
+)
+SELECT s.tenant, s.stream, (enabled.yes AND ready.yes AND fresh.due) IS TRUE,
+       (enabled.yes AND ready.yes AND (retry.due OR lease.due)) IS TRUE
+FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
+LEFT JOIN LATERAL (
+    SELECT true AS yes FROM destinations d
+    WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
+    ORDER BY d.stream LIMIT 1
+) AS enabled ON true
+LEFT JOIN LATERAL (
+    SELECT true AS yes FROM destination_health h
+    WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream
+      AND h.paused_until > statement_timestamp() IS NOT TRUE
+    ORDER BY h.stream LIMIT 1
+) AS ready ON true
+LEFT JOIN LATERAL (
+    SELECT true AS due FROM queue q
+    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'fresh'
+      AND q.due_at <= statement_timestamp()
+    ORDER BY q.due_at LIMIT 1
+) AS fresh ON true
+LEFT JOIN LATERAL (
+    SELECT true AS due FROM queue q
+    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'retry'
+      AND q.due_at <= statement_timestamp()
+    ORDER BY q.due_at LIMIT 1
+) AS retry ON true
+LEFT JOIN LATERAL (
+    SELECT true AS due FROM queue q
+    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'leased'
+      AND q.due_at <= statement_timestamp()
+    ORDER BY q.due_at LIMIT 1
+) AS lease ON true
+"""
+
+
+async def find_due(connection: Connection, *, after: Position, through: Position = END, limit: int) -> list[Due]:
+    """List up to `limit` push destinations that have queued deliveries, ordered by tenant and stream.
+
+    Includes destinations with nothing due, such as disabled or paused ones, so a short page marks the end.
+    """
+    bounds = {"tenant": after[0], "stream": after[1], "last_tenant": through[0], "last_stream": through[1]}
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        cursor = await connection.execute(FIND_DUE, bounds | {"limit": limit})
+    return [Due(*row) for row in await cursor.fetchall()]
+
+
+class Turn(Struct, frozen=True):
+    """The destinations of one tenant that the worker's next batch may claim from."""
+
+    tenant: str
+    due: Sequence[Due]
+
+
+HasRoom = Callable[[Due], bool]
+"""Whether the worker could push to a destination now."""
+
+
+class TenantScheduler(Protocol):
+    """Picks the next tenant for one worker. Calls of `next_turn` do not overlap."""
+
+    async def next_turn(self, has_room: HasRoom) -> Turn | None:
+        """Return a tenant's due destinations that have room, or None if there are none. Raises Unavailable."""
+        ...
+
+    def done(self, turn: Turn, again: Iterable[Due], /) -> None:
+        """Called after the turn's claim. `again` lists the destinations that may have more deliveries due."""
+        ...
+
+
+class RoundRobin:
+    """Serves all tenants in rotation, and each tenant's destinations in rotation."""
+
+    def __init__(self, database: Database, clock: Callable[[], float]) -> None:
+        self._database = database
+        self._clock = clock
+        self._waiting: OrderedDict[str, OrderedDict[int, Due]] = OrderedDict()
+        self._waiting_count = 0
+        self._scanned_s = -inf
+        self._position = START
+        self._resume_after: dict[str, int] = {}
+        """The last stream scanned, for tenants with too many destinations for one pass."""
+
+    async def next_turn(self, has_room: HasRoom) -> Turn | None:
+        """Serve from the last scan. Scan again when its results are used up or old."""
+        age_s = self._clock() - self._scanned_s
+        if age_s < SCAN_EVERY_S and (turn := self._pop_turn(has_room)):
+            return turn
+        if age_s >= MIN_SCAN_GAP_S and self._make_space():
+            self._scanned_s = self._clock()
+            await self._scan()
+        return self._pop_turn(has_room)
+
+    def done(self, _turn: Turn, again: Iterable[Due], /) -> None:
+        """Put `again` back into the rotation, unless the space is needed for destinations not yet served."""
+        if self._waiting_count >= MAX_WAITING_STREAMS - STREAMS_PER_TURN:
+            return
+        for due in again:
+            # Keep what a scan found during the turn. Otherwise a backlog of first attempts hides due retries.
+            seen = self._waiting[due.tenant].get(due.stream, due) if due.tenant in self._waiting else due
+            fresh_due, retries_due = due.fresh_due or seen.fresh_due, due.retries_due or seen.retries_due
+            self._add([Due(due.tenant, due.stream, fresh_due, retries_due)])
+
+    def _pop_turn(self, has_room: HasRoom) -> Turn | None:
+        for _ in range(len(self._waiting)):
+            tenant, streams = self._waiting.popitem(last=False)
+            ready: list[Due] = []
+            # Bounded, because checking thousands of blocked destinations would delay the other tenants.
+            for due in list(islice(streams.values(), STREAMS_PER_TURN)):
+                if has_room(due):
+                    ready.append(streams.pop(due.stream))
+                else:
+                    streams.move_to_end(due.stream)
+            self._waiting_count -= len(ready)
+            if streams:
+                self._waiting[tenant] = streams
+            if ready:
+                return Turn(tenant, ready)
+        return None
+
+    def _add(self, page: Iterable[Due]) -> bool:
+        """Add the due destinations to the rotation. Returns whether there were any."""
+        found = [due for due in page if due.fresh_due or due.retries_due]
+        for due in found:
+            streams = self._waiting.setdefault(due.tenant, OrderedDict())
+            self._waiting_count += due.stream not in streams
+            streams[due.stream] = due
+        return bool(found)
+
+    def _make_space(self) -> bool:
+        """If the rotation is full, drop half of each tenant's destinations. Returns whether there is space.
+
+        Later scans find them again. The half is random so that no destination is dropped every time.
+        """
+        if self._waiting_count >= MAX_WAITING_STREAMS:
+            for streams in self._waiting.values():
+                for stream in sample(list(streams), len(streams) // 2):
+                    del streams[stream]
+            self._waiting_count = sum(map(len, self._waiting.values()))
+        return self._waiting_count < MAX_WAITING_STREAMS
+
+    async def _scan(self) -> None:
+        """Continue the pass over all tenants. Start the next pass if the rest of this one has nothing due."""
+        may_stop = self._position == START
+        for _ in range(PAGES_PER_SCAN):
+            tenant, stream = self._position
+            if stream != LAST_STREAM:
+                stream = max(stream, self._resume_after.pop(tenant, 0))
+            page = await self._read_page((tenant, stream), END)
+            may_stop |= self._add(page)
+            if len(page) < STREAMS_PER_PAGE:
+                self._position = START
+                if may_stop:
+                    return
+                may_stop = True
+            elif page[-1].tenant == tenant:
+                # One tenant filled the page. Leave its other destinations to the next pass.
+                self._resume_after[tenant] = page[-1].stream
+                self._position = (tenant, LAST_STREAM)
+            else:
+                self._position = (page[-1].tenant, page[-1].stream)
+
+    async def _read_page(self, after: Position, through: Position) -> list[Due]:
+        return await self._database.transact(
+            lambda connection: find_due(connection, after=after, through=through, limit=STREAMS_PER_PAGE), tenant=None
+        )
+
+
+class FixedTenants(RoundRobin):
+    """Serves only the listed tenants, for deployments that divide their tenants between workers."""
+
+    def __init__(self, database: Database, tenants: Sequence[str], clock: Callable[[], float]) -> None:
+        super().__init__(database, clock)
+        self._resume_after = dict.fromkeys(tenants, 0)
+
+    async def _scan(self) -> None:
+        for tenant, stream in self._resume_after.items():
+            page = await self._read_page((tenant, stream), (tenant, LAST_STREAM))
+            self._add(page)
+            self._resume_after[tenant] = page[-1].stream if len(page) == STREAMS_PER_PAGE else 0
+
+
+class Concurrency:
+    """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
+
+    A tenant gets at most as many of the `total` permits as it leaves free, so other tenants always find some. When a
+    tenant has used its share, each of its idle destinations can still get one permit from a reserve of the same size.
+    Receivers that hang therefore do not block the tenant's healthy receivers.
+    """
+
+    def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
+        self.in_flight = 0
+        self._total = total
+        self._per_destination = per_destination
+        self._clock = clock
+        self._by_tenant: Counter[str] = Counter()
+        self._by_destination: Counter[Position] = Counter()
+        self._flows: dict[Position, Flow] = {}
+
+    def has_room(self, due: Due) -> bool:
+        """Whether enough permits are free to make a claim for the destination worthwhile."""
+        destination = due.tenant, due.stream
+        limit = self._room(destination, 0)
+        if limit <= 0:
+            return False
+        if in_flight := self._by_destination[destination]:
+            return self._room(destination, in_flight) >= limit * MIN_FREE_SHARE and self._share(due.tenant) > 0
+        return self._share(due.tenant) > 0 or self._reserve(due.tenant) > 0
+
+    def acquire(self, tenant: str, streams: Sequence[int], limit: int) -> dict[int, int]:
+        """Divide up to `limit` permits equally between `streams`. The least busy come first if permits are scarce."""
+        streams = sorted(streams, key=lambda stream: self._by_destination[tenant, stream])
+        available = self._share(tenant)
+        if not available:
+            streams = [stream for stream in streams if not self._by_destination[tenant, stream]]
+            available = min(len(streams), self._reserve(tenant))
+        limit = min(limit, available)
+        permits: dict[int, int] = {}
+        for stream in streams[:limit]:
+            room = self._room((tenant, stream), self._by_destination[tenant, stream])
+            if room > 0:
+                permits[stream] = min(room, max(1, limit // len(streams)))
+                self._count(tenant, stream, permits[stream])
+        return permits
+
+    def release(self, tenant: str, permits: Mapping[int, int]) -> None:
+        """Return permits, given as a count for each stream."""
+        for stream, count in permits.items():
+            self._count(tenant, stream, -count)
+
+    def get_flow(self, tenant: str, stream: int) -> Flow:
+        """Return the destination's flow control, which lowers its limit while the receiver is overloaded or down."""
+        flow = self._flows.get((tenant, stream))
+        if flow is None:
+            if len(self._flows) >= MAX_FLOWS:
+                del self._flows[next(iter(self._flows))]
+            flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
+        return flow
+
+    def _count(self, tenant: str, stream: int, change: int) -> None:
+        self.in_flight += change
+        self._by_tenant[tenant] += change
+        self._by_destination[tenant, stream] += change
+        if not self._by_tenant[tenant]:
+            del self._by_tenant[tenant]
+        if not self._by_destination[tenant, stream]:
+            del self._by_destination[tenant, stream]
+
+    def _room(self, destination: Position, in_flight: int) -> int:
+        flow = self._flows.get(destination)
+        return self._per_destination - in_flight if flow is None else flow.room(self._clock(), in_flight)
+
+    def _share(self, tenant: str) -> int:
+        # Taking half of the difference makes the tenant's permits equal to the free permits.
+        return max((self._total - self.in_flight - self._by_tenant[tenant]) // 2, 0)
+
+    def _reserve(self, tenant: str) -> int:
+        free, used = 2 * self._total - self.in_flight, self._by_tenant[tenant]
+        return max((free - used) // 2, 1 if free > 0 and not used else 0)

@@ -1,0 +1,695 @@
+"""The push worker: claim a batch of one tenant's deliveries, send them concurrently, settle the results.
+
+Start reading at `Worker._run_batch`. The worker holds no database connection while it sends, and only the database's
+clock decides what is due, leased or expired.
+"""
+
+import asyncio
+import random
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal, Self
+from urllib.parse import urlsplit
+
+import msgspec
+import psycopg
+import structlog
+from structlog.typing import FilteringBoundLogger
+
+from postseal.delivery import queue
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
+from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler, Turn
+from postseal.envelope import dsse
+from postseal.errors import StartupError, Unavailable
+from postseal.limits import Rate, RateLimiter
+from postseal.logs import where
+from postseal.postgres.database import Database
+from postseal.postgres.deployment_key import read_fingerprint
+from postseal.postgres.destinations import read_targets
+from postseal.postgres.pending import expire, find_expired
+from postseal.remembered import Remembered
+from postseal.rules.delivery import Attempted, Backoff, Code, Verdict, decide
+from postseal.senders import Mail, Secret, Sender
+from postseal.senders.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
+
+PUSHES_PER_CYCLE = 256
+"""More than two full claims, so that one tenant, which gets half of all permits, can keep the worker busy."""
+SLOW_BATCH_S = 0.05
+"""After this time a batch no longer counts against `cycles`, so receivers that hang do not delay other tenants."""
+SETTLE_EVERY_S = 0.2
+"""The longest that a result waits for the slower pushes of its batch."""
+RENEWALS_PER_LEASE = 3
+CANCEL_TIMEOUT_S = 1.0
+FINAL_SETTLE_TIMEOUT_S = 3.0
+DATABASE_RETRY_S = 1.0
+EXPIRE_EVERY_S = 5.0
+EXPIRE_PAUSE_S = 0.1
+LONG_FAILURE_S = 60.0
+"""When a destination recovers from a longer failure, its waiting retries are brought forward."""
+SPREAD_S = 20.0
+MAX_SPREAD_STEPS = 180
+TARGET_TTL_S = 5.0
+MAX_TARGETS = 10_000
+OUTAGE_HOSTS = 3
+REPORT_EVERY_S = 10.0
+REPORT_EXAMPLES = 5
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerConfig:
+    """A worker's limits and timeouts. The defaults match those of the settings."""
+
+    cycles: int = 4
+    """The number of concurrent batches."""
+    lease_s: float = 60.0
+    destination_concurrency: int = 16
+    cycle_timeout_s: float = 120.0
+    stop_grace_s: float = 5.0
+    poll_s: float = 0.5
+    rate: Rate = field(default_factory=lambda: Rate(2000.0, 10_000))
+    """The rate limit for each tenant's claims."""
+    backoff: Backoff = field(default_factory=Backoff)
+
+
+@dataclass(slots=True)
+class Counts:
+    """Deliveries by outcome."""
+
+    claimed: int = 0
+    ended: int = 0
+    """Settled by the claim: expired, or out of attempts."""
+    delivered: int = 0
+    retried: int = 0
+    dead: int = 0
+    released: int = 0
+    fenced: int = 0
+    """Claimed by another worker, or already settled by a commit whose response was lost."""
+    left: int = 0
+    """Not settled. They are due again when their leases expire."""
+    limited: int = 0
+    """Claims that the rate limit refused."""
+    renewed: int = 0
+
+    def add(self, other: "Counts") -> None:
+        """Add `other` in place."""
+        for each in fields(self):
+            setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))
+
+
+@dataclass(frozen=True, slots=True)
+class BatchReport:
+    """The outcome and duration of one batch."""
+
+    tenant: str
+    counts: Counts
+    seconds: float
+
+
+@dataclass(eq=False, slots=True)
+class _Push:
+    lease: Lease
+    leased_until_s: float
+    """The earliest time at which the lease can expire, on the worker's clock."""
+    attempted: Attempted | None = None
+    """None releases the delivery without charging an attempt."""
+    pause_s: float = 0.0
+
+
+@dataclass(eq=False, slots=True)
+class _Batch:
+    tenant: str
+    timeout: asyncio.Timeout
+    counts: Counts = field(default_factory=Counts)
+    unsettled: set[_Push] = field(default_factory=set[_Push])
+    sending: dict[_Push, asyncio.Task[None]] = field(default_factory=dict[_Push, asyncio.Task[None]])
+    all_sent: asyncio.Event = field(default_factory=asyncio.Event)
+    renewed_s: float = 0.0
+    recovered_streams: set[int] = field(default_factory=set[int])
+
+
+class Worker:
+    """Pushes deliveries while its context is entered. Leaving the context stops it gracefully (see `stop`)."""
+
+    def __init__(
+        self,
+        database: Database,
+        scheduler: TenantScheduler,
+        sender: Sender,
+        targets: "Targets",
+        config: WorkerConfig,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        chance: Callable[[], float] = random.random,
+    ) -> None:
+        self.turns = 0
+        self.failed_turns = 0
+        self.timed_out_turns = 0
+        self._database = database
+        self._scheduler = scheduler
+        self._sender = sender
+        self._targets = targets
+        self._config = config
+        self._clock = clock
+        self._chance = chance
+        self._concurrency = Concurrency(
+            total=PUSHES_PER_CYCLE * config.cycles, per_destination=config.destination_concurrency, clock=clock
+        )
+        self._limiter = RateLimiter(config.rate, clock)
+        self._limited_until_s: dict[str, float] = {}
+        self._outage = OutageDetector()
+        self._reports = Reports()
+        self._cycles = asyncio.Semaphore(config.cycles)
+        self._batches: set[_Batch] = set()
+        self._finished = Counts()
+        self._loop_tasks: set[asyncio.Task[None]] = set()
+        self._batch_tasks: set[asyncio.Task[None]] = set()
+        self._woken = asyncio.Event()
+        self._is_waiting_for_room = False
+        self._is_stopping = False
+        self._grace_ends_s = 0.0
+
+    @property
+    def totals(self) -> Counts:
+        """The counts of all batches so far, including running batches."""
+        totals = replace(self._finished)
+        for batch in self._batches:
+            totals.add(batch.counts)
+        return totals
+
+    @property
+    def in_flight(self) -> int:
+        """The number of deliveries being claimed or sent."""
+        return self._concurrency.in_flight
+
+    async def __aenter__(self) -> Self:
+        self._loop_tasks = {asyncio.create_task(self._dispatch()), asyncio.create_task(self._expire())}
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.stop()
+        try:
+            if self._batch_tasks and kind is not asyncio.CancelledError:
+                await asyncio.wait(self._batch_tasks, timeout=max(0.0, self._grace_ends_s - self._clock()))
+        finally:
+            deadline_s = self._clock() + CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S
+            tasks = self._loop_tasks | self._batch_tasks
+            # Cancel repeatedly: the pool uses asyncio.wait_for, which can swallow a cancellation on Python 3.11.
+            while tasks and (left_s := deadline_s - self._clock()) > 0:
+                _cancel(tasks)
+                _done, tasks = await asyncio.wait(tasks, timeout=min(left_s, CANCEL_TIMEOUT_S))
+            self._reports.flush()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Deliver until `stop` is set, then stop gracefully."""
+        async with self:
+            await stop.wait()
+
+    async def run_once(self) -> BatchReport | None:
+        """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""
+        turn = await self._scheduler.next_turn(self._has_room)
+        try:
+            return None if turn is None else await self._run_batch(turn)
+        finally:
+            self._reports.flush()
+
+    def stop(self) -> None:
+        """Stop claiming. Pushes still in flight after `stop_grace_s` are cancelled and cost no attempt."""
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._grace_ends_s = self._clock() + self._config.stop_grace_s
+            asyncio.get_running_loop().call_later(self._config.stop_grace_s, _cancel, self._batch_tasks)
+            self.wake()
+
+    def wake(self) -> None:
+        """Check for due deliveries without waiting for the next poll."""
+        self._woken.set()
+
+    async def _dispatch(self) -> None:
+        while not self._is_stopping:
+            await self._cycles.acquire()
+            if turn := await self._wait_for_turn():
+                task = asyncio.create_task(self._run_in_background(turn))
+                self._batch_tasks.add(task)
+                task.add_done_callback(self._batch_tasks.discard)
+
+    async def _wait_for_turn(self) -> Turn | None:
+        was_woken = False
+        while not self._is_stopping:
+            self._woken.clear()
+            self._is_waiting_for_room = False
+            try:
+                if turn := await self._scheduler.next_turn(self._has_room):
+                    return turn
+            except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
+                _log_error("turns_not_read", error)
+                await asyncio.sleep(DATABASE_RETRY_S)
+            # After a wake-up the scheduler may have skipped its scan because the last one was too recent.
+            pause_s = MIN_SCAN_GAP_S if was_woken else self._config.poll_s * (1 - self._chance() / 2)
+            was_woken = await _wait(self._woken, pause_s)
+        return None
+
+    def _has_room(self, due: Due) -> bool:
+        until_s = self._limited_until_s.get(due.tenant)
+        has_room = (until_s is None or self._clock() >= until_s) and self._concurrency.has_room(due)
+        self._is_waiting_for_room |= not has_room
+        return has_room
+
+    def _release_permits(self, tenant: str, permits: Mapping[int, int]) -> None:
+        self._concurrency.release(tenant, permits)
+        if self._is_waiting_for_room:
+            self.wake()
+
+    async def _run_in_background(self, turn: Turn) -> None:
+        # The stack releases the semaphore exactly once: when the batch is sent, turns out to be slow, or fails.
+        with ExitStack() as cycle:
+            cycle.callback(self._cycles.release)
+            cycle.callback(asyncio.get_running_loop().call_later(SLOW_BATCH_S, cycle.close).cancel)
+            try:
+                await self._run_batch(turn, on_sent=cycle.close)
+            except TimeoutError:
+                self.timed_out_turns += 1
+                _log.warning("turn_timed_out", tenant=turn.tenant, seconds=self._config.cycle_timeout_s)
+            except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
+                self.failed_turns += 1
+                _log_error("turn_failed", error)
+
+    async def _run_batch(self, turn: Turn, on_sent: Callable[[], None] = lambda: None) -> BatchReport:
+        """Claim, send, settle."""
+        began_s = self._clock()
+        batch = _Batch(turn.tenant, asyncio.timeout(self._config.cycle_timeout_s))
+        self._batches.add(batch)
+        self.turns += 1
+        try:
+            async with batch.timeout:
+                again: Sequence[Due] = ()
+                try:
+                    again = await self._claim(batch, turn.due)
+                finally:
+                    self._scheduler.done(turn, again)
+                    self.wake()
+                await self._start_pushes(batch)
+                while batch.unsettled:
+                    if await _wait(batch.all_sent, SETTLE_EVERY_S):
+                        batch.all_sent.clear()  # If settling fails, the next iteration waits before it retries.
+                        on_sent()
+                    await self._settle(batch)
+                    await self._renew(batch)
+                for stream in batch.recovered_streams:
+                    await self._bring_retries_forward(batch.tenant, stream)
+        finally:
+            try:
+                if batch.unsettled:
+                    await _wait_despite_cancellation(asyncio.create_task(self._abort(batch)))
+            finally:
+                self._batches.discard(batch)
+                self._finished.add(batch.counts)
+        return BatchReport(batch.tenant, batch.counts, self._clock() - began_s)
+
+    async def _claim(self, batch: _Batch, dues: Sequence[Due]) -> Sequence[Due]:
+        """Fill the batch, keeping one permit per delivery. Returns the destinations that may have more due."""
+        tenant, lease_s = batch.tenant, self._config.lease_s
+        if self._is_stopping:
+            return dues
+        quota = self._limiter.take(f"tenant-scheduler/{tenant}/sync-delivery")
+        if not quota.granted:
+            batch.counts.limited += 1
+            self._limited_until_s[tenant] = self._clock() + quota.retry_after_s
+            return dues
+        self._limited_until_s.pop(tenant, None)
+        permits = Counter(self._concurrency.acquire(tenant, [due.stream for due in dues], queue.MAX_CLAIMED))
+        if not permits:
+            return dues
+        limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
+        batch.renewed_s = self._clock()
+        try:
+            claimed = await self._database.exchange(
+                lambda connection: queue.claim(connection, tenant, limits, lane="push", lease_s=lease_s, commit=True),
+                tenant=tenant,
+            )
+            permits -= Counter(lease.stream for lease in claimed.leases)
+        finally:
+            self._release_permits(tenant, permits)
+        batch.unsettled = {_Push(lease, batch.renewed_s + lease_s) for lease in claimed.leases}
+        batch.counts.claimed, batch.counts.ended = len(claimed.leases), claimed.ended
+        self._reports.add_exhausted(claimed.dead)
+        return _find_still_due(dues, limits, claimed)
+
+    async def _start_pushes(self, batch: _Batch) -> None:
+        permits = Counter(push.lease.stream for push in batch.unsettled)
+        try:
+            targets = await self._targets.get(batch.tenant, permits.keys())
+        except BaseException:
+            self._release_permits(batch.tenant, permits)
+            raise
+
+        # A callback also runs if the task is cancelled before it starts. A `finally` in the task would not.
+        def on_done(push: _Push, _task: object) -> None:
+            del batch.sending[push]
+            self._release_permits(batch.tenant, {push.lease.stream: 1})
+            if not batch.sending:
+                batch.all_sent.set()
+
+        for push in batch.unsettled:
+            task = batch.sending[push] = asyncio.create_task(self._push(push, targets.get(push.lease.stream)))
+            task.add_done_callback(partial(on_done, push))
+
+    async def _push(self, push: _Push, target: "Target | None") -> None:
+        """Make one attempt under the destination's flow control. Returning early releases the delivery."""
+        lease = push.lease
+        if target is None or self._is_stopping or self._clock() >= push.leased_until_s:
+            return
+        flow = self._concurrency.get_flow(lease.tenant, lease.stream)
+        began_s = self._clock()
+        if target.fault is not None:
+            push.attempted = Attempted(target.fault, ours=True)
+        else:
+            if wait_s := flow.begin(began_s):
+                await asyncio.sleep(wait_s)
+                began_s = self._clock()
+            if flow.is_paused(began_s):
+                return
+            try:
+                push.attempted = await self._send(lease, target)
+            except asyncio.CancelledError:
+                if not self._is_stopping:  # The push exceeded `cycle_timeout_s`, which counts as an attempt.
+                    push.attempted = Attempted(Code.SENDER_FAILED)
+                raise
+        if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
+            push.pause_s = pause.seconds
+            if pause.is_first:
+                self._reports.add("paused", lease.destination_path, push.attempted.code)
+
+    async def _send(self, lease: Lease, target: "Target") -> Attempted:
+        url, body = target.url, dsse.wrap(lease.payload, lease.keyid, lease.signature)
+        request = Mail(
+            lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
+        )
+        try:
+            return self._outage.classify(await self._sender.send(request), url)
+        except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
+            _log.error("sender_failed", error=type(error).__name__, at=where(error))
+            return Attempted(Code.SENDER_FAILED)
+
+    async def _settle(self, batch: _Batch) -> None:
+        """Settle the finished pushes. If the database is unavailable, keep each result until its lease expires."""
+        results = {push: self._decide(push) for push in batch.unsettled if push not in batch.sending}
+        if not results:
+            return
+        try:
+            settled = await self._database.exchange(
+                lambda connection: queue.settle(connection, batch.tenant, list(results.values()), commit=True),
+                tenant=batch.tenant,
+            )
+        except Unavailable:
+            expired = {push for push in results if self._clock() >= push.leased_until_s}
+            batch.counts.left += len(expired)
+            batch.unsettled -= expired
+        else:
+            batch.unsettled.difference_update(results)
+            self._record(batch, results, settled)
+
+    def _decide(self, push: _Push) -> Settlement:
+        lease = push.lease
+        fence = lease.stream, lease.sequence, lease.attempt, lease.token
+        if push.attempted is None:
+            return Settlement(*fence, Verdict.RELEASE)
+        decision = decide(
+            push.attempted,
+            attempt=lease.attempt,
+            attempt_limit=lease.attempt_limit,
+            schedule_attempt=lease.schedule_attempt,
+            failing_long=lease.failing_long,
+            backoff=self._config.backoff,
+            random=self._chance(),
+        )
+        is_gone = decision.code is Code.GONE
+        return Settlement(*fence, decision.verdict, decision.code, decision.delay_s, is_gone, push.pause_s)
+
+    def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
+        """Count committed results, and report dead letters and the destinations whose state changed."""
+        for push, result in results.items():
+            if (result.stream, result.sequence) in settled.fenced:
+                batch.counts.fenced += 1
+            elif result.verdict is Verdict.DELIVERED:
+                batch.counts.delivered += 1
+            elif result.verdict is Verdict.RETRY:
+                batch.counts.retried += 1
+            elif result.verdict is Verdict.RELEASE:
+                batch.counts.released += 1
+            else:
+                batch.counts.dead += 1
+                self._reports.add("dead", push.lease.destination_path, result.code)
+        for change in settled.changes:
+            pushes = [push for push in results if push.lease.stream == change.stream]
+            code = None
+            if change.state != "recovered":
+                code = next((results[push].code for push in pushes if results[push].code), None)
+            elif (change.lasted_s or 0.0) >= LONG_FAILURE_S:
+                batch.recovered_streams.add(change.stream)
+            self._reports.add(change.state, pushes[0].lease.destination_path, code)
+
+    async def _renew(self, batch: _Batch) -> None:
+        """Extend the leases of slow pushes, and cancel any push that has lost its lease."""
+        now_s, lease_s = self._clock(), self._config.lease_s
+        if not batch.sending or now_s < batch.renewed_s + lease_s / RENEWALS_PER_LEASE:
+            return
+        sending = {push: task for push, task in batch.sending.items() if push in batch.unsettled}
+        leases = [push.lease for push in sending]
+        try:
+            fenced = await self._database.transact(
+                lambda connection: queue.renew(connection, batch.tenant, leases, lease_s=lease_s), tenant=batch.tenant
+            )
+        except Unavailable:
+            return  # The batch tries again after SETTLE_EVERY_S.
+        batch.renewed_s = now_s
+        for push, task in sending.items():
+            if (push.lease.stream, push.lease.sequence) in fenced:
+                batch.counts.fenced += 1
+                batch.unsettled.discard(push)
+                task.cancel()
+            else:
+                batch.counts.renewed += 1
+                push.leased_until_s = now_s + lease_s
+
+    async def _abort(self, batch: _Batch) -> None:
+        """Cancel the pushes and settle the batch in bounded time, so its deliveries need not wait for their leases."""
+        if tasks := list(batch.sending.values()):
+            _cancel(tasks)
+            await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FINAL_SETTLE_TIMEOUT_S):
+                await self._settle(batch)
+        batch.counts.left += len(batch.unsettled)
+
+    async def _bring_retries_forward(self, tenant: str, stream: int) -> None:
+        """Spread a recovered destination's retries over the next minutes, so that they do not overload it."""
+        for step in range(MAX_SPREAD_STEPS):
+            found = await self._database.transact(
+                lambda connection, from_s=step * SPREAD_S: queue.bring_forward(
+                    connection, tenant, stream, from_s=from_s, to_s=from_s + SPREAD_S
+                ),
+                tenant=tenant,
+            )
+            if found < queue.MAX_BROUGHT_FORWARD:
+                return
+
+    async def _expire(self) -> None:
+        """Settle expired deliveries that no claim reaches: the device is offline, or the destination is disabled."""
+        settled = 0
+        while not self._is_stopping:
+            await asyncio.sleep(EXPIRE_PAUSE_S if settled else EXPIRE_EVERY_S)
+            settled = 0
+            with _logging_errors("expiry_failed"):
+                for found in await self._database.transact(find_expired, tenant=None):
+                    with _logging_errors("expiry_failed"):
+                        step = await self._database.transact(lambda c, found=found: expire(c, *found), tenant=None)
+                        settled += step.changed
+
+
+def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> ClaimLimit:
+    """Divide permits between first attempts and retries so that neither starves. A single permit goes to either."""
+    fresh = permits if due.fresh_due else 0
+    if due.fresh_due and due.retries_due:
+        fresh = (permits + 1) // 2 if permits > 1 else round(chance())
+    return ClaimLimit(due.stream, fresh, permits - fresh)
+
+
+def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: Claimed) -> Sequence[Due]:
+    """List the destinations that got no permits, then those that reached a limit."""
+    if claimed.ended:
+        return dues  # Ended deliveries used up part of the limits.
+    fresh = Counter(lease.stream for lease in claimed.leases if lease.attempt == 1)
+    retries = Counter(lease.stream for lease in claimed.leases if lease.attempt > 1)
+    unserved = {due.stream: due for due in dues}
+    served: list[Due] = []
+    for limit in limits:
+        due = unserved.pop(limit.stream)
+        is_full = fresh[due.stream] + retries[due.stream] >= limit.fresh + limit.retries
+        fresh_due = due.fresh_due and (is_full or fresh[due.stream] >= limit.fresh)
+        retries_due = due.retries_due and (is_full or retries[due.stream] >= limit.retries)
+        if fresh_due or retries_due:
+            served.append(Due(due.tenant, due.stream, fresh_due, retries_due))
+    return [*unserved.values(), *served]
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A destination's URL and signing secrets, or the `fault` on our side that prevents sending."""
+
+    url: str = field(default="", repr=False)
+    secrets: Sequence[Secret] = field(default=(), repr=False)
+    fault: Code | None = None
+
+
+class Targets:
+    """A cache of targets. A changed URL or secret takes effect within TARGET_TTL_S."""
+
+    def __init__(
+        self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
+    ) -> None:
+        self._database = database
+        self._key = key
+        self._key_file = key_file
+        self._clock = clock
+        self._key_read_s = clock()
+        self._cache = Remembered[tuple[str, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
+
+    async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
+        """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
+        targets = {stream: target for stream in streams if (target := self._cache.recall((tenant, stream)))}
+        missing = [stream for stream in streams if stream not in targets]
+        if not missing:
+            return targets
+        await self._reload_key()
+        rows = await self._database.transact(lambda c: read_targets(c, tenant, missing), tenant=tenant)
+        unusable = 0
+        for stream, row in rows.items():
+            if row.disabled or row.url is None:
+                continue
+            try:
+                secrets = self._key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in row.secrets])
+                targets[stream] = Target(row.url, secrets)
+            except SecretUnusable:
+                targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
+                unusable += 1
+            self._cache.remember((tenant, stream), targets[stream])
+        if unusable:
+            file = str(self._key_file)
+            _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)
+        return targets
+
+    async def _reload_key(self) -> None:
+        """Pick up a replaced key file without a restart. Keep the current key while the file is unreadable or wrong."""
+        if self._key_file is not None and self._clock() - self._key_read_s >= TARGET_TTL_S:
+            self._key_read_s = self._clock()
+            fingerprint = await self._database.transact(read_fingerprint, tenant=None)
+            with suppress(StartupError):
+                self._key = await asyncio.to_thread(
+                    load_deployment_key, self._key_file, make=False, fingerprint=fingerprint
+                )
+
+
+class OutageDetector:
+    """Blames our own network when connections to several hosts fail and no receiver responds in between."""
+
+    def __init__(self) -> None:
+        self._hosts: set[str] = set()
+
+    def classify(self, attempted: Attempted, url: str) -> Attempted:
+        """Return the outcome, marked as our fault during an outage so that it costs no attempt."""
+        if attempted.code not in (Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED):
+            if not attempted.ours:
+                self._hosts.clear()
+            return attempted
+        if len(self._hosts) < OUTAGE_HOSTS:
+            self._hosts.add(urlsplit(url).netloc)
+        return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= OUTAGE_HOSTS)
+
+
+ReportKind = Literal["failing", "paused", "disabled", "recovered", "dead"]
+
+
+class Reports:
+    """Logs dead letters and destination state changes, as one line per kind every REPORT_EVERY_S."""
+
+    def __init__(self) -> None:
+        self._destinations = defaultdict[ReportKind, Counter[str]](Counter)
+        self._codes = defaultdict[ReportKind, Counter[str]](Counter)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, kind: ReportKind, destination: str, code: str | None = None, count: int = 1) -> None:
+        """Record an event. `destination` has the form `tenant/project/destination`."""
+        self._destinations[kind][destination] += count
+        if code is not None:
+            self._codes[kind][code] += count
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self.flush)
+
+    def add_exhausted(self, dead: Mapping[str, int]) -> None:
+        """Record the dead letters of a claim (`Claimed.dead`)."""
+        for destination, count in dead.items():
+            self.add("dead", destination, Code.ATTEMPTS_EXHAUSTED, count)
+
+    def flush(self) -> None:
+        """Log the recorded events now."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        for kind, destinations in self._destinations.items():
+            log = _log.bind(destinations=len(destinations), examples=sorted(destinations)[:REPORT_EXAMPLES])
+            codes = dict(self._codes.pop(kind, {}))
+            match kind:
+                case "failing":
+                    log.warning("destinations_failing", codes=codes)
+                case "paused":
+                    log.warning("destinations_paused", codes=codes)
+                case "disabled":
+                    log.warning("destinations_disabled", codes=codes)
+                case "recovered":
+                    log.info("destinations_recovered")
+                case "dead":
+                    log.warning("deliveries_dead", deliveries=destinations.total(), codes=codes)
+        self._destinations.clear()
+
+
+def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+
+
+async def _wait(flag: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await flag.wait()
+    return flag.is_set()
+
+
+async def _wait_despite_cancellation(task: asyncio.Task[None]) -> None:
+    while not task.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait({task})
+    if not task.cancelled():
+        task.result()
+
+
+@contextmanager
+def _logging_errors(event: str) -> Generator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
+        _log_error(event, error)
+
+
+def _log_error(event: str, error: Exception) -> None:
+    if isinstance(error, Unavailable):
+        _log.warning(event, error=str(error))
+    else:  # The message may quote a row, so it is not logged.
+        sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else None
+        _log.error(event, error=type(error).__name__, sqlstate=sqlstate, at=where(error))
