@@ -35,7 +35,7 @@ LONGEST = (
     "test_fuzz.py",
     "test_rolling_restart",
     "test_quickstart",
-    "test_watchdog",
+    "test_monitor",
 )
 MEMORY, DISK = Path("/dev/shm"), Path("/tmp")  # noqa: S108 - a fresh folder is made in them
 ROOM_BYTES = 2 << 30

@@ -155,7 +155,7 @@ class Sampler:
         metrics = self.metrics
         metrics.accepting.set(self.access.accepting())
         disk = self.access.disk
-        metrics.disk_free.set(math.nan if disk is None else disk.state.free_bytes)
+        metrics.disk_free.set(math.nan if disk is None else disk.free_bytes)
         for name, database in self.pools.items():
             stats = database.stats()
             metrics.pool_in_use[name].set(stats.connections - stats.idle)

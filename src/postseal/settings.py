@@ -151,10 +151,6 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             description="MiB free on the disk of the embedded database below which envelopes are `unavailable`",
         ),
     ] = 256
-    ballast_mb: Annotated[
-        int,
-        Meta(ge=0, description="MiB of that disk kept for the recovery of a database that filled it; 0 for none"),
-    ] = 64
     signing_keys_dir: Annotated[
         str | None,
         Meta(

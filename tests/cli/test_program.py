@@ -146,7 +146,7 @@ def test_version() -> None:
 def test_a_service_is_joined_and_ends_cleanly(run_folder: Path) -> None:
     """Serve names its folder first and tells its address; commands on the folder join it; SIGTERM ends it with 0."""
     home = run_folder / f"serve-{os.getpid()}"
-    environment = {"POSTSEAL_DATA_DIR": str(home), "POSTSEAL_BALLAST_MB": "0"}
+    environment = {"POSTSEAL_DATA_DIR": str(home)}
     with started("serve", "--port", "0", "--json", **environment) as (service, out, err):
         first = json.loads(err.next())
         assert (first["event"], first["data_folder"], first["embedded"]) == ("starting", str(home.resolve()), True)
@@ -169,7 +169,7 @@ def test_a_service_is_joined_and_ends_cleanly(run_folder: Path) -> None:
 def test_a_command_that_is_terminated_stops_its_database(run_folder: Path) -> None:
     """SIGTERM ends a command with 143; a database that it alone held does not outlive it."""
     home = run_folder / f"tail-{os.getpid()}"
-    environment = {"POSTSEAL_DATA_DIR": str(home), "POSTSEAL_BALLAST_MB": "0"}
+    environment = {"POSTSEAL_DATA_DIR": str(home)}
     assert ran("tenant", "create", "acme", **environment).returncode == 0
     assert ran("project", "create", "acme", "apollo", **environment).returncode == 0
     assert not answers(home)

@@ -80,7 +80,6 @@ def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monk
     """It is started for the proofs and stopped again, and has the schema that it had: a new one none."""
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
-    monkeypatch.setenv("POSTSEAL_BALLAST_MB", "0")
     for _ in range(2):
         assert cli("verify").out.startswith("schema: version 0, where this release has ")
     assert cli("tenant", "create", "acme").code == 0

@@ -3,13 +3,12 @@
 import asyncio
 import os
 import signal
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import pytest
 import structlog
 from holders import stop_servers_in
 from structlog.testing import CapturingLogger
@@ -18,7 +17,7 @@ from disks import mounted
 from fleet import Device, enrol, stored
 from postseal.errors import Refused, Unavailable
 from postseal.outcomes import Reason
-from postseal.postgres import embedded, postmaster, watchdog
+from postseal.postgres import postmaster
 from postseal.postgres.access import Access, open_access
 from postseal.postgres.home import Home
 from postseal.postgres.postmaster import living_pid
@@ -34,18 +33,6 @@ SENDERS = 4
 def short_steps() -> tuple[tuple[signal.Signals, float], ...]:
     """The steps that end a stuck server, with less patience but for the last."""
     return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in postmaster.STUCK_STEPS_SECONDS)
-
-
-def hasten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give the watchdog the patience of a test."""
-    monkeypatch.setattr(postmaster, "STUCK_STEPS_SECONDS", short_steps())
-    monkeypatch.setattr(watchdog, "CHECK_SECONDS", 0.1)
-    monkeypatch.setattr(watchdog, "PAUSE_SECONDS", 0.2)
-    monkeypatch.setattr(watchdog, "LONGEST_PAUSE_SECONDS", 0.4)
-    monkeypatch.setattr(watchdog, "RESTARTS_A_WINDOW", 1000)
-    monkeypatch.setattr(watchdog, "STUCK_SECONDS", 1.0)
-    monkeypatch.setattr(embedded, "STUCK_SECONDS", 1.0)
-    monkeypatch.setattr(watchdog, "SILENT_SECONDS", 1.0)
 
 
 class Log:
@@ -151,7 +138,7 @@ def missing(access: Access, acknowledged: dict[Device, frozenset[int]]) -> int:
 @asynccontextmanager
 async def loaded_service(home: Path, log: Log, **settings: Any) -> AsyncGenerator[tuple[Load, Access]]:
     """A service in this process on its own embedded database, under load until the block ends."""
-    chosen = load_settings({}, overrides={"data_dir": str(home), "min_free_disk_mb": 0, "ballast_mb": 0} | settings)
+    chosen = load_settings({}, overrides={"data_dir": str(home), "min_free_disk_mb": 0} | settings)
     with open_access(chosen, log=log.logger) as access:
         async with running_service(chosen, access) as service:
             load = Load(service, access)
@@ -163,14 +150,6 @@ async def loaded_service(home: Path, log: Log, **settings: Any) -> AsyncGenerato
                 sending.cancel()
                 await asyncio.gather(sending, return_exceptions=True)
             assert sending.cancelled(), sending
-
-
-async def survives(home: Path, log: Log, fault: Callable[[Load], Awaitable[None]], **settings: Any) -> None:
-    """Under load, let `fault` happen and end: the same process works again, and what it acknowledged is there."""
-    async with loaded_service(home, log, **settings) as (load, _):
-        await fault(load)
-        await load.more_acknowledged()
-        load.require_all_stored()
 
 
 def kill_postmaster(home: Path, how: signal.Signals = signal.SIGKILL) -> None:

@@ -39,7 +39,7 @@ def place() -> Iterator[Path]:
 def settings(place: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """Of an embedded database below the user's home folder."""
     monkeypatch.setenv("HOME", str(place))
-    return load_settings({"POSTSEAL_DATA_DIR": "~/home", "POSTSEAL_BALLAST_MB": "0", "POSTSEAL_MIN_FREE_DISK_MB": "0"})
+    return load_settings({"POSTSEAL_DATA_DIR": "~/home", "POSTSEAL_MIN_FREE_DISK_MB": "0"})
 
 
 def test_a_data_folder_below_the_users_own(settings: Settings, place: Path):

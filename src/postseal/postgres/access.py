@@ -15,12 +15,11 @@ from postseal.errors import StartupError
 from postseal.postgres.database import Part, conninfo_for
 from postseal.postgres.disk import MIB, Disk
 from postseal.postgres.durability import check_durability
-from postseal.postgres.embedded import start_or_join
+from postseal.postgres.embedded import monitor, start_or_join
 from postseal.postgres.home import Home, home_of
 from postseal.postgres.migrate import Migration, migrate, read_passwords, require_current_schema
 from postseal.postgres.reaper import Reaper
 from postseal.postgres.session import SET_UP, Session
-from postseal.postgres.watchdog import watching
 from postseal.settings import Settings
 
 COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
@@ -39,7 +38,7 @@ class Access:
 
     def accepting(self) -> bool:
         """Whether the database has room for more envelopes, as far as is known here."""
-        return self.disk is None or self.disk.accepting()
+        return self.disk is None or self.disk.has_room
 
     def of(self, part: Part) -> str:
         """The connection string of one part's role."""
@@ -93,16 +92,11 @@ def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool
         return
     server = start_or_join(home, log=log)
     try:
-        disk = Disk(
-            Home(server.home),
-            min_free_bytes=settings.min_free_disk_mb * MIB,
-            ballast_bytes=settings.ballast_mb * MIB,
-            log=log,
-        )
+        disk = Disk(Home(server.home), min_free_bytes=settings.min_free_disk_mb * MIB, log=log)
         access = Access(conninfo_for(server.dsn), home / "roles.pgpass", settings.role_prefix, disk)
         if migrates:
             access.migrate()
-        with watching(server, disk, log=log), access.reaper(log, as_owner=True).running():
+        with monitor(Home(server.home), disk, log), access.reaper(log, as_owner=True).running():
             yield access
     finally:
         server.release()

@@ -16,9 +16,11 @@ server that it leaves behind is joined by the next start and stopped by the last
 
 import fcntl
 import os
+import signal
 import threading
 import time
-from contextlib import ExitStack
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -30,27 +32,30 @@ from postseal.ending import end_if_asked
 from postseal.errors import StartupError
 from postseal.postgres.account import account_for
 from postseal.postgres.binaries import find_binaries, within_reach
-from postseal.postgres.disk import make_room_if_full
+from postseal.postgres.disk import Disk
 from postseal.postgres.home import (
     DATABASE,
     Home,
     changing,
     open_home,
     require_passage,
+    server_lives,
     try_lock,
     unless_server_lives,
 )
 from postseal.postgres.postmaster import (
     Postmaster,
     data_major,
+    keep_log_short,
     make_data,
     ping,
     start_postmaster,
     stop_postmaster,
     why_it_ended,
 )
-from postseal.postgres.signs import STUCK_SECONDS, LogSigns
 
+CHECK_SECONDS = 1.0
+UNRESPONSIVE_SECONDS = 45
 READY_DEADLINE_SECONDS = 60
 # While the server says that it is recovering it works; a WAL of 2 GB takes minutes on a slow disk.
 RECOVERY_DEADLINE_SECONDS = 900
@@ -134,7 +139,6 @@ def _forget_libpq_variables() -> None:
 def _bring_up(home: Home, log: FilteringBoundLogger) -> None:
     began = time.monotonic()
     postmaster: Postmaster | None = None
-    signs = LogSigns(home)
     with ExitStack() as undo:
         while (answer := ping(home)) != pq.Ping.OK:
             limit_seconds = RECOVERY_DEADLINE_SECONDS if answer == pq.Ping.REJECT else READY_DEADLINE_SECONDS
@@ -144,12 +148,11 @@ def _bring_up(home: Home, log: FilteringBoundLogger) -> None:
                 if server_lock is not None:
                     if postmaster is not None:
                         raise StartupError(f"PostgreSQL did not start: {why_it_ended(home, postmaster)}")
-                    make_room_if_full(home, log)
+                    began = time.monotonic()
                     postmaster = start_server(home, server_lock, log)
                     undo.callback(stop_postmaster, home, postmaster.pid)
             end_if_asked()
-            signs.progressed()
-            if signs.panicked and postmaster is None and time.monotonic() - began > STUCK_SECONDS:
+            if postmaster is None and time.monotonic() - began > UNRESPONSIVE_SECONDS:
                 log.warning("embedded_database_is_stuck", home=str(home.root))
                 stop_postmaster(home)
             time.sleep(POLL_SECONDS)
@@ -191,3 +194,47 @@ def _make_database(home: Home) -> None:
         line = str(error).partition("\n")[0]
         why = "the server refuses the password in" if "password" in line else "the server cannot be used with"
         raise StartupError(f"{why} {home.passfile}: {line}") from None
+
+
+@contextmanager
+def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None]:
+    """Check the disk and the server every second, in a thread, and rotate the server's log.
+
+    If the server dies or stops answering, this process receives SIGTERM and the block raises StartupError on exit.
+    Restarting is left to the service manager.
+    """
+    done, failed = threading.Event(), threading.Event()
+
+    def run() -> None:
+        answered_at = time.monotonic()
+        while not done.wait(CHECK_SECONDS):
+            disk.check()
+            if ping(home) == pq.Ping.OK:
+                answered_at = time.monotonic()
+                with suppress(OSError, StartupError), changing(home, wait_seconds=0):  # one process at a time
+                    keep_log_short(home)
+                continue
+            with suppress(OSError):  # the data directory may be gone
+                if server_lives(home) and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:
+                    continue  # PostgreSQL recovers from a crashed session by itself
+            log.error("embedded_database_failed", log_file=str(home.log_file))
+            failed.set()
+            _terminate_process()
+            return
+
+    thread = threading.Thread(target=run, name="embedded-database-monitor", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+        if failed.is_set():
+            raise StartupError(
+                f"The embedded database has stopped or does not answer. Check {home.log_file} and the free disk "
+                "space, then start postseal again."
+            )
+
+
+def _terminate_process() -> None:
+    os.kill(os.getpid(), signal.SIGTERM)

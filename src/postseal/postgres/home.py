@@ -6,9 +6,7 @@
     <home>/log/postgres.log   what the server writes; beside it, what it wrote before
     <home>/lock/change        held exclusively by whoever starts, joins or stops the server
     <home>/lock/holders       held shared by every process that uses the server, for as long as it does
-    <home>/lock/watch         held exclusively by the process whose watchdog brings a dead server back
     <home>/lock/server        held by the server itself: every process of it inherits the descriptor
-    <home>/ballast            space for a recovery on a full disk, see `disk.py`
     <home>/pgsql-<version>    the programs, only where the server's account cannot reach the installed ones
 
 Beside them lie, by default, the deployment's own secrets: roles.pgpass, deployment.key and signing/.
@@ -78,11 +76,6 @@ class Home:
     def older_log_file(self) -> Path:
         """What the server's log was before it was begun anew."""
         return self.root / "log" / "postgres.log.1"
-
-    @property
-    def ballast(self) -> Path:
-        """Space that is given up when the disk is full."""
-        return self.root / "ballast"
 
     @property
     def dsn(self) -> str:

@@ -1,0 +1,218 @@
+"""Failures of the embedded database and its disk: the process exits, and a restart finds every acknowledged event."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psycopg
+import pytest
+import structlog
+from faults import WAIT_SECONDS, Load, Log, kill_postmaster, loaded_service, short_steps, small_disk
+from holders import next_line, own_folder, query, start
+from structlog.testing import capture_logs
+
+from disks import build_sync_shim, in_own_namespace
+from fleet import as_owner
+from made_home import put_made_home
+from postseal.errors import StartupError, Unavailable
+from postseal.postgres import embedded, postmaster
+from postseal.postgres.access import Access
+from postseal.postgres.disk import MIB, Disk
+from postseal.postgres.home import Home, open_home, server_lives
+from postseal.postgres.postmaster import living_pid
+from until import until
+
+FAILED = "embedded_database_failed"
+LOW = "embedded_database_disk_low"
+HAS_ROOM = "embedded_database_disk_has_room"
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+def place() -> Iterator[Path]:
+    with own_folder() as folder:
+        yield folder
+
+
+@pytest.fixture
+def home(place: Path) -> Iterator[Path]:
+    put_made_home(place / "home")
+    yield place / "home"
+    assert not server_lives(Home(place / "home"))
+
+
+@pytest.fixture(autouse=True)
+def fast_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(postmaster, "STUCK_STEPS_SECONDS", short_steps())
+    monkeypatch.setattr(embedded, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(embedded, "_terminate_process", lambda: None)
+
+
+def fill(disk: Path, *, leave_mib: int) -> None:
+    filler = disk / "filler"
+    filler.unlink(missing_ok=True)
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - leave_mib * MIB)
+
+
+async def assert_nothing_is_lost(
+    home: Path, fault: Callable[[Access], None], repair: Callable[[], None] = lambda: None
+) -> None:
+    """Inject `fault` under load, expect the service to fail, and restart it after `repair`."""
+    log, loads = Log(), list[Load]()
+
+    async def serve() -> None:
+        async with loaded_service(home, log) as (load, access):
+            loads.append(load)
+            fault(access)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(embedded, "UNRESPONSIVE_SECONDS", 1)
+                await log.wait_for(FAILED)
+
+    with pytest.raises(StartupError, match="has stopped or does not answer"):
+        await serve()
+    repair()
+    async with loaded_service(home, log):
+        loads[0].require_all_stored()
+
+
+@pytest.mark.parametrize("command", ["serve --port 0", "serve --port 0 --processes 2", "worker", "sweep"])
+def test_a_command_exits_when_its_database_dies(home: Path, command: str):
+    arguments = [Path(sys.executable).with_name("postseal"), *command.split(), "--data-dir", home]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert next_line(process)
+            kill_postmaster(home, signal.SIGQUIT)
+            _, errors = process.communicate(timeout=WAIT_SECONDS)
+        finally:
+            process.kill()
+    assert process.returncode == 1, errors
+    assert errors.splitlines()[-1].startswith("postseal: The embedded database has stopped")
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+async def test_a_failed_postmaster_loses_nothing(home: Path, how: signal.Signals):
+    await assert_nothing_is_lost(home, lambda _: kill_postmaster(home, how))
+
+
+@pytest.mark.anyio
+async def test_a_failing_fsync_loses_nothing(place: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
+    library, flag = build_sync_shim(place)
+    monkeypatch.setenv("LD_PRELOAD", str(library))
+    await assert_nothing_is_lost(home, lambda _: flag.touch(), flag.unlink)
+    assert "PANIC:  could not f" in Home(home).log_file.read_text()
+
+
+@pytest.mark.anyio
+async def test_a_full_disk_loses_nothing(place: Path):
+    if in_own_namespace(f"{__file__}::test_a_full_disk_loses_nothing"):
+        return
+
+    def use_up_wal(access: Access) -> None:
+        switch = "PERFORM pg_switch_wal(), pg_logical_emit_message(true, 'test', 'x')"
+        fill(mount, leave_mib=0)
+        with as_owner(access) as owner, pytest.raises(psycopg.OperationalError):
+            owner.execute(f"DO $$ BEGIN FOR i IN 1..100 LOOP {switch}; END LOOP; END $$".encode())
+
+    with small_disk(place / "disk", 200) as mount:
+        put_made_home(mount / "home")
+        await assert_nothing_is_lost(mount / "home", use_up_wal, (mount / "filler").unlink)
+
+
+@pytest.mark.anyio
+async def test_a_crashed_session_does_not_stop_the_service(home: Path):
+    async with loaded_service(home, Log()) as (load, access):
+        before = living_pid(Home(home))
+        with as_owner(access) as owner:
+            os.kill(owner.info.backend_pid, signal.SIGKILL)
+        until(lambda: "reinitializing" in Home(home).log_file.read_text())
+        await load.more_acknowledged()
+        load.require_all_stored()
+        assert living_pid(Home(home)) == before
+
+
+def test_a_start_replaces_a_server_that_is_stuck_in_recovery(place: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
+    library, flag = build_sync_shim(place)
+    monkeypatch.setenv("LD_PRELOAD", str(library))
+    stuck = start(home)
+    flag.touch()
+    with pytest.raises(psycopg.OperationalError):
+        query(stuck, "SELECT pg_logical_emit_message(true, 'test', 'x')")
+    until(lambda: Home(home).log_file.read_text().count("PANIC:") >= 2)  # the session, then the recovery
+    flag.unlink()
+    monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 1)
+    server = start(home)
+    assert query(server, "SELECT 1") == [(1,)]
+    assert [stuck.release(), server.release()] == [False, True]
+
+
+def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(place: Path):
+    if in_own_namespace(f"{__file__}::test_a_low_disk_has_room_again_at_a_quarter_above_the_limit"):
+        return
+    log = Log()
+    with small_disk(place / "disk", 60) as mount:
+        disk = Disk(open_home(mount / "home"), min_free_bytes=40 * MIB, log=log.logger)
+        for leave_mib, has_room in [(41, True), (39, False), (41, False), (49, False), (51, True), (41, True)]:
+            fill(mount, leave_mib=leave_mib)
+            disk.check()
+            assert (disk.free_bytes, disk.has_room) == (leave_mib * MIB, has_room)
+    assert log.events() == [LOW, HAS_ROOM]
+
+
+def test_a_disk_that_cannot_be_measured_has_no_room(place: Path):
+    with capture_logs() as lines:
+        assert not Disk(Home(place / "gone"), min_free_bytes=0, log=structlog.get_logger()).has_room
+    why = "the disk of the database cannot be measured: No such file or directory"
+    assert [(line["event"], line["why"]) for line in lines] == [(LOW, why)]
+
+
+@pytest.mark.anyio
+async def test_a_low_disk_rejects_envelopes_without_writing(place: Path):
+    if in_own_namespace(f"{__file__}::test_a_low_disk_rejects_envelopes_without_writing"):
+        return
+    log, count = Log(), "SELECT count(*) FROM audit_events"
+    with small_disk(place / "disk", 200) as mount:
+        put_made_home(mount / "home")
+        async with loaded_service(mount / "home", log, min_free_disk_mb=32) as (load, access):
+            fill(mount, leave_mib=24)
+            await log.wait_for(LOW)
+            await load.more_unavailable(40)  # by now each sender has had an answer
+            with as_owner(access) as owner:
+                before, device = owner.execute(count).fetchone(), next(iter(load.acknowledged()))
+                await load.more_unavailable(40)
+                for receive in (load.service.inbox.receive, load.service.inbox.receive_batch):
+                    with pytest.raises(Unavailable, match="almost full"):
+                        await receive(device.inbound(b""))
+                assert owner.execute(count).fetchone() == before
+            (mount / "filler").unlink()
+            await load.more_acknowledged()
+            load.require_all_stored()
+    assert [event for event in log.events() if event in {LOW, HAS_ROOM}] == [LOW, HAS_ROOM]
+
+
+@pytest.mark.parametrize("can_copy", [True, False])
+def test_a_long_server_log_is_rotated(home: Path, monkeypatch: pytest.MonkeyPatch, *, can_copy: bool):
+    """The log is emptied even if it cannot be copied, as on a full disk."""
+    server, paths, log = start(home), Home(home), Log().logger
+    older = paths.log_file.with_name("postgres.log.1")
+    if not can_copy:
+        older.mkdir()
+    monkeypatch.setattr(postmaster, "LOG_BYTES_KEPT", 50_000)
+    query(server, "DO $$ BEGIN RAISE LOG '%', repeat('earlier', 10000); END $$")
+    with embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log):
+        until(lambda: "earlier" not in paths.log_file.read_text())
+    query(server, "DO $$ BEGIN RAISE LOG 'later'; END $$")
+    postmaster.keep_log_short(paths)
+    server.release()
+    assert "later" in paths.log_file.read_text()
+    assert "\0" not in paths.log_file.read_text()
+    assert not can_copy or "earlier" in older.read_text()
