@@ -235,7 +235,6 @@ def test_a_database_from_before_the_merged_migration_is_refused(access: Access, 
         owner.execute("DELETE FROM schema_migrations")
         owner.execute("INSERT INTO schema_migrations SELECT generate_series(1, %s::int), '0001_inbound.sql'", [last])
     for start in (access.migrate, access.check):
-    """Its version numbers mean something else."""
         with pytest.raises(StartupError, match=r"development version.*Use a new database"):
             start()
 
