@@ -61,10 +61,11 @@ class Load:
         self._access = access
         self._acknowledged: dict[Device, set[int]] = {enrol(access, uuid4().hex): set() for _ in range(SENDERS)}
         self._unavailable = 0
+        self.is_stopped = False
         self._changed = asyncio.Condition()
 
     async def run(self) -> None:
-        """Send until cancelled."""
+        """Send until cancelled or `is_stopped` is set."""
         async with asyncio.TaskGroup() as senders:
             for device in self._acknowledged:
                 senders.create_task(self._send(device))
@@ -92,10 +93,12 @@ class Load:
 
     async def _send(self, device: Device) -> None:
         sequence = 0
-        while True:
+        while not self.is_stopped:
             sequence += 1
             body = device.envelope(sequence)
             while not await self._is_acknowledged(device, body):
+                if self.is_stopped:
+                    return
                 await asyncio.sleep(RETRY_SECONDS)
             self._acknowledged[device].add(sequence)
             await self._tell()
@@ -147,9 +150,8 @@ async def loaded_service(home: Path, log: Log, **settings: Any) -> AsyncGenerato
                 await load.more_acknowledged()
                 yield load, access
             finally:
-                sending.cancel()
-                await asyncio.gather(sending, return_exceptions=True)
-            assert sending.cancelled(), sending
+                load.is_stopped = True
+                await sending
 
 
 def kill_postmaster(home: Path, how: signal.Signals = signal.SIGKILL) -> None:
