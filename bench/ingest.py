@@ -36,7 +36,7 @@ from bench.rig import (
     workplace,
 )
 from postseal.postgres.access import Access
-from postseal.postgres.binaries import find_binaries
+from postseal.postgres.postmaster import find_binaries
 
 PGBENCH_STREAMS = 64
 CONNECTIONS = 64

@@ -21,8 +21,7 @@ from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
 from postseal.postgres.access import Access
 from postseal.postgres.database import conninfo_for
 from postseal.postgres.embedded import start_or_join
-from postseal.postgres.home import Home, server_lives
-from postseal.postgres.postmaster import BUFFERS_VARIABLE
+from postseal.postgres.postmaster import BUFFERS_VARIABLE, Home, server_lives
 from postseal.senders.secrets import load_deployment_key
 
 TEMPLATE = "template_postseal"

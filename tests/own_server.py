@@ -16,8 +16,7 @@ from made_home import ROLES, put_made_home
 from postseal.postgres.access import Access
 from postseal.postgres.database import conninfo_for
 from postseal.postgres.embedded import EmbeddedServer, start_or_join
-from postseal.postgres.home import Home, server_lives
-from postseal.postgres.postmaster import recorded_pid, stop_postmaster
+from postseal.postgres.postmaster import Home, recorded_pid, server_lives, stop_postmaster
 
 
 @dataclass

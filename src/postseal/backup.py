@@ -20,7 +20,7 @@ from pathlib import Path
 from postseal.archive import MANIFEST, MS_A_SECOND, ROWS_SUFFIX, Manifest, stored_files, write_manifest
 from postseal.errors import ArchiveError
 from postseal.postgres.access import Access
-from postseal.postgres.home import try_lock
+from postseal.postgres.postmaster import try_lock
 from postseal.postgres.tables import Snapshot, open_snapshot
 from postseal.private_files import sync_folder
 

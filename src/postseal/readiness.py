@@ -22,7 +22,7 @@ from postseal.errors import StartupError, Unavailable
 from postseal.inbound.commit import Committer
 from postseal.postgres.database import Connection, Database, explained
 from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.durability import NOT_DURABLE, SETTINGS_OFF
+from postseal.postgres.migrate import NOT_DURABLE, SETTINGS_OFF
 from postseal.service import Service
 from postseal.signing.pem_folder import PemFolder
 from postseal.worker_service import deployment_key

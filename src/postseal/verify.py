@@ -33,7 +33,6 @@ from postseal.errors import StartupError
 from postseal.postgres.access import first_line
 from postseal.postgres.contents import Content, read_contents
 from postseal.postgres.database import connect
-from postseal.postgres.grants import listed_grants, read_grants, read_special_roles
 from postseal.postgres.invariants import (
     GENERAL,
     Breach,
@@ -46,7 +45,7 @@ from postseal.postgres.invariants import (
 )
 from postseal.postgres.invariants_inbound import INBOUND
 from postseal.postgres.invariants_outbound import OUTBOUND
-from postseal.postgres.migrate import migrations
+from postseal.postgres.migrate import listed_grants, migrations, read_grants, read_special_roles
 from postseal.postgres.timelines import last_return
 from postseal.postgres.transaction import Connection
 

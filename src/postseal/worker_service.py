@@ -22,7 +22,7 @@ from postseal.postgres.access import Access
 from postseal.postgres.connections import worker_connections
 from postseal.postgres.database import Database, Part
 from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.home import home_of
+from postseal.postgres.embedded import home_of
 from postseal.senders import Sender
 from postseal.senders.addresses import read_networks
 from postseal.senders.http import HttpSender

@@ -13,7 +13,7 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner
 from postseal.postgres.access import Access
-from postseal.postgres.binaries import find_binaries
+from postseal.postgres.postmaster import find_binaries
 
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 

@@ -25,8 +25,8 @@ from postseal.backup import back_up
 from postseal.errors import ArchiveError, StartupError
 from postseal.postgres import tables
 from postseal.postgres.access import Access
-from postseal.postgres.home import try_lock
 from postseal.postgres.migrate import migrations, read_passwords
+from postseal.postgres.postmaster import try_lock
 from until import until, waits_for_lock
 
 

@@ -11,7 +11,7 @@ from own_server import own_server
 from postseal.admin.actor import Actor
 from postseal.backup import back_up
 from postseal.postgres.access import Access
-from postseal.postgres.binaries import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.postgres.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.restore import restore
 
 

@@ -16,7 +16,7 @@ from ran import Cli
 from fleet import Device, as_owner, enrol
 from postseal.envelope import ed25519
 from postseal.postgres.access import Access
-from postseal.postgres.home import open_home
+from postseal.postgres.embedded import open_home
 from postseal.postgres.migrate import migrations
 from postseal.service import running_service
 from postseal.settings import Settings

@@ -18,7 +18,7 @@ from test_commands import send
 from fleet import enrol
 from postseal.cli.program import NOUNS, VERBS
 from postseal.postgres.access import Access
-from postseal.postgres.home import Home
+from postseal.postgres.postmaster import Home
 
 
 def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

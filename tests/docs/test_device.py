@@ -15,8 +15,7 @@ from programs import BIN, ENDED_S, program
 from typed import Typed, commands, free_port, shell
 
 from postseal.cli.own_device.arguments import parser
-from postseal.postgres.home import Home, server_lives
-from postseal.postgres.postmaster import BUFFERS_VARIABLE
+from postseal.postgres.postmaster import BUFFERS_VARIABLE, Home, server_lives
 from until import until
 
 PAGE = (tables.DOCS / "device.md").read_text()

@@ -12,8 +12,7 @@ import tables
 from programs import BIN
 from typed import Typed, blocks_of, commands, free_port, shell
 
-from postseal.postgres.home import Home, server_lives
-from postseal.postgres.postmaster import stop_postmaster
+from postseal.postgres.postmaster import Home, server_lives, stop_postmaster
 
 PAGE = (tables.DOCS / "recovery.md").read_text()
 BLOCKS = blocks_of(PAGE)

@@ -19,8 +19,7 @@ from postseal.errors import Refused, Unavailable
 from postseal.outcomes import Reason
 from postseal.postgres import postmaster
 from postseal.postgres.access import Access, open_access
-from postseal.postgres.home import Home
-from postseal.postgres.postmaster import living_pid
+from postseal.postgres.postmaster import Home, living_pid
 from postseal.service import Service, running_service
 from postseal.settings import load_settings
 from postseal.verdicts import Receipt

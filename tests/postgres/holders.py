@@ -14,8 +14,7 @@ import structlog
 from psycopg.conninfo import make_conninfo
 
 from postseal.postgres.embedded import EmbeddedServer, start_or_join
-from postseal.postgres.home import Home, server_lives
-from postseal.postgres.postmaster import stop_postmaster
+from postseal.postgres.postmaster import Home, server_lives, stop_postmaster
 
 WAIT_SECONDS = 30
 

@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from postseal.errors import StartupError
 from postseal.postgres.access import Access, open_access
-from postseal.postgres.home import home_of
+from postseal.postgres.embedded import home_of
 from postseal.settings import PATHS, Settings, load_settings
 from postseal.signing.pem_folder import folder_of
 from postseal.worker_service import deployment_key_file

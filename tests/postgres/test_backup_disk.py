@@ -9,7 +9,7 @@ from disks import in_own_namespace
 from fleet import as_owner, enrol
 from postseal.backup import back_up
 from postseal.postgres.access import Access
-from postseal.postgres.disk import MIB
+from postseal.postgres.postmaster import MIB
 
 
 def test_a_disk_that_fills_up(access: Access, tmp_path: Path):

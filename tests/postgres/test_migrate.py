@@ -1,5 +1,6 @@
-"""Migrations: forward only, one at a time, again without harm, and never against a newer schema."""
+"""Migrations and roles: concurrency, failures, version checks and upgrades under load."""
 
+import asyncio
 import os
 import re
 import shutil
@@ -17,6 +18,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
+from faults import Load
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
@@ -25,7 +27,6 @@ from own_server import own_server
 from postseal.errors import StartupError
 from postseal.postgres import migrate as module
 from postseal.postgres.access import Access
-from postseal.postgres.binaries import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.postgres.database import Part
 from postseal.postgres.migrate import (
     Migration,
@@ -35,6 +36,9 @@ from postseal.postgres.migrate import (
     require_current_schema,
     schema_version,
 )
+from postseal.postgres.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.service import running_service
+from postseal.settings import Settings
 from until import until, waits_for_lock
 
 LATEST = migrations()[-1].version
@@ -44,7 +48,7 @@ POSTSEAL = Path(sys.executable).with_name("postseal")
 
 @pytest.fixture
 def empty(cluster: Access, tmp_path: Path) -> Iterator[Access]:
-    """A database without a schema, and roles of its own; both are dropped at the end."""
+    """A database without a schema, with its own role prefix."""
     name, prefix = f"empty_{uuid4().hex}", f"t{uuid4().hex[:12]}"
     with psycopg.connect(cluster.owner, autocommit=True) as owner:
         owner.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
@@ -64,8 +68,7 @@ def empty(cluster: Access, tmp_path: Path) -> Iterator[Access]:
 
 
 @contextmanager
-def another(monkeypatch: pytest.MonkeyPatch, text: str) -> Generator[None]:
-    """Let this release have one more migration."""
+def extra_migration(monkeypatch: pytest.MonkeyPatch, text: str) -> Generator[None]:
     more = [*migrations(), Migration(LATEST + 1, "9999_more.sql", text)]
     with monkeypatch.context() as patch:
         patch.setattr(module, "migrations", lambda: more)
@@ -73,13 +76,11 @@ def another(monkeypatch: pytest.MonkeyPatch, text: str) -> Generator[None]:
 
 
 def version(access: Access) -> int:
-    """The version of its schema."""
     with as_owner(access) as owner:
         return schema_version(owner)
 
 
-def test_an_empty_database_becomes_a_working_one(empty: Access):
-    """All migrations are applied in order, and each part can log in."""
+def test_all_migrations_apply_and_every_role_can_log_in(empty: Access):
     assert version(empty) == 0
     assert [m.version for m in empty.migrate()] == list(range(1, LATEST + 1))
     assert version(empty) == LATEST
@@ -89,25 +90,24 @@ def test_an_empty_database_becomes_a_working_one(empty: Access):
             assert connection.execute("SELECT current_user").fetchone() == (f"{empty.prefix}_{part}",)
 
 
-def written(access: Access) -> list[object]:
-    """What is another after each time that it was written: the password file, and the grants on the database."""
+def write_markers(access: Access) -> list[object]:
+    """Values that change with each write to the password file or the database's grants."""
     found = access.passfile.stat()
     with as_owner(access) as owner:
         row = owner.execute("SELECT xmin::text FROM pg_database WHERE datname = current_database()").fetchone()
     return [found.st_ino, found.st_mtime_ns, row]
 
 
-def test_migrating_again_changes_nothing(empty: Access):
-    """Neither the schema nor a password; it does not even write them, for which a full disk has no room."""
+def test_migrating_again_writes_nothing(empty: Access):
+    """A full disk has no room even for an identical password file."""
     empty.migrate()
-    before = written(empty)
+    before = write_markers(empty)
     assert empty.migrate() == []
-    assert written(empty) == before
+    assert write_markers(empty) == before
     empty.check()
 
 
-def test_two_at_once_apply_each_migration_once(empty: Access):
-    """The second waits for the first and then finds nothing to do."""
+def test_concurrent_runs_apply_each_migration_once(empty: Access):
     together = threading.Barrier(2)
 
     def one(_: int) -> list[Migration]:
@@ -120,8 +120,7 @@ def test_two_at_once_apply_each_migration_once(empty: Access):
     empty.check()
 
 
-def test_the_password_file_is_for_its_owner_alone(empty: Access):
-    """0600, one strong password a role, and nothing is left beside it."""
+def test_the_password_file_is_private_and_has_strong_passwords(empty: Access):
     empty.migrate()
     assert stat.S_IMODE(empty.passfile.stat().st_mode) == 0o600
     passwords = read_passwords(empty.passfile)
@@ -131,8 +130,7 @@ def test_the_password_file_is_for_its_owner_alone(empty: Access):
     assert [file.name for file in empty.passfile.parent.iterdir()] == [empty.passfile.name]
 
 
-def test_roles_that_may_be_in_use_elsewhere_are_left_alone(empty: Access):
-    """Without their passwords migrate refuses and says what to do; with a copy of the file it goes on."""
+def test_existing_roles_with_unknown_passwords_are_refused(empty: Access):
     empty.migrate()
     elsewhere = replace(empty, passfile=empty.passfile.with_name("elsewhere.pgpass"))
     with pytest.raises(StartupError, match=r"copy the roles file [^\n]*role_prefix[^\n]* --new-passwords"):
@@ -145,8 +143,7 @@ def test_roles_that_may_be_in_use_elsewhere_are_left_alone(empty: Access):
     empty.check()
 
 
-def test_new_passwords_end_the_old_ones(empty: Access):
-    """All of the service's roles get one; what the file holds of other roles stays."""
+def test_new_passwords_invalidate_the_old_ones(empty: Access):
     empty.migrate()
     old = replace(empty, passfile=empty.passfile.with_name("old.pgpass"))
     shutil.copy(empty.passfile, old.passfile)
@@ -162,8 +159,7 @@ def test_new_passwords_end_the_old_ones(empty: Access):
     assert not set(passwords.values()) & set(before.values())
 
 
-def test_a_lost_password_file_is_made_anew(empty: Access):
-    """With new passwords, since nobody knows the old ones."""
+def test_new_passwords_replace_a_lost_password_file(empty: Access):
     empty.migrate()
     empty.passfile.unlink()
     with pytest.raises(StartupError, match="postseal migrate"):
@@ -176,7 +172,6 @@ def test_a_lost_password_file_is_made_anew(empty: Access):
     ("place", "why"), [("none/roles.pgpass", "write .*: No such file or directory"), ("", "read .*: Is a directory")]
 )
 def test_a_password_file_that_cannot_be_used_leaves_no_roles(empty: Access, tmp_path: Path, place: str, why: str):
-    """One line tells why, and the next migration has nothing to mend."""
     with pytest.raises(StartupError, match=rf"\Acannot {why}\Z"):
         replace(empty, passfile=tmp_path / place).migrate()
     assert len(empty.migrate()) == LATEST
@@ -184,7 +179,6 @@ def test_a_password_file_that_cannot_be_used_leaves_no_roles(empty: Access, tmp_
 
 
 def environment(access: Access) -> dict[str, str]:
-    """What lets a command migrate a database, where the roles file of `access` is all that there may be."""
     return {
         "POSTSEAL_DATABASE_URL": access.owner,
         "POSTSEAL_ROLE_PREFIX": access.prefix,
@@ -193,8 +187,7 @@ def environment(access: Access) -> dict[str, str]:
     }
 
 
-def migrated(access: Access, *options: str) -> subprocess.CompletedProcess[str]:
-    """The command, run to its end."""
+def run_migrate(access: Access, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [POSTSEAL, "migrate", *options],
         env=os.environ | environment(access),
@@ -205,14 +198,13 @@ def migrated(access: Access, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_second_machine_has_to_say_that_it_takes_over(empty: Access, tmp_path: Path):
-    """The command is refused in one line and makes no deployment key of its own; with --new-passwords it goes on."""
+def test_a_second_machine_without_the_roles_file_needs_new_passwords(empty: Access, tmp_path: Path):
     empty.migrate()
     second = replace(empty, passfile=tmp_path / "second" / "roles.pgpass")
-    refused = migrated(second)
+    refused = run_migrate(second)
     assert (refused.returncode, refused.stdout, refused.stderr.count("\n")) == (1, "", 1)
     assert list(second.passfile.parent.iterdir()) == []
-    assert migrated(second, "--new-passwords").returncode == 0
+    assert run_migrate(second, "--new-passwords").returncode == 0
     assert {file.name for file in second.passfile.parent.iterdir()} == {"roles.pgpass", "deployment.key"}
     second.check()
     with pytest.raises(StartupError, match="password authentication failed"):
@@ -220,7 +212,6 @@ def test_a_second_machine_has_to_say_that_it_takes_over(empty: Access, tmp_path:
 
 
 def test_a_newer_schema_is_refused(access: Access):
-    """By migrate and at start-up, with what to do."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO schema_migrations (version, name) VALUES (%s, 'future')", [LATEST + 1])
         with pytest.raises(StartupError, match="upgrade postseal"):
@@ -240,9 +231,8 @@ def test_a_database_from_before_the_merged_migration_is_refused(access: Access, 
 
 
 def test_an_older_schema_is_refused_until_it_is_migrated(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """A release does not run on a schema that it does not know; what is stored stays."""
     enrol(access)
-    with as_owner(access) as owner, another(monkeypatch, "CREATE TABLE more (n int)"):
+    with as_owner(access) as owner, extra_migration(monkeypatch, "CREATE TABLE more (n int)"):
         with pytest.raises(StartupError, match="run `postseal migrate`"):
             require_current_schema(owner)
         assert [m.version for m in access.migrate()] == [LATEST + 1]
@@ -250,9 +240,8 @@ def test_an_older_schema_is_refused_until_it_is_migrated(access: Access, monkeyp
         assert owner.execute("SELECT count(*) FROM devices").fetchone() == (1,)
 
 
-def test_a_migration_that_fails_leaves_nothing(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """It is one transaction, and the next one is not kept waiting."""
-    with another(monkeypatch, "CREATE TABLE more (n int); SELECT 1 / 0"):
+def test_a_failed_migration_is_rolled_back(access: Access, monkeypatch: pytest.MonkeyPatch):
+    with extra_migration(monkeypatch, "CREATE TABLE more (n int); SELECT 1 / 0"):
         with pytest.raises(psycopg.errors.DivisionByZero):
             access.migrate()
         assert version(access) == LATEST
@@ -261,12 +250,11 @@ def test_a_migration_that_fails_leaves_nothing(access: Access, monkeypatch: pyte
     assert access.migrate() == []
 
 
-def test_a_migration_does_not_wait_for_ever_for_a_table(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """Behind its lock the whole service would stand; it gives up."""
+def test_waiting_for_a_table_lock_times_out(access: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "LOCK_TIMEOUT_MS", 200)
     with as_owner(access) as busy, busy.transaction():
         busy.execute("SELECT FROM streams")
-        more = another(monkeypatch, "ALTER TABLE streams ADD COLUMN more int")
+        more = extra_migration(monkeypatch, "ALTER TABLE streams ADD COLUMN more int")
         with more, pytest.raises(psycopg.errors.LockNotAvailable):
             access.migrate()
     assert version(access) == LATEST
@@ -277,9 +265,8 @@ ONE_MORE = "CREATE INDEX CONCURRENTLY one_more ON payloads (sequence);"
 VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('one_more')"
 
 
-def test_an_index_is_built_while_everybody_writes(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """It waits for a transaction that is older, and nobody waits behind it; another migration only waits its turn."""
-    with another(monkeypatch, ONE_MORE), ThreadPoolExecutor(2) as pool:
+def test_an_index_build_does_not_block_writes(access: Access, monkeypatch: pytest.MonkeyPatch):
+    with extra_migration(monkeypatch, ONE_MORE), ThreadPoolExecutor(2) as pool:
         with as_owner(access) as busy, busy.transaction():
             busy.execute(STORE, [1])
             migrating = [pool.submit(access.migrate) for _ in range(2)]
@@ -293,9 +280,8 @@ def test_an_index_is_built_while_everybody_writes(access: Access, monkeypatch: p
             assert owner.execute(VALID).fetchone() == (True,)
 
 
-def test_an_index_that_was_cut_off_is_built_anew(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """What is left of it counts for nothing, and is in nobody's way."""
-    with another(monkeypatch, ONE_MORE):
+def test_an_interrupted_index_is_rebuilt(access: Access, monkeypatch: pytest.MonkeyPatch):
+    with extra_migration(monkeypatch, ONE_MORE):
         with as_owner(access) as busy, busy.transaction(), monkeypatch.context() as patch:
             patch.setattr(module, "INDEX_TIMEOUT_MS", 200)
             busy.execute(STORE, [1])
@@ -308,8 +294,7 @@ def test_an_index_that_was_cut_off_is_built_anew(access: Access, monkeypatch: py
             assert owner.execute(VALID).fetchone() == (True,)
 
 
-def test_an_index_is_nobodys_once_its_migration_was_killed(empty: Access, monkeypatch: pytest.MonkeyPatch):
-    """The server gives it up within seconds, though it waits for a transaction still; the next migration builds it."""
+def test_the_server_abandons_the_index_build_of_a_killed_migration(empty: Access, monkeypatch: pytest.MonkeyPatch):
     empty.migrate()
     script = f"""
 import postseal.cli, {module.__name__} as module
@@ -325,28 +310,26 @@ postseal.cli.main()
             until(lambda: waits_for_lock(empty))
             killed.kill()
         until(lambda: not waits_for_lock(empty))
-    with another(monkeypatch, ONE_MORE):
+    with extra_migration(monkeypatch, ONE_MORE):
         assert [m.version for m in empty.migrate()] == [LATEST + 1]
 
 
-def test_a_migration_does_not_wait_for_ever_for_another(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """One that hangs is reported in one line."""
-    monkeypatch.setattr(module, "TURN_TIMEOUT_S", 0.2)
+def test_waiting_for_another_migration_times_out(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 0.2)
     with as_owner(access) as hanging:
         hanging.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
-        with pytest.raises(StartupError, match="does not end"):
+        with pytest.raises(StartupError, match="still running"):
             access.migrate()
     assert access.migrate() == []
 
 
-def test_a_migration_has_its_lock_though_another_ends_meanwhile(access: Access):
-    """The other one may end between the look at the lock and the look for who has it."""
+def test_the_lock_is_taken_if_its_holder_finishes_between_two_queries(access: Access):
     other = psycopg.connect(access.owner, autocommit=True)
     other.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
     notices: list[str | None] = []
 
     class Late(psycopg.Connection[tuple[Any, ...]]):
-        """Looks for who has the lock when the other one has ended."""
+        """Lets the other migration finish just before the query for the lock holder."""
 
         def execute(self, query: Any, *args: Any, **options: Any) -> psycopg.Cursor[tuple[Any, ...]]:
             if query == module.IS_MIGRATING:
@@ -356,11 +339,10 @@ def test_a_migration_has_its_lock_though_another_ends_meanwhile(access: Access):
     with other, Late.connect(access.owner, autocommit=True) as late:
         late.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         migrate(late, prefix=access.prefix, passfile=access.passfile)
-    assert not notices, "it unlocked what it did not have"
+    assert not notices, "released a lock that it did not hold"
 
 
-def test_a_migration_that_freezes_lets_its_locks_go(empty: Access, monkeypatch: pytest.MonkeyPatch):
-    """It would keep every request waiting for as long as its process is stopped."""
+def test_a_frozen_migration_releases_its_table_locks(empty: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "1s")
 
     class Freezing(psycopg.Connection[tuple[Any, ...]]):
@@ -379,13 +361,13 @@ def test_a_migration_that_freezes_lets_its_locks_go(empty: Access, monkeypatch: 
 
 @pytest.mark.parametrize("last", ["SELECT 1", "BEGIN"])
 def test_a_frozen_command_releases_the_advisory_lock(access: Access, monkeypatch: pytest.MonkeyPatch, last: str):
-    """Every command takes this lock on an embedded database, also when there is nothing to migrate."""
+    """Every command takes this lock on an embedded database, even with nothing to migrate."""
     monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "300ms")
 
     def freeze(connection: psycopg.Connection[Any]) -> None:
         connection.execute(last.encode())
         monkeypatch.undo()
-        monkeypatch.setattr(module, "TURN_TIMEOUT_S", 8)
+        monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 8)
         assert access.migrate() == []
         connection.execute("SELECT 1")
 
@@ -394,18 +376,16 @@ def test_a_frozen_command_releases_the_advisory_lock(access: Access, monkeypatch
         access.migrate()
 
 
-def test_an_application_cannot_stop_migrations(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """Every login may take an advisory lock. Only one that could migrate is waited for."""
-    monkeypatch.setattr(module, "TURN_TIMEOUT_S", 0.2)
+def test_an_applications_advisory_lock_does_not_block_migrations(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 0.2)
     with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
         application.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
         assert access.migrate() == []
 
 
-def test_an_application_cannot_use_up_an_embedded_database(empty: Access):
-    """Neither its disk, with what no quota counts, nor the connections that the service needs to start."""
+def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
     with as_owner(empty) as owner:
-        migrate(owner, prefix=empty.prefix, passfile=empty.passfile, ours_alone=True)
+        migrate(owner, prefix=empty.prefix, passfile=empty.passfile, embedded=True)
         assert owner.execute("SHOW reserved_connections").fetchone() == ("100",)
         usage = "SELECT pg_has_role(%s, 'pg_use_reserved_connections', 'USAGE')"
         assert owner.execute(usage, [f"{empty.prefix}_{Part.INGEST}"]).fetchone() == (True,)
@@ -429,11 +409,8 @@ def test_an_application_cannot_use_up_an_embedded_database(empty: Access):
         psycopg.connect(make_conninfo(empty.of(Part.ENQUEUE), dbname="postgres"))
 
 
-def test_no_password_is_shown_to_the_server():
-    """The roles' verifiers are made here, so that no statement carries a password.
-
-    On a server of its own: of the one that all tests share, the view forgets what others push out.
-    """
+def test_no_statement_contains_a_password():
+    """Needs its own server, because other tests evict entries from pg_stat_statements."""
     with own_server(new=True) as server:
         with as_owner(server.access) as owner:
             owner.execute("CREATE EXTENSION pg_stat_statements SCHEMA public")
@@ -445,13 +422,11 @@ def test_no_password_is_shown_to_the_server():
 
 
 def test_every_migration_is_numbered_without_a_gap():
-    """In files named NNNN_words.sql."""
     assert [m.version for m in migrations()] == list(range(1, LATEST + 1))
     assert all(re.fullmatch(r"\d{4}_[a-z0-9_]+\.sql", m.name) for m in migrations())
 
 
-def test_the_systems_own_postgresql_will_do(monkeypatch: pytest.MonkeyPatch):
-    """Every major version that is installed beside the wheel's, if any, runs the same migrations."""
+def test_migrations_run_on_every_installed_postgresql(monkeypatch: pytest.MonkeyPatch):
     for program in SYSTEM_ROOT.glob("*/bin/postgres"):
         monkeypatch.setenv(FOLDER_VARIABLE, str(program.parent))
         with own_server(new=True) as server:
@@ -460,3 +435,60 @@ def test_the_systems_own_postgresql_will_do(monkeypatch: pytest.MonkeyPatch):
                 assert owner.info.server_version // 10_000 == int(program.parts[-3])
             enrol(server.access)
             assert server.access.migrate() == []
+
+
+# These statements break the previous release, or rewrite a table while it is locked.
+UNSAFE = re.compile(
+    r"\b(DROP\s+(TABLE|COLUMN|FUNCTION|SCHEMA|POLICY)|RENAME\s|TRUNCATE|REVOKE\s.*\sFROM\s+\{prefix\}"
+    r"|ALTER\s+COLUMN\s+\w+\s+(SET\s+DATA\s+)?TYPE|SET\s+NOT\s+NULL|VACUUM|CLUSTER)\b",
+    re.IGNORECASE,
+)
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+def statements(migration: Migration) -> str:
+    return re.sub(r"--.*", "", migration.text)
+
+
+@pytest.mark.parametrize("migration", migrations(), ids=lambda migration: migration.name)
+def test_a_migration_keeps_the_previous_release_working(migration: Migration):
+    assert [found[0] for found in UNSAFE.finditer(statements(migration))] == []
+
+
+@pytest.mark.parametrize("migration", migrations(), ids=lambda migration: migration.name)
+def test_indexes_on_existing_tables_are_built_concurrently_in_their_own_file(migration: Migration):
+    text = statements(migration)
+    made = set(re.findall(r"CREATE TABLE (\w+)", text))
+    assert set(re.findall(r"CREATE (?:UNIQUE )?INDEX (?!CONCURRENTLY)\w+ ON (\w+)", text)) <= made
+    for statement in migration.indexes.values():
+        text = text.replace(f"{statement};", "")
+    assert not migration.indexes or not text.strip()
+    assert "CONCURRENTLY" not in text
+
+
+EVERY_HOT_TABLE = "".join(
+    f"ALTER TABLE {table} ADD COLUMN more int;" for table in ("streams", "identities", "payloads", "audit_events")
+)
+
+
+@pytest.mark.anyio
+async def test_a_migration_under_load(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """All hot tables are changed in one transaction; the service that runs meanwhile loses nothing, and goes on."""
+    async with running_service(Settings(), access) as service:
+        load = Load(service, access)
+        sending_on = asyncio.create_task(load.run())
+        try:
+            await load.more_acknowledged()
+            with extra_migration(monkeypatch, EVERY_HOT_TABLE):
+                await asyncio.to_thread(access.migrate)
+            await load.more_acknowledged()
+        finally:
+            sending_on.cancel()
+            await asyncio.gather(sending_on, return_exceptions=True)
+        load.require_all_stored()
+    with as_owner(access) as owner:
+        assert schema_version(owner) == LATEST + 1

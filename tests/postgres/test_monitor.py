@@ -21,9 +21,8 @@ from made_home import put_made_home
 from postseal.errors import StartupError, Unavailable
 from postseal.postgres import embedded, postmaster
 from postseal.postgres.access import Access
-from postseal.postgres.disk import MIB, Disk
-from postseal.postgres.home import Home, open_home, server_lives
-from postseal.postgres.postmaster import living_pid
+from postseal.postgres.embedded import Disk, open_home
+from postseal.postgres.postmaster import MIB, Home, living_pid, server_lives
 from until import until
 
 FAILED = "embedded_database_failed"
@@ -206,12 +205,12 @@ def test_a_long_server_log_is_rotated(home: Path, monkeypatch: pytest.MonkeyPatc
     older = paths.log_file.with_name("postgres.log.1")
     if not can_copy:
         older.mkdir()
-    monkeypatch.setattr(postmaster, "LOG_BYTES_KEPT", 50_000)
+    monkeypatch.setattr(postmaster, "MAX_LOG_BYTES", 50_000)
     query(server, "DO $$ BEGIN RAISE LOG '%', repeat('earlier', 10000); END $$")
     with embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log):
         until(lambda: "earlier" not in paths.log_file.read_text())
     query(server, "DO $$ BEGIN RAISE LOG 'later'; END $$")
-    postmaster.keep_log_short(paths)
+    postmaster.rotate_log(paths)
     server.release()
     assert "later" in paths.log_file.read_text()
     assert "\0" not in paths.log_file.read_text()

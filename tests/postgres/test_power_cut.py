@@ -19,8 +19,7 @@ from holders import own_folder, start, stop_servers_in
 
 from postseal.postgres import postmaster
 from postseal.postgres.database import conninfo_for
-from postseal.postgres.home import Home
-from postseal.postgres.postmaster import living_pid
+from postseal.postgres.postmaster import Home, living_pid
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio]
 

@@ -10,7 +10,7 @@ from psycopg import errors
 from fleet import as_owner, enrol
 from postseal.postgres.access import Access
 from postseal.postgres.database import Part, connect
-from postseal.postgres.grants import listed_grants, read_grants
+from postseal.postgres.migrate import listed_grants, read_grants
 from postseal.postgres.transaction import in_transaction
 
 DENIED = errors.InsufficientPrivilege

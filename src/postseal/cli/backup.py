@@ -9,7 +9,8 @@ from postseal.backup import back_up
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record
 from postseal.postgres.access import Access
-from postseal.postgres.home import Home, home_of
+from postseal.postgres.embedded import home_of
+from postseal.postgres.postmaster import Home
 from postseal.settings import Settings
 from postseal.signing.pem_folder import folder_of
 from postseal.worker_service import deployment_key_file

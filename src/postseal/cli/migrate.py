@@ -8,7 +8,7 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import print_json
 from postseal.postgres.access import Access, connect_at_startup
 from postseal.postgres.deployment_key import migrate_fingerprint
-from postseal.postgres.home import home_of, make_data_folder
+from postseal.postgres.embedded import home_of, make_data_folder
 from postseal.postgres.migrate import Migration, pending
 from postseal.senders.secrets import load_deployment_key
 from postseal.settings import Settings

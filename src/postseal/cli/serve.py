@@ -12,7 +12,7 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import print_json
 from postseal.errors import StartupError
 from postseal.postgres.connections import connections_a_process
-from postseal.postgres.home import home_of
+from postseal.postgres.embedded import home_of
 from postseal.postgres.postmaster import MAX_CONNECTIONS
 from postseal.settings import MAX_PORT, Settings
 from postseal.web.server import Supervisor, address_of, bind, run

@@ -13,11 +13,9 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.errors import StartupError
 from postseal.postgres.database import Part, conninfo_for
-from postseal.postgres.disk import MIB, Disk
-from postseal.postgres.durability import check_durability
-from postseal.postgres.embedded import monitor, start_or_join
-from postseal.postgres.home import Home, home_of
-from postseal.postgres.migrate import Migration, migrate, read_passwords, require_current_schema
+from postseal.postgres.embedded import Disk, home_of, monitor, start_or_join
+from postseal.postgres.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
+from postseal.postgres.postmaster import MIB, Home
 from postseal.postgres.reaper import Reaper
 from postseal.postgres.session import SET_UP, Session
 from postseal.settings import Settings
@@ -52,7 +50,7 @@ class Access:
                 prefix=self.prefix,
                 passfile=self.passfile,
                 new_passwords=new_passwords,
-                ours_alone=self.disk is not None,
+                embedded=self.disk is not None,
             )
 
     def reaper(self, log: FilteringBoundLogger, *, as_owner: bool) -> Reaper:

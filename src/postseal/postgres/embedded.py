@@ -1,22 +1,17 @@
-"""The embedded PostgreSQL: the first process to need it starts it, later ones join, the last one stops it.
+"""The embedded PostgreSQL: the first process starts it, later processes join it, and the last one stops it.
 
-start_or_join, in this order:
+Three flock(2) locks in the data directory coordinate this. The kernel releases them even after `kill -9`.
 
-1. home      make and check the folder
-2. change    take the change lock: one start, join or stop at a time
-3. hold      take a share of the holders lock; the kernel drops it with this process, however that ends
-4. answer    a server that answers is joined, whoever started it
-5. start     if nothing of a server lives, start one (after initdb for a new home); if something lives that
-             does not answer yet, wait for it to answer or to end; if its recovery panicked, replace it
-6. database  make the database `postseal` where it is missing
-
-release drops the share; where nobody else has one, it stops the server. A killed process keeps no share: the
-server that it leaves behind is joined by the next start and stopped by the last release.
+    lock/change    exclusive, while a process starts, joins or stops the server
+    lock/holders   shared, by every process that uses the server
+    lock/server    held by the server's processes. Unlike a process id, it cannot be stale or reused.
 """
 
 import fcntl
 import os
+import shutil
 import signal
+import sys
 import threading
 import time
 from collections.abc import Generator
@@ -24,176 +19,220 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
-from psycopg import pq, sql
-from psycopg.conninfo import make_conninfo
+from psycopg import pq
 from structlog.typing import FilteringBoundLogger
 
 from postseal.ending import end_if_asked
 from postseal.errors import StartupError
-from postseal.postgres.account import account_for
-from postseal.postgres.binaries import find_binaries, within_reach
-from postseal.postgres.disk import Disk
-from postseal.postgres.home import (
-    DATABASE,
-    Home,
-    changing,
-    open_home,
-    require_passage,
-    server_lives,
-    try_lock,
-    unless_server_lives,
-)
-from postseal.postgres.postmaster import (
-    Postmaster,
-    data_major,
-    keep_log_short,
-    make_data,
-    ping,
-    start_postmaster,
-    stop_postmaster,
-    why_it_ended,
-)
+from postseal.postgres import postmaster
+from postseal.postgres.postmaster import MIB, POLL_SECONDS, Home, ping, server_lives, stop_postmaster, try_lock
+from postseal.private_files import close_to_group
+from postseal.settings import Settings
 
 CHECK_SECONDS = 1.0
-UNRESPONSIVE_SECONDS = 45
-READY_DEADLINE_SECONDS = 60
-# While the server says that it is recovering it works; a WAL of 2 GB takes minutes on a slow disk.
-RECOVERY_DEADLINE_SECONDS = 900
-CHANGE_WAIT_SECONDS = 960  # another process's start may be a recovery
-RELEASE_WAIT_SECONDS = 60  # another's stop is shorter; another's start is a holder, who stops the server later
-CONNECT_SECONDS = 10
-POLL_SECONDS = 0.02
+UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this long has failed
+START_SECONDS = 60
+RECOVERY_SECONDS = 900  # replaying 2 GB of write-ahead log takes minutes on a slow disk
+STOP_SECONDS = 60
+MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
 
-SESSION_VARIABLES = {"PGTZ", "PGDATESTYLE", "PGGEQO"}
-"""Of libpq's variables those that no connection string can overrule."""
+
+def home_of(settings: Settings) -> Path:
+    """Return the absolute data directory, which holds the embedded database and, by default, the secrets."""
+    return (Path(settings.data_dir) if settings.data_dir else default_home()).expanduser().resolve()
+
+
+def default_home() -> Path:
+    """Return the current user's default data directory. Raises StartupError if the user has no home."""
+    if os.geteuid() == 0:
+        return Path("/var/lib/postseal")  # the server's account cannot enter /root
+    xdg = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if xdg.is_absolute() and sys.platform != "darwin":
+        return xdg / "postseal"
+    try:
+        return (
+            Path.home() / ("Library/Application Support" if sys.platform == "darwin" else ".local/share") / "postseal"
+        )
+    except RuntimeError:
+        raise StartupError(f"User id {os.geteuid()} has no home directory. Set POSTSEAL_DATA_DIR.") from None
+
+
+def make_data_folder(folder: Path) -> None:
+    """Create the data directory. An existing directory keeps its mode."""
+    with suppress(FileExistsError):
+        folder.mkdir(parents=True)
+        folder.chmod(0o711 if os.geteuid() == 0 else 0o700)  # under root, the server runs as another user
+
+
+def open_home(folder: Path) -> Home:
+    """Create the data directory if needed and check that it is safe to use. Raises StartupError or OSError."""
+    home = Home(folder.expanduser().resolve())
+    limit = MAX_SOCKET_PATH_BYTES - len(f"/{home.run.name}/.s.PGSQL.{postmaster.PORT}")
+    if len(os.fsencode(home.root)) > limit:
+        raise StartupError(f"{home.root} is too long for a socket path. Choose a --data-dir of {limit} bytes at most.")
+    if "," in str(home.root):
+        raise StartupError(f"{home.root} has a comma, which PostgreSQL reads as a list. Choose another --data-dir.")
+    make_data_folder(home.root)
+    # Another user who can write here could redirect our writes with symbolic links.
+    stat = home.root.stat()
+    if stat.st_uid != os.geteuid():
+        raise StartupError(f"{home.root} belongs to user id {stat.st_uid}. Switch user or choose another --data-dir.")
+    if stat.st_mode & 0o002:
+        raise StartupError(f"{home.root} is world-writable. Run chmod o-w or choose another --data-dir.")
+    for name in ("lock", "log"):
+        (home.root / name).mkdir(mode=0o700, exist_ok=True)
+    for path in (home.data, home.passfile):  # PostgreSQL and libpq refuse group access
+        close_to_group(path)
+    return home
 
 
 class EmbeddedServer:
-    """A running PostgreSQL that belongs to one home folder; the last process that holds it stops it.
+    """Keeps the server running until `release`. `dsn` connects as the superuser and contains no password."""
 
-    `dsn` is the superuser's, over the unix socket, and holds no secret: the password is in a 0600 passfile.
-    """
-
-    def __init__(self, home: Home, hold: int, log: FilteringBoundLogger) -> None:
+    def __init__(self, home: Home, log: FilteringBoundLogger) -> None:
         self.home = home.root
         self.dsn = home.dsn
-        self._home = home
-        self._hold: int | None = hold
         self._log = log
-        self._releasing = threading.Lock()
+        self._files = ExitStack()
+        self._is_released = False
+        self._hold = self._files.enter_context(home.lock_file("holders"))
+        fcntl.flock(self._hold, fcntl.LOCK_SH)  # never waits, because the caller has the change lock
 
     def release(self) -> bool:
-        """Drop this hold; True if it was the last and the server is stopped. A second call does nothing.
-
-        The hold is dropped even where StartupError tells that another process blocks the home.
-        """
-        with self._releasing:
-            hold, self._hold = self._hold, None
-        if hold is None:
+        """Stop the server unless another process uses it. Return whether this call stopped it."""
+        if self._is_released:
             return False
-        try:
-            with changing(self._home, wait_seconds=RELEASE_WAIT_SECONDS):
-                return _stop_if_last(self._home, hold, self._log)
-        finally:
-            os.close(hold)
+        self._is_released = True
+        with self._files, _change_lock(Home(self.home), STOP_SECONDS):
+            return self.release_locked()
+
+    def release_locked(self) -> bool:
+        """Like `release`, for a caller that has the change lock."""
+        home = Home(self.home)
+        with self._files:
+            if not try_lock(self._hold):
+                return False
+            is_stopped = stop_postmaster(home)
+        if not is_stopped:
+            self._log.error("embedded_database_does_not_stop", home=str(home.root), log_file=str(home.log_file))
+        return is_stopped
 
 
-def start_or_join(home: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
-    """Hold the server of the home folder `home`, started if it does not run. Blocks until it answers.
+def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
+    """Join the server in `folder`, or start it, and wait until it accepts connections.
 
-    Takes libpq's variables (PGPASSWORD and so on) out of this process's environment: they mean another server, and
-    libpq would prefer them to what stands in a passfile.
-
-    Raises StartupError, one line that says what to do, when the folder, the programs or the server cannot be
-    used; then nothing that this call started still runs.
-
-        server = start_or_join(default_home(), log=log)
-        try:
-            psycopg.connect(server.dsn)
-        finally:
-            server.release()
+    Removes libpq's variables, such as PGPASSWORD, from this process's environment. They describe another server, and
+    a connection string cannot override all of them. Raises StartupError, after stopping anything that it started.
     """
+    variables = [option.envvar.decode() for option in pq.Conninfo.get_defaults() if option.envvar]
+    for name in (*variables, "PGTZ", "PGDATESTYLE", "PGGEQO"):
+        os.environ.pop(name, None)
     try:
-        opened = open_home(home)
-        with changing(opened, wait_seconds=CHANGE_WAIT_SECONDS, meanwhile=end_if_asked), ExitStack() as undo:
-            hold = opened.lock("holders")
-            undo.callback(os.close, hold)
-            fcntl.flock(hold, fcntl.LOCK_SH)  # never waits: it is taken exclusively under the change lock only
-            undo.callback(_stop_if_last, opened, hold, log)
-            _forget_libpq_variables()
-            _bring_up(opened, log)
-            _make_database(opened)
+        home = open_home(folder)
+        with _change_lock(home, START_SECONDS + RECOVERY_SECONDS, is_interruptible=True), ExitStack() as undo:
+            server = EmbeddedServer(home, log)
+            undo.callback(server.release_locked)
+            _ensure_running(home, log)
+            _ensure_database(home)
             undo.pop_all()
-            return EmbeddedServer(opened, hold, log)
+            return server
     except OSError as error:
-        raise StartupError(f"cannot use {home}: {error}; free it or choose another --data-dir") from None
+        raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None
 
 
-def _forget_libpq_variables() -> None:
-    # Out of the environment and not overruled by the connection string: for PGSERVICE and some others that is too late.
-    named = {option.envvar.decode() for option in pq.Conninfo.get_defaults() if option.envvar}
-    for name in (named | SESSION_VARIABLES) & os.environ.keys():
-        del os.environ[name]
-
-
-def _bring_up(home: Home, log: FilteringBoundLogger) -> None:
-    began = time.monotonic()
-    postmaster: Postmaster | None = None
-    with ExitStack() as undo:
-        while (answer := ping(home)) != pq.Ping.OK:
-            limit_seconds = RECOVERY_DEADLINE_SECONDS if answer == pq.Ping.REJECT else READY_DEADLINE_SECONDS
-            if time.monotonic() - began > limit_seconds:
-                raise StartupError(f"PostgreSQL is not ready after {limit_seconds} s: see {home.log_file}")
-            with unless_server_lives(home) as server_lock:
-                if server_lock is not None:
-                    if postmaster is not None:
-                        raise StartupError(f"PostgreSQL did not start: {why_it_ended(home, postmaster)}")
-                    began = time.monotonic()
-                    postmaster = start_server(home, server_lock, log)
-                    undo.callback(stop_postmaster, home, postmaster.pid)
-            end_if_asked()
-            if postmaster is None and time.monotonic() - began > UNRESPONSIVE_SECONDS:
-                log.warning("embedded_database_is_stuck", home=str(home.root))
-                stop_postmaster(home)
+@contextmanager
+def _change_lock(home: Home, seconds: float, *, is_interruptible: bool = False) -> Generator[None]:
+    with home.lock_file("change") as lock:
+        deadline = time.monotonic() + seconds
+        while not try_lock(lock):
+            if time.monotonic() >= deadline:
+                raise StartupError(f"Another process is still starting or stopping PostgreSQL. See {home.log_file}.")
+            if is_interruptible:
+                end_if_asked()
             time.sleep(POLL_SECONDS)
-        undo.pop_all()
-    seconds = round(time.monotonic() - began, 3)
-    log.info("embedded_database_ready", home=str(home.root), started=postmaster is not None, seconds=seconds)
+        yield
 
 
-def start_server(home: Home, server_lock: int, log: FilteringBoundLogger) -> Postmaster:
-    """Start the server, after initdb for a new home, and do not wait; under the change lock. StartupError."""
-    account = account_for(home.data)
-    require_passage(home, account)
-    major = data_major(home)
-    binaries = within_reach(find_binaries(major), account, home)
+def _ensure_running(home: Home, log: FilteringBoundLogger) -> None:
+    began, started = time.monotonic(), False
+    while not started and ping(home) != pq.Ping.OK:
+        if not server_lives(home):
+            _start_server(home, log)
+            started = True
+        elif time.monotonic() - began > UNRESPONSIVE_SECONDS:
+            # A frozen server, or one whose recovery panicked, neither answers nor exits.
+            log.warning("embedded_database_is_stuck", home=str(home.root))
+            if not stop_postmaster(home):
+                raise StartupError(f"PostgreSQL neither answers nor stops. See {home.log_file}.")
+        else:
+            end_if_asked()
+            time.sleep(POLL_SECONDS)
+    log.info(
+        "embedded_database_ready", home=str(home.root), started=started, seconds=round(time.monotonic() - began, 3)
+    )
+
+
+def _start_server(home: Home, log: FilteringBoundLogger) -> None:
+    major = postmaster.data_major(home)
+    binaries = postmaster.find_binaries(major)
     log.info("embedded_database_starting", home=str(home.root), version=binaries.version, new=major is None)
-    if major is None:
-        make_data(home, binaries, account, server_lock)
-    return start_postmaster(home, binaries, account, server_lock)
-
-
-def _stop_if_last(home: Home, hold: int, log: FilteringBoundLogger) -> bool:
-    """Under the change lock: stop the server unless another process has a share of the holders lock."""
-    if not try_lock(hold, fcntl.LOCK_EX):
-        return False
-    stopped = stop_postmaster(home)
-    if not stopped:
-        log.error("embedded_database_does_not_stop", home=str(home.root), log_file=str(home.log_file))
-    return stopped
-
-
-def _make_database(home: Home) -> None:
-    dsn = make_conninfo(home.dsn, dbname="postgres", connect_timeout=CONNECT_SECONDS)
+    postmaster.rotate_log(home)
+    log_offset = home.log_file.stat().st_size if home.log_file.exists() else 0
+    with home.lock_file("server") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # waits only for another process's `server_lives`
+        pid = postmaster.start_postmaster(home, binaries, lock)
+    began = time.monotonic()
     try:
-        with psycopg.connect(dsn, autocommit=True) as connection:
-            there = connection.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount
-            if not there:
-                connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(DATABASE)))
+        while (answer := ping(home)) != pq.Ping.OK:
+            if not server_lives(home):
+                output = home.log_file.read_bytes()[log_offset:].decode(errors="replace")
+                raise StartupError(f"PostgreSQL did not start: {postmaster.last_error(output)}")
+            limit = RECOVERY_SECONDS if answer == pq.Ping.REJECT else START_SECONDS
+            if time.monotonic() - began > limit:
+                raise StartupError(f"PostgreSQL is not ready after {limit} s. See {home.log_file}.")
+            end_if_asked()
+            time.sleep(POLL_SECONDS)
+    except BaseException:
+        stop_postmaster(home, pid)
+        raise
+
+
+def _ensure_database(home: Home) -> None:
+    try:
+        with psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True) as connection:
+            if not connection.execute("SELECT FROM pg_database WHERE datname = 'postseal'").rowcount:
+                connection.execute("CREATE DATABASE postseal")
     except psycopg.Error as error:
-        line = str(error).partition("\n")[0]
-        why = "the server refuses the password in" if "password" in line else "the server cannot be used with"
-        raise StartupError(f"{why} {home.passfile}: {line}") from None
+        reason = str(error).partition("\n")[0]
+        raise StartupError(f"Cannot use the embedded database with the password in {home.passfile}: {reason}") from None
+
+
+class Disk:
+    """Tracks free space, so that the service stops accepting envelopes before a full disk crashes PostgreSQL."""
+
+    def __init__(self, home: Home, *, min_free_bytes: int, log: FilteringBoundLogger) -> None:
+        self._home = home
+        self._min_free_bytes = min_free_bytes
+        self._log = log
+        self.free_bytes = 0
+        self.has_room = True
+        self.check()
+
+    def check(self) -> None:
+        """Update `free_bytes` and `has_room`, and log a change. A disk that cannot be measured has no room."""
+        # Resuming at the limit itself would flap, because each accepted envelope takes space.
+        needed = self._min_free_bytes if self.has_room else self._min_free_bytes * 5 // 4
+        why = None
+        try:
+            self.free_bytes = shutil.disk_usage(self._home.root).free
+            if self.free_bytes < needed:
+                why = f"less than {needed // MIB} MiB are free on the disk of the database"
+        except OSError as error:
+            self.free_bytes, why = 0, f"the disk of the database cannot be measured: {error.strerror}"
+        if self.has_room != (why is None):
+            self.has_room = why is None
+            event = "embedded_database_disk_has_room" if self.has_room else "embedded_database_disk_low"
+            self._log.warning(event, why=why, free_mb=self.free_bytes // MIB, min_free_mb=self._min_free_bytes // MIB)
 
 
 @contextmanager
@@ -211,8 +250,8 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
             disk.check()
             if ping(home) == pq.Ping.OK:
                 answered_at = time.monotonic()
-                with suppress(OSError, StartupError), changing(home, wait_seconds=0):  # one process at a time
-                    keep_log_short(home)
+                with suppress(OSError, StartupError), _change_lock(home, 0):  # one process at a time
+                    postmaster.rotate_log(home)
                 continue
             with suppress(OSError):  # the data directory may be gone
                 if server_lives(home) and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:

@@ -1,21 +1,15 @@
-"""Migrations: numbered SQL files, forward only, each in a transaction of its own under an advisory lock.
+"""Creates the roles and the schema, and checks a database's version, grants and durability.
 
-An index of a table that may be large is built beside the traffic (`CREATE INDEX CONCURRENTLY`), which no transaction
-can do: a file that builds one does nothing else. It counts as applied once all of its indexes are there. Where it was
-cut off, the next run builds what is missing, and what was half built anew.
-
-The owner's connection makes the roles (cluster-wide, hence the settable prefix), the schema `postseal`, and what the
-files say. Login roles get generated passwords, which are kept in a password file (libpq's own form, 0600) and nowhere
-else.
+Migrations are numbered SQL files. They only go forward, and each runs in one transaction. The exception is a file with
+`CREATE INDEX CONCURRENTLY`, which must contain nothing else. If it is interrupted, the next run finishes it.
 """
 
 import re
 import secrets
 import time
 from dataclasses import dataclass
-from importlib import resources
 from pathlib import Path
-from typing import Any, LiteralString
+from typing import LiteralString
 
 import psycopg
 from psycopg import sql
@@ -23,30 +17,20 @@ from psycopg import sql
 from postseal.ending import end_if_asked
 from postseal.errors import StartupError
 from postseal.postgres.database import Part
+from postseal.postgres.session import Connection
 from postseal.postgres.transaction import IDLE_IN_TRANSACTION_TIMEOUT
 from postseal.private_files import close_to_group, replace_private
 
-LOCK_TIMEOUT_MS = 5_000
-"""A migration that waits longer for a table's lock gives up, so that the running service is not stopped behind it."""
-ADVISORY_LOCK = 0x706F7374  # "post": one migration of a database at a time
-TURN_TIMEOUT_S = 60.0
-"""How long a migration waits for another one of the same database."""
-TURN_POLL_S = 0.1
-IDLE_TIMEOUTS = ("idle_session_timeout", "idle_in_transaction_session_timeout")
-INDEX_TIMEOUT_MS = 3_600_000
-"""How long an index waits for a transaction that is older, such as a backup's. Nobody waits behind it meanwhile."""
-
-RESERVES_CONNECTIONS = 160_000
-"""The first version that keeps connections for some roles."""
-
-_INDEX = re.compile(r"CREATE (?:UNIQUE )?INDEX CONCURRENTLY (\w+)[^;]+")
-_NUMBERED = re.compile(r"(\d{4})_[a-z0-9_]+\.sql")
-_PASSWORD_LINE = re.compile(r"\*:\*:\*:([a-z_][a-z0-9_]*):([A-Za-z0-9_-]+)")
+ADVISORY_LOCK = 0x706F7374  # "post"
+ADVISORY_LOCK_TIMEOUT_S = 60.0
+LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that waits for a table
+INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
+RESERVED_CONNECTIONS_VERSION = 160_000
 
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """One numbered file."""
+    """One numbered SQL file."""
 
     version: int
     name: str
@@ -54,20 +38,27 @@ class Migration:
 
     @property
     def indexes(self) -> dict[str, str]:
-        """The indexes that it builds beside the traffic, by name, each with its statement."""
-        return {found[1]: found[0] for found in _INDEX.finditer(self.text)}
+        """The statements that build indexes concurrently, by index name."""
+        found = re.finditer(r"CREATE (?:UNIQUE )?INDEX CONCURRENTLY (\w+)[^;]+", self.text)
+        return {statement[1]: statement[0] for statement in found}
 
 
 def migrations() -> list[Migration]:
-    """All migrations of this release, in order."""
-    files = resources.files("postseal.postgres").joinpath("migrations").iterdir()
-    numbered = [(number, file) for file in files if (number := _NUMBERED.fullmatch(file.name))]
-    found = [Migration(int(number[1]), file.name, file.read_text("utf-8")) for number, file in numbered]
-    return sorted(found, key=lambda migration: migration.version)
+    """Return all migrations of this release, in order."""
+    files = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
+    return [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in files]
 
 
-def pending(connection: psycopg.Connection[Any]) -> list[Migration]:
-    """The migrations that this database has not had. Raises StartupError if its schema is newer than this release."""
+def schema_version(connection: psycopg.Connection) -> int:
+    """Return the version of the last applied migration, or 0."""
+    if connection.execute("SELECT to_regclass('postseal.schema_migrations')").fetchone() == (None,):
+        return 0
+    [[version]] = connection.execute("SELECT coalesce(max(version), 0) FROM postseal.schema_migrations")
+    return version
+
+
+def pending(connection: psycopg.Connection) -> list[Migration]:
+    """Return the migrations that are not applied yet. Raises StartupError if this release cannot use the schema."""
     current, known = schema_version(connection), migrations()
     first = "SELECT name FROM postseal.schema_migrations WHERE version = 1"
     if current and connection.execute(first).fetchone() != (known[0].name,):
@@ -75,65 +66,148 @@ def pending(connection: psycopg.Connection[Any]) -> list[Migration]:
             "This database was created by a development version of postseal and cannot be migrated. "
             "Use a new database or data directory."
         )
-    if current > known[-1].version:
-        raise StartupError(
-            f"the database's schema has version {current}, newer than {known[-1].version}: upgrade postseal"
-        )
-    return [migration for migration in known if migration.version > current]
+    if current > len(known):
+        raise StartupError(f"the database's schema has version {current}, newer than {len(known)}: upgrade postseal")
+    return known[current:]
 
 
-def schema_version(connection: psycopg.Connection[Any]) -> int:
-    """The version of the last migration that this database had; 0 for none."""
-    exists = connection.execute("SELECT to_regclass('postseal.schema_migrations') IS NOT NULL").fetchone()
-    if exists is None or not exists[0]:
-        return 0
-    row = connection.execute("SELECT coalesce(max(version), 0) FROM postseal.schema_migrations").fetchone()
-    return row[0] if row else 0
-
-
-def require_current_schema(connection: psycopg.Connection[Any]) -> None:
-    """Raise StartupError unless the schema is exactly this release's."""
+def require_current_schema(connection: psycopg.Connection) -> None:
+    """Raise StartupError unless the schema has this release's version."""
     if pending(connection):
         raise StartupError("the database's schema is older than this release: run `postseal migrate`")
 
 
 def migrate(
-    connection: psycopg.Connection[Any],
-    *,
-    prefix: str,
-    passfile: Path,
-    new_passwords: bool = False,
-    ours_alone: bool = False,
+    connection: psycopg.Connection, *, prefix: str, passfile: Path, new_passwords: bool = False, embedded: bool = False
 ) -> list[Migration]:
-    """Bring a database up to date; returns what was applied. `connection` is the owner's, in autocommit mode.
+    """Create missing roles, then apply and return the pending migrations. Writes nothing if all is up to date.
 
-    Roles get passwords when they are made, and all of them new ones with `new_passwords`. One that is there already and
-    has no password in the file may be in use elsewhere, and is left alone (StartupError), unless the cluster is
-    `ours_alone`. Where nothing is to be done nothing is written, neither to the database nor to the file.
+    `connection` is the database owner's, in autocommit mode. Generated passwords are stored only in `passfile`.
+    Raises StartupError if a role exists without a password in that file, because another deployment may use the role.
+    With `new_passwords`, or on an `embedded` server, the password is replaced instead.
     """
-    # A frozen process would keep the advisory lock, which stops every command, or a table's, which stops every request.
-    for timeout in IDLE_TIMEOUTS:
+    # A frozen process must not keep the advisory lock or a table lock.
+    for timeout in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
         connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])
     is_locked = _lock(connection)
     try:
         todo = pending(connection)
-        make_roles(connection, prefix, passfile, new_passwords=new_passwords, ours_alone=ours_alone)
-        if todo:
-            let_migrate(connection, prefix)
-            if ours_alone:
-                _bound_logins(connection, prefix)
+        _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
+        if todo and embedded:
+            _limit_application_logins(connection, prefix)
         for migration in todo:
             _apply(connection, migration, prefix)
     finally:
         if is_locked and not connection.broken:
             connection.execute("SELECT pg_advisory_unlock(%s)", [ADVISORY_LOCK])
-    for timeout in IDLE_TIMEOUTS:
-        connection.execute(f"RESET {timeout}")
+    connection.execute("RESET idle_session_timeout; RESET idle_in_transaction_session_timeout")
     return todo
 
 
-# Applications have logins of their own. By default each can fill the disk with what no quota counts, and the server's
-# table of locks, without which nobody can write. docs/operations.md has the same for other databases.
+def _execute(connection: psycopg.Connection, statement: LiteralString, *identifiers: str) -> None:
+    connection.execute(sql.SQL(statement).format(*map(sql.Identifier, identifiers)))
+
+
+# Any login can take an advisory lock, but only a login that may create schemas can be migrating. NULL: no holder.
+IS_MIGRATING: LiteralString = """
+SELECT bool_or(has_database_privilege(a.usesysid, a.datid, 'CREATE'))
+FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = 0 AND l.objid = %s
+  AND l.database = a.datid AND a.datname = current_database()
+"""
+
+
+def _lock(connection: psycopg.Connection) -> bool:
+    """Wait for other migrations and take the lock. Return False, without the lock, if an application holds it."""
+    # Poll, because a waiting statement holds a snapshot, which would block the other migration's index build.
+    deadline = time.monotonic() + ADVISORY_LOCK_TIMEOUT_S
+    while connection.execute("SELECT pg_try_advisory_lock(%s)", [ADVISORY_LOCK]).fetchone() != (True,):
+        if connection.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (False,):
+            return False
+        if time.monotonic() > deadline:
+            raise StartupError("Another migration is still running. Look for its session in pg_stat_activity.")
+        end_if_asked()
+        time.sleep(0.1)
+    return True
+
+
+def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
+    owner = f"{prefix}_owner"
+    _execute(connection, "GRANT {} TO CURRENT_USER", owner)
+    _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
+    _execute(connection, "SET ROLE {}; SET search_path = postseal", owner)
+    try:
+        timeout_ms = INDEX_TIMEOUT_MS if migration.indexes else LOCK_TIMEOUT_MS
+        connection.execute(sql.SQL("SET lock_timeout = {}").format(timeout_ms))
+        for name, statement in migration.indexes.items():
+            _build_index(connection, name, statement)
+        with connection.transaction():
+            connection.execute("CREATE SCHEMA IF NOT EXISTS postseal")
+            if not migration.indexes:
+                connection.execute(migration.text.replace("{prefix}", prefix).encode())
+            connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
+    finally:
+        if not connection.broken:
+            connection.execute("RESET ROLE; RESET search_path; RESET lock_timeout")
+
+
+def _build_index(connection: psycopg.Connection, name: str, statement: str) -> None:
+    # If this process is killed, the server must abandon the build and release the advisory lock.
+    connection.execute("SET client_connection_check_interval = '1s'")
+    valid = connection.execute("SELECT FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", [name])
+    if not valid.rowcount:
+        _execute(connection, "DROP INDEX CONCURRENTLY IF EXISTS {}", name)
+        connection.execute(statement.encode())
+
+
+def _create_roles(
+    connection: psycopg.Connection, prefix: str, passfile: Path, *, new_passwords: bool, embedded: bool
+) -> None:
+    logins = {f"{prefix}_{part}" for part in Part}
+    existing = {name for (name,) in connection.execute("SELECT rolname FROM pg_roles")}
+    passwords = read_passwords(passfile)
+    unknown = logins - passwords.keys()
+    if unknown & existing and not (new_passwords or embedded):
+        raise StartupError(
+            f"The role {min(unknown & existing)} already exists, but its password is not in {passfile}. Either copy "
+            "the roles file here, choose another role_prefix, or run `postseal migrate --new-passwords`, which "
+            "invalidates the old passwords."
+        )
+    generated = {name: secrets.token_urlsafe(32) for name in (logins if new_passwords else unknown)}
+    passwords |= generated
+    can_reserve = embedded and connection.info.server_version >= RESERVED_CONNECTIONS_VERSION
+    with connection.transaction():
+        if f"{prefix}_owner" not in existing:
+            _execute(connection, "CREATE ROLE {} NOLOGIN NOINHERIT", f"{prefix}_owner")
+        for name in sorted(logins - existing):
+            _execute(connection, "CREATE ROLE {} LOGIN NOINHERIT", name)
+            if can_reserve and name != f"{prefix}_{Part.ENQUEUE}":  # applications inherit from `enqueue`
+                _execute(connection, "GRANT pg_use_reserved_connections TO {} WITH INHERIT TRUE", name)
+        for name in sorted(generated.keys() | (logins - existing)):
+            # Hash the password here, because the server may log the statement.
+            verifier = connection.pgconn.encrypt_password(passwords[name].encode(), name.encode(), b"scram-sha-256")
+            connection.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(name), verifier.decode()))
+        if generated:  # write the file before the commit, so that a crash cannot lose the passwords
+            text = "".join(f"*:*:*:{role}:{password}\n" for role, password in sorted(passwords.items()))
+            try:
+                replace_private(passfile, text.encode())
+            except OSError as error:
+                raise StartupError(f"cannot write the roles file {passfile}: {error.strerror}") from None
+
+
+def read_passwords(passfile: Path) -> dict[str, str]:
+    """Return the passwords by role, or none if the file is missing. Raises StartupError if it is unreadable."""
+    close_to_group(passfile)  # libpq ignores a file with group access
+    try:
+        text = passfile.read_text("utf-8", errors="replace")
+    except FileNotFoundError:
+        return {}
+    except OSError as error:
+        raise StartupError(f"cannot read the roles file {passfile}: {error.strerror}") from None
+    return dict(re.findall(r"^\*:\*:\*:([a-z_][a-z0-9_]*):([A-Za-z0-9_-]+)$", text, re.MULTILINE))
+
+
+# By default any login can fill the disk with temporary tables and large objects, or exhaust the server's lock table.
 BOUND_LOGINS: LiteralString = """
 DO $$
 DECLARE function regprocedure;
@@ -145,156 +219,116 @@ BEGIN
   LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', function); END LOOP;
 END $$;
 """
-BOUND_FILES: LiteralString = "ALTER DATABASE {} SET temp_file_limit = '1GB'"
-FREE_FILES: LiteralString = "ALTER ROLE {} SET temp_file_limit = -1"
 
 
-def _bound_logins(connection: psycopg.Connection[Any], prefix: str) -> None:
-    """Bound what applications' logins may use of an embedded database, and not what the service's own may."""
+def _limit_application_logins(connection: psycopg.Connection, prefix: str) -> None:
     connection.execute(BOUND_LOGINS)
-    connection.execute(sql.SQL(BOUND_FILES).format(sql.Identifier(connection.info.dbname)))
+    _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
     for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
-        connection.execute(sql.SQL(FREE_FILES).format(sql.Identifier(name)))
+        _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
 
 
-# Any login can take an advisory lock. Only one that may make a schema can be another migration. NULL: nobody has it.
-IS_MIGRATING: LiteralString = """
-SELECT bool_or(has_database_privilege(a.usesysid, a.datid, 'CREATE'))
-FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = 0 AND l.objid = %s
-  AND l.database = a.datid AND a.datname = current_database()
+def listed_grants() -> list[str]:
+    """Return the privileges and policies that the migrations create, as sorted lines of `object: role privilege`."""
+    text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
+    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", "postseal")
+    policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
+    lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
+    grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE )?(\S+) TO (\S+);", text)
+    for privileges, kind, name, roles in grants:
+        for privilege, columns in re.findall(r"(\w+)(?: \((.+?)\))?", privileges):
+            targets = [f"column {name}.{column}" for column in columns.split(",") if column]
+            for target in targets or [f"{kind.lower() or 'table'} {name}"]:
+                lines.update(f"{target}: {role} {privilege}" for role in roles.split(","))
+    return sorted(lines)
+
+
+# Reads the catalogues, because the information schema omits some grants.
+GRANTED: LiteralString = """
+SELECT g.thing, coalesce(r.rolname, 'PUBLIC'), a.privilege_type || CASE WHEN a.is_grantable THEN ' with grant option'
+                                                                      ELSE '' END
+FROM (
+    SELECT 'table ' || c.relname AS thing, c.relacl AS acl
+    FROM pg_class c WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind IN ('r', 'p', 'v', 'm', 'S')
+    UNION ALL
+    SELECT 'column ' || c.relname || '.' || a.attname, a.attacl
+    FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
+    WHERE c.relnamespace = 'postseal'::regnamespace AND a.attacl IS NOT NULL
+    UNION ALL
+    SELECT 'function ' || p.oid::regprocedure, coalesce(p.proacl, acldefault('f', p.proowner))
+    FROM pg_proc p WHERE p.pronamespace = 'postseal'::regnamespace
+    UNION ALL
+    SELECT 'schema ' || n.nspname, n.nspacl FROM pg_namespace n WHERE n.nspname = 'postseal'
+) AS g, aclexplode(g.acl) AS a LEFT JOIN pg_roles r ON r.oid = a.grantee
+UNION ALL
+SELECT 'policy ' || c.relname || '.' || p.policyname, role, p.cmd || CASE WHEN c.relrowsecurity THEN '' ELSE ' off' END
+FROM pg_policies p JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = 'postseal'::regnamespace,
+     unnest(p.roles) AS role
+WHERE p.schemaname = 'postseal'
+UNION ALL
+SELECT 'table ' || c.relname, r.rolname, 'OWNS'
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_roles r ON r.oid = c.relowner
+WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.relowner <> n.nspowner
 """
 
 
-def _lock(connection: psycopg.Connection[Any]) -> bool:
-    """Wait for other migrations and take the lock. Returns False without it if an application's login has it."""
-    # Not by a statement that waits: it would have a snapshot, for whose end an index waits that the other one builds.
-    give_up_s = time.monotonic() + TURN_TIMEOUT_S
-    while connection.execute("SELECT pg_try_advisory_lock(%s)", [ADVISORY_LOCK]).fetchone() != (True,):
-        if connection.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (False,):
-            return False
-        if time.monotonic() > give_up_s:
-            raise StartupError("another migration of this database does not end: look for its session")
-        end_if_asked()
-        time.sleep(TURN_POLL_S)
-    return True
+async def read_grants(connection: Connection) -> list[str]:
+    """Return the database's grants in the format of `listed_grants`. The schema must be in the search path."""
+    prefix = await _read_role_prefix(connection)
+    return sorted(
+        f"{target}: {f'postseal_{role.removeprefix(prefix)}' if role.startswith(prefix) else role} {privilege}"
+        for target, role, privilege in await (await connection.execute(GRANTED)).fetchall()
+        if role != f"{prefix}owner"
+    )
 
 
-def _apply(connection: psycopg.Connection[Any], migration: Migration, prefix: str) -> None:
-    owner, indexes = sql.Identifier(f"{prefix}_owner"), migration.indexes
-    if indexes:
-        _build(connection, indexes, owner)
-    with connection.transaction():
-        connection.execute(sql.SQL("SET LOCAL lock_timeout = {}").format(LOCK_TIMEOUT_MS))
-        connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS postseal AUTHORIZATION {}").format(owner))
-        connection.execute(sql.SQL("SET LOCAL ROLE {}").format(owner))
-        connection.execute("SET LOCAL search_path = postseal")
-        if not indexes:
-            connection.execute(migration.text.replace("{prefix}", prefix).encode())
-        connection.execute(
-            "INSERT INTO schema_migrations (version, name) VALUES (%s, %s)",
-            [migration.version, migration.name],
-        )
+SPECIAL: LiteralString = """
+SELECT r.rolname FROM pg_roles r
+WHERE r.rolname = ANY (%(roles)s::text[])
+  AND (r.rolsuper OR r.rolcreaterole OR r.rolcreatedb OR r.rolinherit OR r.rolreplication OR r.rolbypassrls
+       OR EXISTS (SELECT FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid
+                  WHERE m.member = r.oid AND g.rolname <> 'pg_use_reserved_connections'))
+ORDER BY r.rolname
+"""
 
 
-IS_VALID: LiteralString = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%s)"
+async def read_special_roles(connection: Connection) -> list[str]:
+    """Return the service's roles that can exceed their grants, such as superusers and members of other roles."""
+    prefix = await _read_role_prefix(connection)
+    cursor = await connection.execute(SPECIAL, {"roles": [f"{prefix}{role}" for role in (*Part, "owner")]})
+    return [role for (role,) in await cursor.fetchall()]
 
 
-def _build(connection: psycopg.Connection[Any], indexes: dict[str, str], owner: sql.Identifier) -> None:
-    """Build the indexes that are not there, each in a transaction of its own that lets everybody read and write."""
-    connection.execute(sql.SQL("SET ROLE {}").format(owner))
-    connection.execute("SET search_path = postseal")
-    connection.execute(sql.SQL("SET lock_timeout = {}").format(INDEX_TIMEOUT_MS))
-    # Killed, this process would leave the server at it for hours, and nobody else could migrate.
-    connection.execute("SET client_connection_check_interval = '1s'")
-    try:
-        for name, statement in indexes.items():
-            there = connection.execute(IS_VALID, [name]).fetchone()
-            if there == (False,):
-                connection.execute(sql.SQL("DROP INDEX CONCURRENTLY {}").format(sql.Identifier(name)))
-            if there != (True,):
-                connection.execute(statement.encode())
-    finally:
-        if not connection.broken:
-            connection.execute(
-                "RESET ROLE; RESET search_path; RESET lock_timeout; RESET client_connection_check_interval"
-            )
+async def _read_role_prefix(connection: Connection) -> str:
+    cursor = await connection.execute("SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'")
+    [[owner]] = await cursor.fetchall()
+    return owner.removesuffix("owner")
 
 
-def make_roles(
-    connection: psycopg.Connection[Any],
-    prefix: str,
-    passfile: Path,
-    *,
-    new_passwords: bool = False,
-    ours_alone: bool = False,
-) -> None:
-    """Make the roles of the service where they are missing; what `migrate` says of them holds. Raises StartupError."""
-    owner, names = f"{prefix}_owner", [f"{prefix}_{part}" for part in Part]
-    rows = connection.execute("SELECT rolname FROM pg_roles WHERE rolname = ANY(%s::text[])", [[owner, *names]])
-    there = {name for (name,) in rows}
-    passwords = read_passwords(passfile)
-    unknown = set(names) - passwords.keys()
-    if unknown & there and not (new_passwords or ours_alone):
-        raise StartupError(
-            f"the role {min(unknown & there)} is there already and {passfile} has no password of it: copy the roles "
-            "file to here, or choose another role_prefix, or, if the file is lost, run `postseal migrate "
-            "--new-passwords`, which locks out whoever uses the old ones"
-        )
-    fresh = {name: secrets.token_urlsafe(32) for name in (names if new_passwords else unknown)}
-    with connection.transaction():
-        if owner not in there:
-            _create_role(connection, owner, sql.SQL("NOLOGIN"))
-        for name in names:
-            if name not in there:
-                _create_role(connection, name, sql.SQL("LOGIN"))
-                # Applications' logins inherit what the role `enqueue` may.
-                is_service = ours_alone and name != f"{prefix}_{Part.ENQUEUE}"
-                if is_service and connection.info.server_version >= RESERVES_CONNECTIONS:
-                    grant = sql.SQL("GRANT pg_use_reserved_connections TO {} WITH INHERIT TRUE")
-                    connection.execute(grant.format(sql.Identifier(name)))
-            if name in fresh or name not in there:
-                _set_password(connection, name, (passwords | fresh)[name])
-        if fresh:
-            # Before the commit: passwords that are in no file would be lost.
-            write_passwords(passfile, passwords | fresh)
+SETTINGS_OFF: LiteralString = """
+SELECT string_agg(name, ', ') FROM unnest(ARRAY['fsync', 'full_page_writes', 'synchronous_commit']) AS name
+WHERE current_setting(name) = 'off'
+"""
+NOT_DURABLE = "PostgreSQL runs with {} off, so commits can be lost: turn it on"
+
+# A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
+WAITS_FOR_STANDBY: LiteralString = """
+SELECT EXISTS (
+    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
+)
+"""
 
 
-def _create_role(connection: psycopg.Connection[Any], name: str, login: sql.SQL) -> None:
-    options = sql.SQL(" NOSUPERUSER NOCREATEDB NOCREATEROLE NOINHERIT NOREPLICATION NOBYPASSRLS")
-    connection.execute(sql.SQL("CREATE ROLE {} ").format(sql.Identifier(name)) + login + options)
+def check_durability(connection: psycopg.Connection) -> None:
+    """Raise StartupError if this session's settings allow a power cut to undo a commit."""
+    [[off]] = connection.execute(SETTINGS_OFF)
+    if off:
+        raise StartupError(NOT_DURABLE.format(off))
 
 
-def _set_password(connection: psycopg.Connection[Any], name: str, password: str) -> None:
-    # Hashed here: the server's log shows statements.
-    verifier = connection.pgconn.encrypt_password(password.encode(), name.encode(), b"scram-sha-256")
-    statement = sql.SQL("ALTER ROLE {} PASSWORD {}")
-    connection.execute(statement.format(sql.Identifier(name), sql.Literal(verifier.decode())))
-
-
-def let_migrate(connection: psycopg.Connection[Any], prefix: str) -> None:
-    """Let this connection's user act as the owning role, and that role make the schema in this database."""
-    owner, database = sql.Identifier(f"{prefix}_owner"), sql.Identifier(connection.info.dbname)
-    connection.execute(sql.SQL("GRANT {} TO CURRENT_USER").format(owner))
-    connection.execute(sql.SQL("GRANT CREATE ON DATABASE {} TO {}").format(database, owner))
-
-
-def read_passwords(passfile: Path) -> dict[str, str]:
-    """The generated passwords by role; none if there is no such file. Raises StartupError if it cannot be read."""
-    close_to_group(passfile)  # libpq would not use it
-    try:
-        text = passfile.read_text("utf-8", errors="replace")
-    except FileNotFoundError:
-        return {}
-    except OSError as error:
-        raise StartupError(f"cannot read the roles file {passfile}: {error.strerror}") from None
-    return {line[1]: line[2] for line in map(_PASSWORD_LINE.fullmatch, text.splitlines()) if line}
-
-
-def write_passwords(passfile: Path, passwords: dict[str, str]) -> None:
-    """Write them for the owner's eyes alone, the whole file or none of it. Raises StartupError if that cannot be."""
-    text = "".join(f"*:*:*:{role}:{password}\n" for role, password in sorted(passwords.items()))
-    try:
-        replace_private(passfile, text.encode())
-    except OSError as error:
-        raise StartupError(f"cannot write the roles file {passfile}: {error.strerror}") from None
+async def find_durability_problem(connection: Connection) -> str | None:
+    """Why commits are unsafe or do not finish, with the remedy; None if no cause is known."""
+    [[off, waits]] = await (await connection.execute(f"SELECT ({SETTINGS_OFF}), ({WAITS_FOR_STANDBY})")).fetchall()
+    if waits:
+        return "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+    return NOT_DURABLE.format(off) if off else None

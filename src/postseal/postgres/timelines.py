@@ -22,7 +22,7 @@ from postseal.errors import Unavailable
 from postseal.logs import where
 from postseal.postgres.clock import START, Walk, follow_clock
 from postseal.postgres.database import Database
-from postseal.postgres.durability import find_durability_problem
+from postseal.postgres.migrate import find_durability_problem
 from postseal.postgres.transaction import Connection
 
 CHECK_EVERY_S: Final = 2.0

@@ -14,7 +14,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.envelope import ed25519
 from postseal.envelope.names import ID, KEYID
-from postseal.postgres.home import home_of
+from postseal.postgres.embedded import home_of
 from postseal.private_files import read_private, sync_folder, write_private
 from postseal.remembered import Remembered
 from postseal.rules.delivery import SealCode
