@@ -7,9 +7,9 @@ import pytest
 from wire_samples import sample
 
 from postseal.envelope import v1
-from postseal.envelope.kinds import Kinds, read_kinds
+from postseal.envelope.kinds import Kinds
 from postseal.errors import Refused, StartupError
-from postseal.kinds_folder import compile_schema
+from postseal.kinds_folder import read_kinds
 from postseal.outcomes import Reason
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -35,7 +35,7 @@ def schema_with(subschema: object, **root: object) -> dict[str, Any]:
 def read(schema: object, file: str = FILE) -> Kinds:
     """The kinds of one file."""
     raw = schema if isinstance(schema, bytes) else json.dumps(schema).encode()
-    return read_kinds({file: raw}, compile_schema)
+    return read_kinds({file: raw})
 
 
 def refusal(schema: object, file: str = FILE) -> str:

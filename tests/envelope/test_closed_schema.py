@@ -21,28 +21,32 @@ from kind_samples import (
 )
 from wire_samples import UUID_TEXT
 
-from postseal.envelope.kinds import MAX_SCHEMA_BYTES
+from postseal.kinds_folder import MAX_SCHEMA_BYTES
 
 # -- subschemas that are open, the place that is named (below the member x), and a word of the rule
 
 OPEN: list[tuple[object, str, str]] = [
-    (True, "", "not an object"),
-    (False, "", "not an object"),
-    (None, "", "not an object"),
-    ([], "", "not an object"),
-    ({}, "", "without a type"),
-    ({"description": "anything"}, "", "without a type"),
+    (True, "", "must be an object"),
+    (False, "", "must be an object"),
+    (None, "", "must be an object"),
+    ([], "", "must be an object"),
+    ({}, "", "with type"),
+    ({"description": "anything"}, "", "with type"),
     ({"type": "number"}, "/type", "float"),
     ({"type": "number", "minimum": 0, "maximum": 1}, "/type", "float"),
     ({"type": "null"}, "/type", "null"),
-    ({"type": ["string", "null"], "maxLength": 8}, "/type", "not one of"),
-    ({"type": "text"}, "/type", "not one of"),
+    ({"type": ["string", "null"], "maxLength": 8}, "/type", "must be one of"),
+    ({"type": "text"}, "/type", "must be one of"),
     # objects
     ({"type": "object"}, "", "additionalProperties"),
-    ({"type": "object", "properties": {}, "additionalProperties": True}, "", "additionalProperties"),
-    ({"type": "object", "additionalProperties": {}}, "", "additionalProperties"),
-    ({"type": "object", "additionalProperties": TEXT}, "", "additionalProperties"),
-    ({"type": "object", "additionalProperties": 0}, "", "additionalProperties"),
+    (
+        {"type": "object", "properties": {}, "additionalProperties": True},
+        "/additionalProperties",
+        "additionalProperties",
+    ),
+    ({"type": "object", "additionalProperties": {}}, "/additionalProperties", "additionalProperties"),
+    ({"type": "object", "additionalProperties": TEXT}, "/additionalProperties", "additionalProperties"),
+    ({"type": "object", "additionalProperties": 0}, "/additionalProperties", "additionalProperties"),
     ({"type": "object", "unevaluatedProperties": False}, "/unevaluatedProperties", "keywords"),
     (EMPTY | {"patternProperties": {"^a$": TEXT}}, "/patternProperties", "keywords"),
     (EMPTY | {"properties": {"y": {"type": "string"}}}, "/properties/y", "maxLength"),
@@ -52,14 +56,14 @@ OPEN: list[tuple[object, str, str]] = [
     (EMPTY | {"properties": {"a\n": TEXT}}, "/properties", "a name"),
     (EMPTY | {"properties": {"": TEXT}}, "/properties", "a name"),
     (EMPTY | {"properties": {"a" * 65: TEXT}}, "/properties", "a name"),
-    (EMPTY | {"properties": []}, "/properties", "not an object"),
+    (EMPTY | {"properties": []}, "/properties", "must be an object"),
     (EMPTY | {"required": ["y"]}, "/required", "properties does not"),
-    (EMPTY | {"required": [["y"]]}, "/required", "properties does not"),
-    (EMPTY | {"required": "y"}, "/required", "not a list"),
+    (EMPTY | {"required": [["y"]]}, "/required/0", "names"),
+    (EMPTY | {"required": "y"}, "/required", "must be a list"),
     # arrays
     ({"type": "array", "items": COUNT}, "", "maxItems"),
     ({"type": "array", "maxItems": 3}, "", "items"),
-    ({"type": "array", "maxItems": 3, "items": True}, "/items", "not an object"),
+    ({"type": "array", "maxItems": 3, "items": True}, "/items", "must be an object"),
     ({"type": "array", "maxItems": 3, "items": {"type": "integer"}}, "/items", "minimum"),
     ({"type": "array", "maxItems": 3, "prefixItems": [COUNT], "items": COUNT}, "/prefixItems", "keywords"),
     ({"type": "array", "maxItems": 3, "contains": COUNT, "items": COUNT}, "/contains", "keywords"),
@@ -79,7 +83,7 @@ OPEN: list[tuple[object, str, str]] = [
     (TEXT | {"default": "a"}, "/default", "keywords"),
     (TEXT | {"x/y~z %": 1}, "/x~1y~0z%20%25", "keywords"),
     (TEXT | {"line\nbreak": 1}, "/line%0Abreak", "keywords"),
-    ({"type": "string", "pattern": 1}, "/pattern", "pattern"),
+    ({"type": "string", "pattern": 1}, "/pattern", "string"),
     # integers
     ({"type": "integer"}, "", "minimum"),
     ({"type": "integer", "minimum": 0}, "", "maximum"),
@@ -99,13 +103,13 @@ OPEN: list[tuple[object, str, str]] = [
     ({"const": {}}, "/const", "strings"),
     ({"const": []}, "/const", "strings"),
     ({"enum": []}, "/enum", "empty"),
-    ({"enum": "a"}, "/enum", "not a list"),
-    ({"enum": ["a", None]}, "/enum", "strings"),
-    ({"enum": ["a", 0.5]}, "/enum", "strings"),
+    ({"enum": "a"}, "/enum", "must be a list"),
+    ({"enum": ["a", None]}, "/enum/1", "strings"),
+    ({"enum": ["a", 0.5]}, "/enum/1", "strings"),
     ({"type": "string", "enum": ["a", 1]}, "/enum", "type string"),
     ({"type": "integer", "const": True}, "/const", "type integer"),
-    ({"type": ["string"], "enum": ["a"]}, "/type", "not one of"),
-    ({"type": "array", "enum": ["a"]}, "/type", "not one of"),
+    ({"type": ["string"], "enum": ["a"]}, "/type", "must be one of"),
+    ({"type": "array", "enum": ["a"]}, "/type", "must be one of"),
     ({"enum": ["a"], "maxLength": 1}, "/maxLength", "keywords"),
     # references and branches
     ({"$ref": "#"}, "/$ref", "#/$defs/"),
@@ -113,23 +117,23 @@ OPEN: list[tuple[object, str, str]] = [
     ({"$ref": "#/properties/kind"}, "/$ref", "#/$defs/"),
     ({"$ref": "https://example.com/schema"}, "/$ref", "#/$defs/"),
     ({"$ref": 1}, "/$ref", "#/$defs/"),
-    ({"$dynamicRef": "#x"}, "", "without a type"),
+    ({"$dynamicRef": "#x"}, "", "with type"),
     ({"$ref": "#/$defs/text", "maxLength": 1}, "/maxLength", "keywords"),
     ({"anyOf": []}, "/anyOf", "empty"),
     ({"anyOf": [TEXT, {"type": "integer"}]}, "/anyOf/1", "minimum"),
-    ({"oneOf": [TEXT, True]}, "/oneOf/1", "not an object"),
-    ({"oneOf": TEXT}, "/oneOf", "not a list"),
+    ({"oneOf": [TEXT, True]}, "/oneOf/1", "must be an object"),
+    ({"oneOf": TEXT}, "/oneOf", "must be a list"),
     ({"anyOf": [TEXT], "type": "string"}, "/type", "keywords"),
-    ({"allOf": [TEXT]}, "", "without a type"),
-    ({"not": TEXT}, "", "without a type"),
+    ({"allOf": [TEXT]}, "", "with type"),
+    ({"not": TEXT}, "", "with type"),
     (TEXT | {"not": TEXT}, "/not", "keywords"),
     (EMPTY | {"if": EMPTY, "then": {}}, "/if", "keywords"),
     (EMPTY | {"$defs": {}}, "/$defs", "keywords"),
     (TEXT | {"$id": "urn:x"}, "/$id", "keywords"),
     (TEXT | {"$anchor": "x"}, "/$anchor", "keywords"),
     # annotations
-    (TEXT | {"title": 1}, "/title", "not a string"),
-    (TEXT | {"$comment": None}, "/$comment", "not a string"),
+    (TEXT | {"title": 1}, "/title", "must be a string"),
+    (TEXT | {"$comment": None}, "/$comment", "must be a string"),
 ]
 
 
@@ -152,7 +156,7 @@ def test_an_open_schema_is_refused_with_its_place(subschema: object, place: str,
         ({"$defs": []}, "#/$defs"),
         ({"$defs": {"a/b": TEXT}}, "#/$defs"),
         ({"$defs": {"unused": {"type": "string"}}}, "#/$defs/unused"),
-        ({"additionalProperties": True}, "#"),
+        ({"additionalProperties": True}, "#/additionalProperties"),
         ({"type": "string"}, "#/additionalProperties"),
         ({"required": ["x"]}, "#/required"),
         ({"required": ["kind", "y"]}, "#/required"),
@@ -183,7 +187,7 @@ def test_a_root_that_is_no_object_schema_is_refused(schema: object):
 )
 def test_a_cycle_is_refused(definitions: dict[str, Any]):
     """A reference that leads back to itself would bound no depth, used or not."""
-    assert "leads back" in refusal(schema_with({"$ref": "#/$defs/a"}, **{"$defs": definitions}))
+    assert "circular" in refusal(schema_with({"$ref": "#/$defs/a"}, **{"$defs": definitions}))
 
 
 def test_unfolding_is_bounded():
@@ -201,13 +205,22 @@ def test_depth_is_bounded(levels: int):
     raw = json.dumps(schema_with("deep")).encode()
     assert list(read(raw.replace(b'"deep"', nested(30)))) == ["acme.job"]
     message = refusal(raw.replace(b'"deep"', nested(levels)))
-    assert message.endswith(("more than 32 subschemas within each other", "nested too deep"))
+    assert message.endswith(("more than 32 nested subschemas", "nested too deep"))
 
 
 def test_depth_is_bounded_along_references():
     """A chain of definitions is as deep as it is long."""
     definitions: dict[str, Any] = {f"d{n}": {"$ref": f"#/$defs/d{n + 1}"} for n in range(40)} | {"d40": TEXT}
-    assert "within each other" in refusal(schema_with({"$ref": "#/$defs/d0"}, **{"$defs": definitions}))
+    assert "nested subschemas" in refusal(schema_with({"$ref": "#/$defs/d0"}, **{"$defs": definitions}))
+
+
+@pytest.mark.parametrize("keyword", ["const", "enum", "type", "title", "required", "maximum", "$ref", "properties"])
+@pytest.mark.parametrize("value", [b"[" * 700 + b"]" * 700, b"9" * 4000, b"NaN", b"-Infinity", b"1e999"], ids=range(5))
+def test_hostile_values_are_refused(keyword: str, value: bytes):
+    """Values that the validator cannot represent give an ordinary error."""
+    base = {"required": EMPTY, "properties": EMPTY, "maximum": COUNT, "title": TEXT}.get(keyword, {})
+    raw = json.dumps(schema_with(base | {keyword: "hostile"})).encode().replace(b'"hostile"', value)
+    assert refusal(raw).startswith(f"kind schema {FILE}, at #/properties/x")
 
 
 def nested(levels: int) -> bytes:
@@ -228,7 +241,7 @@ def nested(levels: int) -> bytes:
         (b'{"maximum":' + b"1" * 5000 + b"}", "not a JSON"),
         (b'{"type":"object","type":"object"}', 'repeats the member "type"'),
         (b'{"properties":{"a\\n":{},"a\\n":{}}}', 'repeats the member "a\\n"'),
-        (b'{"maximum":NaN}', "without a type"),
+        (b'{"maximum":NaN}', "with type"),
         (b" " * (MAX_SCHEMA_BYTES + 1), "longer than 65536 bytes"),
     ],
     ids=range(12),

@@ -14,11 +14,10 @@ from jsonschema import Draft202012Validator, ValidationError, validators
 from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_taken, read, refusal, rfc8785, schema_with
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
-from postseal.envelope import closed_schema, v1
-from postseal.envelope.kinds import MAX_KINDS, read_kinds
+from postseal.envelope import v1
 from postseal.envelope.schema import payload_schema
 from postseal.errors import Refused, StartupError
-from postseal.kinds_folder import compile_schema, load_kinds
+from postseal.kinds_folder import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.outcomes import Reason
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
@@ -82,7 +81,7 @@ TREE: dict[str, Any] = {
     },
 }
 SCHEMAS = {"acme.task": TASK, "acme.tree": TREE}
-KINDS = read_kinds({f"{name}.json": json.dumps(schema).encode() for name, schema in SCHEMAS.items()}, compile_schema)
+KINDS = read_kinds({f"{name}.json": json.dumps(schema).encode() for name, schema in SCHEMAS.items()})
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:
@@ -357,12 +356,14 @@ def test_the_page_names_every_keyword():
     """The table of forms, and the keywords beside it, are those of the code: none less, none more."""
     rows = re.findall(r"^\| `([^`]+)` \| ((?:`[^`]+`(?:, )?)+) \|", PAGE, re.MULTILINE)
     assert {form: set(re.findall("`([^`]+)`", words)) for form, words in rows} == {
-        form: set(keywords) for form, keywords in closed_schema.KEYWORDS.items()
+        form: set(rules["properties"])
+        for form, rules in META["$defs"].items()
+        if "properties" in rules and form not in ("root", "subschema")
     }
     [sentence] = re.findall(r"^(`title`[^;]*); ([^(]*)\(", PAGE, re.MULTILINE)
     assert [set(re.findall("`([^`]+)`", part)) for part in sentence] == [
-        set(closed_schema.ANNOTATIONS),
-        set(closed_schema.AT_THE_ROOT),
+        set(ANNOTATIONS),
+        set(META["$defs"]["root"]["properties"]),
     ]
 
 

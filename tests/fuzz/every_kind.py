@@ -3,8 +3,7 @@
 import json
 from typing import Any
 
-from postseal.envelope.kinds import read_kinds
-from postseal.kinds_folder import compile_schema
+from postseal.kinds_folder import read_kinds
 
 UUID_TEXT = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 DIGEST = "sha256:" + "0f" * 32
@@ -30,7 +29,7 @@ JOB: dict[str, Any] = {
         }
     },
 }
-KINDS = read_kinds({JOB_FILE: json.dumps(JOB).encode()}, compile_schema)
+KINDS = read_kinds({JOB_FILE: json.dumps(JOB).encode()})
 
 DATA: dict[str, dict[str, Any]] = {
     "proposal": {

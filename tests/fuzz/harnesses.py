@@ -18,12 +18,12 @@ from independent import is_event, is_version_1, read_json, rfc8785
 from securesystemslib.dsse import Envelope as DsseEnvelope
 
 from postseal.envelope import dsse, ed25519, enrolment, v1
-from postseal.envelope.kinds import Kinds, read_kinds
+from postseal.envelope.kinds import Kinds
 from postseal.envelope.schema import payload_schema
 from postseal.errors import Refused, StartupError
 from postseal.identity.codes import code_hash
 from postseal.inbound.inbox import MAX_BATCH_LINES, split_lines
-from postseal.kinds_folder import compile_schema
+from postseal.kinds_folder import read_kinds
 from postseal.limits import peer_key
 from postseal.outcomes import Reason
 from postseal.web import enrolments
@@ -94,7 +94,7 @@ PROBES: list[Any] = [None, True, 0, -1, 1.5, 2**53, "", "a", "a" * 3000, [], [No
 def kind(raw: bytes) -> None:
     """A schema file is refused in one line with its place, or takes nothing that is not closed and canonical."""
     try:
-        kinds = read_kinds({JOB_FILE: raw}, compile_schema)
+        kinds = read_kinds({JOB_FILE: raw})
     except StartupError as error:
         message = str(error)
         assert message.startswith(f"kind schema {JOB_FILE}, at #"), message

@@ -60,6 +60,6 @@ async def test_it_is_unknown_without_the_folder(access: Access, device: Device):
 async def test_an_open_schema_stops_the_start(access: Access, tmp_path: Path):
     """Nothing runs under a schema that is open; the one line says where."""
     settings = kinds_dir(tmp_path, SCHEMA | {"additionalProperties": True})
-    with pytest.raises(StartupError, match=r"^kind schema acme\.note\.json, at #: "):
+    with pytest.raises(StartupError, match=r"^kind schema acme\.note\.json, at #/additionalProperties: "):
         async with running_service(settings, access):
             pass

@@ -8,7 +8,7 @@ from postseal.envelope.kinds import NO_KINDS, Kinds
 
 def envelope_schema() -> bytes:
     """Return the schema of the outer envelope as UTF-8 JSON."""
-    return _published("envelope.v1.schema.json")
+    return read_schema("envelope.v1.schema.json")
 
 
 def payload_schema(kinds: Kinds = NO_KINDS) -> bytes:
@@ -16,7 +16,7 @@ def payload_schema(kinds: Kinds = NO_KINDS) -> bytes:
 
     Each of `kinds` stands in it under `$defs`, as a schema resource of its own whose references stay its own.
     """
-    published = _published("payload.v1.schema.json")
+    published = read_schema("payload.v1.schema.json")
     if not kinds:
         return published
     schema = json.loads(published)
@@ -28,5 +28,6 @@ def payload_schema(kinds: Kinds = NO_KINDS) -> bytes:
     return json.dumps(schema, ensure_ascii=False, indent=2).encode()
 
 
-def _published(name: str) -> bytes:
+def read_schema(name: str) -> bytes:
+    """Return a schema file that ships with the package."""
     return resources.files("postseal.envelope").joinpath("schemas", name).read_bytes()
