@@ -283,7 +283,6 @@ CREATE TABLE destinations (
     CHECK ((mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted') = (url IS NOT NULL)),
     CHECK ((disabled_at IS NULL) = (disabled_reason IS NULL))
 ) WITH (fillfactor = 50);
-CREATE INDEX destinations_disabled ON destinations (disabled_at) WHERE disabled_at IS NOT NULL;
 ALTER TABLE destinations ADD PRIMARY KEY (tenant, stream);
 GRANT SELECT, INSERT, UPDATE (mode, url, max_pending, disabled_at, disabled_reason, created_at, highest)
     ON destinations TO {prefix}_admin;
@@ -419,8 +418,8 @@ CREATE TABLE queue (
     tenant           text COLLATE "C" NOT NULL,
     stream           bigint NOT NULL,
     sequence         bigint NOT NULL,
-    -- Keeps deliveries that workers must not claim out of the workers' index.
-    lane             text COLLATE "C" NOT NULL CHECK (lane IN ('push', 'pull', 'held')),
+    -- The destination's mode. Keeps pulled deliveries out of the workers' index.
+    lane             text COLLATE "C" NOT NULL CHECK (lane IN ('push', 'pull')),
     -- Each stage has its own range in the indexes. Retries have their own concurrency limit, and each finished lease
     -- leaves a dead index entry that claims should not scan.
     stage            text COLLATE "C" NOT NULL DEFAULT 'fresh' CHECK (stage IN ('fresh', 'retry', 'leased')),
@@ -440,11 +439,10 @@ CREATE TABLE queue (
 ) WITH (fillfactor = 50);
 CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'push';
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
-CREATE INDEX queue_held ON queue (tenant, stream, stage, due_at) WHERE lane = 'held';
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
-GRANT SELECT, INSERT, UPDATE (lane, due_at, schedule_attempt), DELETE ON queue TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (lane, stage, due_at, attempt, attempt_limit, token, code, schedule_attempt), DELETE
+GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt), DELETE ON queue TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, code, schedule_attempt), DELETE
     ON queue TO {prefix}_delivery;
 
 -- The highest claim number that a device key has signed. A claim with a lower number is a replay. Each key counts
