@@ -141,7 +141,7 @@ class RoundRobin:
         self._waiting: OrderedDict[str, OrderedDict[int, Due]] = OrderedDict()
         self._waiting_count = 0
         self._scanned_s = -inf
-        self._position = START
+        self._position: Position = START
         self._resume_after: dict[str, int] = {}
         """The last stream scanned, for tenants with too many destinations for one pass."""
 
