@@ -51,7 +51,7 @@ def test_a_bulk_change_needs_confirmation(on_database: Cli, monkeypatch: pytest.
 
 
 def test_every_command_is_found_in_its_group(cli: Cli) -> None:
-    """This fails if OPERATION_MODULES lacks a group, or if a usage names an unknown field."""
+    """OPERATION_MODULES lists its group, and its usage names only fields of its request."""
     for each in load_operations():
         if each.command:
             assert cli(*each.command.split()[:2], "--help").code == 0

@@ -8,7 +8,7 @@ import pytest
 from orders import URL, Place, empty, moment, place, settled, transact
 from psycopg import errors
 
-from fleet import enrol, local_operator
+from fleet import as_owner, local_operator
 from postseal.postgres import destinations
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
@@ -175,8 +175,12 @@ def test_what_a_retired_device_pulls_is_disabled(access: Access):
         async with Database(access.of(Part.ADMIN), prepare=False) as database:
             await retire_device(local_operator(database), DeviceName("d1"))
 
-    enrol(access, "d1")
-    asyncio.run(retire())
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO devices (tenant, device, account) VALUES ('acme', 'd1', 'd1')")
+        try:
+            asyncio.run(retire())
+        finally:
+            owner.execute("DELETE FROM devices")  # The database is shared with the other tests.
     assert [found(each).disabled_reason for each in mine] == ["retired", "retired"]
     assert (found(mine[0]).disabled_at is None, found(mine[1]).disabled_at) == (False, before)
     assert [found(each).disabled_reason for each in others] == [None, None, None]
