@@ -168,4 +168,4 @@ def test_wrong_usage(commands: Cli, words: list[str]) -> None:
 def test_a_public_key_that_is_none(commands: Cli, device: Device) -> None:
     """The right length and no point: refused in one line."""
     why = commands("key", "rotate", "acme", "d1", "--public-key", base64url.encode(bytes(32))).why
-    assert "no canonical Ed25519 public key" in why
+    assert "not a canonical Ed25519 public key" in why

@@ -176,7 +176,7 @@ def test_what_is_refused_for_good(device: Machine, operator: Cli, tenant: str):
     assert synced.err.removeprefix("postseal: ") in device("status").text
     [_, line] = device("outbox", "list").text.splitlines()
     assert re.split(" {2,}", line) == [
-        *("1", "apollo", "payload_invalid", "$.data.kind is none that is known here"),
+        *("1", "apollo", "payload_invalid", "$.data.kind is not a known kind"),
         '{"celsius":21,"kind":"acme.reading"}',
     ]
     assert device("outbox", "retry", 1, "--json").document["sequence"] == 3

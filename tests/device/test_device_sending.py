@@ -120,7 +120,7 @@ def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
     assert (report.acknowledged, report.parked, report.pending) == (3, 1, 0)
     [parked] = device.outbox.entries("parked")
     assert (parked.reason, parked.sequence, parked.data) == ("payload_invalid", None, {"kind": OWN_KIND, "x": 1})
-    assert parked.detail == "$.data.kind is none that is known here"
+    assert parked.detail == "$.data.kind is not a known kind"
     assert device.status().parked == 1
     require_once(plane, device, "sensor", sent)
     with pytest.raises(EventConflict, match="payload_invalid"):

@@ -101,7 +101,7 @@ def test_a_signature_is_not_malleable():
 @pytest.mark.parametrize("point", [*SMALL_ORDER, *X_ZERO_WITH_SIGN, *NOT_CANONICAL, *OFF_CURVE, *MIXED_ORDER])
 def test_a_weak_or_ambiguous_key_is_refused(point: str):
     """Small order, mixed order, not canonical, off the curve: none becomes a public key."""
-    with pytest.raises(ValueError, match="no canonical Ed25519 public key"):
+    with pytest.raises(ValueError, match="not a canonical Ed25519 public key"):
         ed25519.check_public_key(bytes.fromhex(point))
 
 

@@ -246,11 +246,11 @@ def test_without_the_kinds_it_is_payload_invalid():
 @pytest.mark.parametrize(
     ("changes", "detail"),
     [
-        ({"progress": 101}, "$.data.progress breaks its rule"),
-        ({"s3cret": 1}, "$.data has not the members of its kind"),
-        ({"note": "s3cret" * 9}, "$.data.note breaks its rule"),
-        ({"kind": "acme.tree"}, "$.data has not the members of its kind"),
-        ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data has not the members of its kind"),
+        ({"progress": 101}, "$.data.progress is invalid"),
+        ({"s3cret": 1}, "$.data has missing or unknown members"),
+        ({"note": "s3cret" * 9}, "$.data.note is invalid"),
+        ({"kind": "acme.tree"}, "$.data has missing or unknown members"),
+        ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data has missing or unknown members"),
     ],
 )
 def test_a_refusal_says_where_and_quotes_nothing(changes: dict[str, Any], detail: str):
@@ -278,7 +278,7 @@ def test_encode_payload_holds_the_schema(value: object):
     opened = v1.open_payload(CANONICAL, KINDS)
     assert isinstance(opened, v1.DeploymentPayload)
     opened.data["progress"] = value
-    with pytest.raises(ValueError, match="breaks its rule"):
+    with pytest.raises(ValueError, match="is invalid"):
         v1.encode_payload(opened, KINDS)
 
 

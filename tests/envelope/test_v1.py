@@ -434,13 +434,13 @@ def test_a_refusal_quotes_nothing(raw: bytes):
 
 def test_a_refusal_says_where():
     """A device's author learns which member broke its rule."""
-    with pytest.raises(Refused, match=r"\$\.data\.queueDepth breaks its rule: expected a whole number >= 0"):
+    with pytest.raises(Refused, match=r"\$\.data\.queueDepth is invalid: expected a whole number >= 0"):
         v1.open_payload(canonical(changed("data.queueDepth", -1)))
-    with pytest.raises(Refused, match=r"\$\.data\.kind is none that is known here"):
+    with pytest.raises(Refused, match=r"\$\.data\.kind is not a known kind"):
         v1.open_payload(canonical(changed("data.kind", "nonsense")))
     with pytest.raises(Refused, match=r"\$\.data has no queueDepth"):
         v1.open_payload(canonical(without("data.queueDepth")))
-    with pytest.raises(Refused, match=r"\$\.data has a member that is not known here"):
+    with pytest.raises(Refused, match=r"\$\.data has an unknown member"):
         v1.open_payload(canonical(changed("data.queueDeph", 1)))
 
 

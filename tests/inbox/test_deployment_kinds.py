@@ -42,7 +42,7 @@ async def test_it_is_received(access: Access, device: Device, tmp_path: Path):
     assert isinstance(good, Receipt)
     assert good.outcome is Outcome.ACCEPTED
     assert isinstance(bad, Refusal)
-    assert (bad.reason, bad.detail) == (Reason.PAYLOAD_INVALID, "$.data.note breaks its rule")
+    assert (bad.reason, bad.detail) == (Reason.PAYLOAD_INVALID, "$.data.note is invalid")
     assert isinstance(built_in, Receipt)
     kept = stored(access, device)
     assert kept.payloads == {1, 2}

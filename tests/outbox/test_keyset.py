@@ -128,7 +128,7 @@ async def test_a_revoked_key_speaks_for_none(signing: Signing, first: bytes) -> 
     await signing.do(signing_keys.revoke, keyid_of(first))
     raw = await signing.served()
     assert [each["keyid"] for each in json.loads(raw)["signatures"]] == [keyid_of(second)]
-    with pytest.raises(KeysetRefused, match="no signature by a key that is trusted"):
+    with pytest.raises(KeysetRefused, match="no signature"):
         believed(raw, first)
     followed = believed(raw, second)
     assert followed.trusted() == trusting(second)
@@ -175,19 +175,19 @@ async def test_who_follows_is_led_astray_by_nobody(signing: Signing, first: byte
     [key] = document["keys"]
     other = {"keyid": keyid_of(stranger), "publicKey": key["publicKey"], "state": "active"}
     refused: list[tuple[bytes, int, str]] = [
-        (raw, whole.version + 1, "older than what is known"),
-        (forged(stranger, document), 0, "no signature by a key that is trusted"),
+        (raw, whole.version + 1, "older than the known"),
+        (forged(stranger, document), 0, "no signature"),
         (
             raw.replace(keyid_of(first).encode(), keyid_of(stranger).encode()),
             0,
-            "no signature by a key that is trusted",
+            "no signature",
         ),
         (forged(first, document, "application/vnd.controlplane.event.v1+json"), 0, "payloadType is not"),
-        (forged(first, document | {"tenant": "other"}), 0, "another tenant's"),
-        (forged(first, document | {"more": 1}), 0, "no set of keys"),
-        (forged(first, document | {"keys": [other]}), 0, "no set of keys"),
+        (forged(first, document | {"tenant": "other"}), 0, "another tenant"),
+        (forged(first, document | {"more": 1}), 0, "not a valid key set"),
+        (forged(first, document | {"keys": [other]}), 0, "not a valid key set"),
         (forged(first, json.dumps(document, indent=1).encode()), 0, "not in canonical form"),
-        (b"[]", 0, "no DSSE envelope"),
+        (b"[]", 0, "not a DSSE envelope"),
         (b"[" * 100_000, 0, "at most"),
     ]
     for body, version, line in refused:

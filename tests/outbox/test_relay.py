@@ -167,7 +167,7 @@ async def test_a_refused_intent_tells_which_member_is_wrong(sealer: Relay, acces
     assert await sealer.once() == 2
     with as_owner(access) as owner:
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
-    assert details[wrong[0]] == "$.data.decision breaks its rule: it is none of the values that are allowed"
+    assert details[wrong[0]] == "$.data.decision is not one of the allowed values"
     assert details[wrong[1]] == "data is not a valid JSON object"
 
 

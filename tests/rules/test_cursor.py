@@ -61,7 +61,7 @@ def test_a_floor_never_sinks():
     """Raising it to where it is changes nothing; lower is an error."""
     cursor = Cursor().raised_to(7)
     assert cursor.raised_to(7) == cursor == Cursor(7, 7, 7, 0)
-    with pytest.raises(ValueError, match="only rises"):
+    with pytest.raises(ValueError, match="cannot be lowered"):
         cursor.raised_to(6)
 
 

@@ -1,21 +1,20 @@
-"""Base64url without padding, as keys and proofs are written on the wire (RFC 4648 section 5)."""
+"""Unpadded base64url (RFC 4648 section 5), the encoding of keys and proofs."""
 
 import base64
-import binascii
 
 
 def encode(raw: bytes) -> str:
-    """The one text of `raw`."""
+    """Encode bytes as unpadded base64url."""
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode("ascii")
 
 
 def decode(text: str) -> bytes:
-    """The bytes of which `text` is that one text. ValueError, which does not repeat it."""
+    """Decode canonical, unpadded base64url. Raises ValueError without quoting the text."""
     try:
         raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
-        raise ValueError("this is no base64url without padding") from None
-    # Decoders pass over stray trailing bits.
+    except ValueError:
+        raise ValueError("invalid unpadded base64url") from None
+    # Decoders ignore stray trailing bits.
     if encode(raw) != text:
-        raise ValueError("this is no base64url without padding")
+        raise ValueError("invalid unpadded base64url")
     return raw

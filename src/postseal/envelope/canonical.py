@@ -1,8 +1,7 @@
-r"""RFC 8785: the one byte form of a JSON value, for the subset that envelopes use (protocol section 2).
+"""Canonical JSON (RFC 8785) for the subset that envelopes use (protocol section 2).
 
-The subset has ASCII member names, no floats, and integers that every JSON reader keeps exactly, within
-±(2^53-1). Inside it msgspec's encoder gives RFC 8785's bytes: the short escapes \b \t \n \f \r, \u00xx in
-lower case for the other control characters, and nothing else escaped but the quote and the backslash.
+The subset has ASCII member names, no floats, and integers within ±(2^53-1). For these values, msgspec's output matches
+RFC 8785, including string escapes.
 """
 
 from typing import cast
@@ -11,47 +10,46 @@ import msgspec
 
 MAX_INTEGER = 2**53 - 1
 
-# "sorted" orders members of structs and the tag of a union too, as "deterministic" does not.
+# Unlike "deterministic", "sorted" also orders struct fields and union tags.
 _ENCODER = msgspec.json.Encoder(order="sorted")
 
 
 def encode(value: object) -> bytes:
-    """Return the canonical bytes of a JSON value: None, bool, int, str, list, dict, or a Struct at the top.
+    """Return the canonical JSON of `value`. Raises ValueError if the value is outside the subset.
 
-    A Struct is taken at its word: its types must have no floats, and it must have been decoded, or be decoded
-    next, by those types. ValueError for whatever has no canonical form in the subset.
+    A top-level Struct is not checked. The caller must validate it by decoding, before or afterwards.
     """
     try:
         if not isinstance(value, msgspec.Struct):
-            _check(value)
+            _check_subset(value)
         return _ENCODER.encode(value)
     except (TypeError, RecursionError) as error:
         raise ValueError("this value has no canonical JSON form") from error
 
 
 def is_canonical(raw: bytes, value: object) -> bool:
-    """Say whether `raw`, which was decoded to `value`, is the canonical form of it."""
+    """Return whether `raw` is the canonical JSON of `value`."""
     try:
         return encode(value) == raw
     except ValueError:
         return False
 
 
-def _check(value: object) -> None:
+def _check_subset(value: object) -> None:
     match value:
         case None | bool() | str():
             return
         case int():
             if abs(value) > MAX_INTEGER:
-                raise ValueError("an integer lies outside of ±(2^53-1)")
+                raise ValueError("an integer is outside ±(2^53-1)")
         case list():
             for item in cast("list[object]", value):
-                _check(item)
+                _check_subset(item)
         case dict():
             for name, item in cast("dict[object, object]", value).items():
                 if not (isinstance(name, str) and name.isascii()):
                     raise ValueError("a member name is not ASCII text")
-                _check(item)
+                _check_subset(item)
         case float():
             raise ValueError("a float has no canonical JSON form: send an integer, in a smaller unit")
         case _:

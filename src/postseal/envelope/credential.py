@@ -1,7 +1,6 @@
-"""The form of the credentials that the service and its devices make.
+"""The credential format: `ps_<public id, 32 hex digits>_<secret, 43 base64url characters>`.
 
-A credential is `ps_<32 hex digits of a public id>_<43 base64url characters of a secret>`. The id finds the row; the
-secret has 256 random bits, for which its SHA-256 is a sufficient hash.
+The secret has 256 random bits, so SHA-256 is a sufficient hash.
 """
 
 import hashlib
@@ -12,12 +11,12 @@ from uuid import UUID, uuid4
 
 from postseal.envelope import base64url
 
-_FORM = re.compile(r"ps_([0-9a-f]{32})_([A-Za-z0-9_-]{43})", re.ASCII)
+_CREDENTIAL = re.compile(r"ps_([0-9a-f]{32})_([A-Za-z0-9_-]{43})", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class NewToken:
-    """A credential while its text is known. `repr` does not show the text."""
+    """A credential with its plain text, which `repr` hides."""
 
     credential_id: UUID
     secret_hash: bytes
@@ -27,18 +26,18 @@ class NewToken:
         return f"NewToken({self.credential_id})"
 
     def reveal(self) -> str:
-        """The credential itself."""
+        """Return the plain text."""
         return self._token
 
 
 def new_token() -> NewToken:
-    """Make a credential of 256 random bits."""
+    """Generate a credential."""
     return parse(f"ps_{uuid4().hex}_{base64url.encode(secrets.token_bytes(32))}")
 
 
 def parse(text: str) -> NewToken:
-    """Split a credential into its id and the hash of its secret. ValueError, which does not repeat it."""
-    parts = _FORM.fullmatch(text)
+    """Split a credential into its id and secret hash. Raises ValueError without quoting the text."""
+    parts = _CREDENTIAL.fullmatch(text)
     if parts is None:
-        raise ValueError("this is no credential of postseal")
+        raise ValueError("not a postseal credential")
     return NewToken(UUID(parts[1]), hashlib.sha256(parts[2].encode()).digest(), text)

@@ -2,9 +2,8 @@
 
     {"payload":B64,"payloadType":"application/vnd.controlplane.event.v1+json","signatures":[{"keyid":K,"sig":S}]}
 
-What `wrap` writes any DSSE library reads. What `unwrap` accepts is narrower: exactly these members, each once
-and spelled without escapes, and base64 in its one canonical spelling, so that two bodies of the same content
-differ in white space and the order of members alone. No signature is verified here.
+Each member must appear exactly once, without escapes, and base64 must be canonical. Two encodings of an envelope can
+therefore differ only in white space and member order.
 """
 
 import binascii
@@ -19,23 +18,20 @@ from postseal.outcomes import Reason
 
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"
-MAX_ENVELOPE_BYTES = 8192
-"""The default of the body limit. Whoever takes a body in enforces it, before `unwrap` sees a byte."""
+MAX_ENVELOPE_BYTES = 8192  # the default body limit, which callers enforce before `unwrap`
 MAX_PAYLOAD_BYTES = 4096
 
 _JSON_WHITESPACE = b" \t\r\n"
 
 
 class Envelope(msgspec.Struct, frozen=True, gc=False):
-    """An envelope whose outer form holds; whether its signature does is for `ed25519.verify` to say."""
+    """A well-formed envelope. Its signature has not been verified."""
 
     payload: bytes
     keyid: str
     signature: bytes
-    signed_bytes: bytes
-    """The PAE: what the signature is over."""
-    identity: bytes
-    """The event identity, 32 bytes: SHA-256 of the signed bytes."""
+    signed_bytes: bytes  # the pre-authentication encoding of the payload
+    identity: bytes  # the event identity: SHA-256 of `signed_bytes`
 
 
 class _Signature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,22 +49,18 @@ _OUTER = msgspec.json.Decoder(_Outer)
 
 
 def pae(payload_type: str, payload: bytes) -> bytes:
-    """Return DSSE's pre-authentication encoding: the bytes that are signed for a payload of that type."""
+    """Return DSSE's pre-authentication encoding (PAE), the bytes that a signature covers."""
     kind = payload_type.encode("utf-8")
     return b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
 
 
 def unwrap(body: bytes) -> Envelope:
-    """Read an envelope; Refused with `envelope_malformed` unless its outer form holds in every point.
-
-    White space between JSON tokens and the order of members are free. A refused body has no event identity of
-    its own, even where its payload alone could be read: audit names it by `undecodable_identity`.
-    """
+    """Parse an envelope without verifying its signature. Raises Refused (`envelope_malformed`)."""
     try:
         outer = _OUTER.decode(body)
     except (ValueError, RecursionError):
         # No chained cause: msgspec's messages may quote the body.
-        raise _malformed("the body is not a JSON object with exactly an envelope's members") from None
+        raise _malformed("the body must be a JSON object with exactly the members of an envelope") from None
     [signature] = outer.signatures
     if outer.payload_type != PAYLOAD_TYPE:
         raise _malformed(f"payloadType is not {PAYLOAD_TYPE}")
@@ -80,16 +72,16 @@ def unwrap(body: bytes) -> Envelope:
     sig = _from_base64("sig", signature.sig)
     if len(sig) != ed25519.SIGNATURE_BYTES:
         raise _malformed(f"the signature is not {ed25519.SIGNATURE_BYTES} bytes long")
-    # None of the values holds white space or what JSON must escape, so with white space taken away every
-    # spelling that has each member once is exactly as long as ours. Repeated members and escapes add to it.
-    least = _FRAME_BYTES + len(outer.payload) + len(signature.keyid) + len(signature.sig)
-    if len(body.translate(None, _JSON_WHITESPACE)) != least:
+    # No valid value contains white space or needs an escape, so the length without white space is known.
+    # A repeated member or an escape makes the body longer.
+    expected_length = _FRAME_BYTES + len(outer.payload) + len(signature.keyid) + len(signature.sig)
+    if len(body.translate(None, _JSON_WHITESPACE)) != expected_length:
         raise _malformed("a member is repeated or spelled with an escape")
     return _envelope(payload, signature.keyid, sig, pae(PAYLOAD_TYPE, payload))
 
 
 def wrap(payload: bytes, keyid: str, signature: bytes) -> bytes:
-    """Return the envelope's bytes as we emit them: members in order, no white space."""
+    """Serialize an envelope with sorted members and no white space."""
     return b'{"payload":"%b","payloadType":"%b","signatures":[{"keyid":"%b","sig":"%b"}]}' % (
         binascii.b2a_base64(payload, newline=False),
         PAYLOAD_TYPE.encode("ascii"),
@@ -116,12 +108,12 @@ def seal(payload: bytes, seed: bytes) -> Envelope:
 
 
 def identity_of(payload: bytes) -> bytes:
-    """Return the event identity of an envelope with that payload: SHA-256 of what is signed."""
+    """Return the event identity of a payload."""
     return hashlib.sha256(pae(PAYLOAD_TYPE, payload)).digest()
 
 
 def undecodable_identity(body: bytes) -> bytes:
-    """Return the 32-byte name of a body or batch line that `unwrap` refused (protocol section 6)."""
+    """Return the audit log's identifier for a body that `unwrap` refused (protocol section 6)."""
     return hashlib.sha256(b"postseal-undecodable\0" + body).digest()
 
 
@@ -135,7 +127,7 @@ def _from_base64(member: str, text: str) -> bytes:
         raw = binascii.a2b_base64(text)
     except ValueError:
         raw = b""
-    # Decoders skip foreign characters and stray trailing bits; only one text comes back from encoding again.
+    # Decoders ignore invalid characters and stray trailing bits, so encode again and compare.
     if binascii.b2a_base64(raw, newline=False) != text.encode("utf-8"):
         raise _malformed(f"{member} is not canonical base64")
     return raw

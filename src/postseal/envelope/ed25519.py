@@ -1,8 +1,7 @@
-"""Ed25519 keys and signatures: a private key is its 32-byte seed, a public key its 32-byte encoded point.
+"""Ed25519 keys and signatures. A private key is its 32-byte seed, a public key its 32-byte encoded point.
 
-libsodium's bindings are called as they are, without the key objects above them: one verification (about
-50 us) is most of what an envelope costs. libsodium refuses a signature whose S is not below the group order,
-or whose R is of small order, so nobody can turn one valid signature into another one.
+Verification is most of an envelope's cost, so this module calls libsodium's bindings directly. Signatures are not
+malleable: libsodium rejects an S that is not below the group order and an R of small order.
 """
 
 import base64
@@ -23,7 +22,7 @@ _PEM = re.compile(rb"\s*-----BEGIN PRIVATE KEY-----\s+([A-Za-z0-9+/]{64})\s+----
 
 
 def generate() -> bytes:
-    """Make a private key: 32 bytes from the operating system's random source."""
+    """Generate a private key."""
     return secrets.token_bytes(SEED_BYTES)
 
 
@@ -39,22 +38,22 @@ def sign(seed: bytes, message: bytes) -> bytes:
 
 
 def signing_form(seed: bytes) -> bytes:
-    """Return the 64 bytes of a private key that `sign_with` takes, seed and public key; who signs often makes it once.
+    """Expand a seed to the 64-byte key for `sign_with`. Cache the result to sign faster.
 
-    Another key's public half behind the seed would give the private key away with two signatures.
+    Never assemble this value by hand: signing with a mismatched public half can reveal the private key.
     """
     _, secret = bindings.crypto_sign_seed_keypair(seed)
     return secret
 
 
 def sign_with(secret: bytes, message: bytes) -> bytes:
-    """Return the same signature by a private key in its `signing_form`."""
+    """Sign with a key that `signing_form` expanded."""
     return bindings.crypto_sign(message, secret)[:SIGNATURE_BYTES]
 
 
 def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:
-    """Say whether `signature` is `public_key`'s over exactly `message`; never so where a length is wrong."""
-    # libsodium reads both without a look at their length.
+    """Return whether `signature` is valid for `message`. A key or signature of the wrong length is invalid."""
+    # libsodium does not check these lengths.
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return False
     try:
@@ -65,15 +64,11 @@ def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def check_public_key(public_key: bytes) -> None:
-    """Raise ValueError unless these are 32 bytes that encode, canonically, a point of the prime-order group.
-
-    libsodium's point check refuses encodings with y >= 2^255 - 19, x = 0 with its sign bit set, points off
-    the curve, the eight of small order, and sums of those eight with a good point (protocol section 8).
-    """
+    """Raise ValueError unless the key canonically encodes a point of the prime-order group (protocol section 8)."""
     if len(public_key) != PUBLIC_KEY_BYTES:
         raise ValueError(f"an Ed25519 public key has {PUBLIC_KEY_BYTES} bytes, not {len(public_key)}")
     if not bindings.crypto_core_ed25519_is_valid_point(public_key):
-        raise ValueError("these bytes are no canonical Ed25519 public key of full order")
+        raise ValueError("not a canonical Ed25519 public key of full order")
 
 
 def thumbprint(public_key: bytes) -> str:
@@ -92,9 +87,9 @@ def seed_to_pem(seed: bytes) -> bytes:
 
 
 def seed_from_pem(pem: bytes) -> bytes:
-    """Return the seed in an unencrypted PKCS#8 PEM private key; else ValueError, which quotes no key."""
+    """Return the seed of an unencrypted PKCS#8 PEM private key. Raises ValueError without quoting the key."""
     found = _PEM.match(pem)
     der = binascii.a2b_base64(found[1]) if found else b""
     if not der.startswith(_PKCS8_PREFIX):
-        raise ValueError("this is no unencrypted PKCS#8 PEM file with one Ed25519 private key")
+        raise ValueError("not an unencrypted PKCS#8 PEM file with one Ed25519 private key")
     return der[len(_PKCS8_PREFIX) :]

@@ -1,10 +1,7 @@
-"""The signed set of a tenant's signing keys, by which a device that trusts an old key comes to trust the new ones.
+"""Signed key sets, which let a receiver that trusts an old signing key learn the tenant's new keys.
 
-    {"payload":B64,"payloadType":"application/vnd.controlplane.keyset.v1+json","signatures":[{"keyid":K,"sig":S},…]}
-
-A DSSE envelope like any other, but with one signature by each key that may speak for the others. Its payload, in
-canonical form, has the tenant, a version that only grows, and the keys. For one version it is always the same bytes, so
-a key's `state` is the one that it was given: that a retiring key's time is over, its `acceptUntilMs` tells.
+A key set is a DSSE envelope with one signature from each key that may vouch for the others. Each version always has the
+same payload. A retiring key therefore keeps its `state` after `acceptUntilMs` has passed.
 """
 
 import binascii
@@ -23,15 +20,15 @@ REVOKED = "revoked"
 
 
 class KeysetRefused(ValueError):
-    """A set of keys is not to be believed; the message is one line that says why."""
+    """The key set is invalid or untrusted."""
 
 
 class KeysetUnknown(KeysetRefused):
-    """No key that is trusted has signed the set: all of them were replaced meanwhile, or somebody else made it."""
+    """No trusted key signed the set: either all trusted keys were replaced, or the set is forged."""
 
 
 class KeysetKey(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """One key: its id, its public half in base64url, and how it stands; `acceptUntilMs` is there while it retires."""
+    """A signing key. `publicKey` is base64url. Only a retiring key has `acceptUntilMs`."""
 
     keyid: str
     public_key: str
@@ -40,14 +37,14 @@ class KeysetKey(Struct, frozen=True, forbid_unknown_fields=True, rename="camel")
 
 
 class Keyset(Struct, frozen=True, forbid_unknown_fields=True):
-    """A tenant's signing keys in one version, oldest first; revoked ones are named, removed ones left out."""
+    """One version of a tenant's signing keys, oldest first. Includes revoked keys, but not removed keys."""
 
     keys: Annotated[list[KeysetKey], Meta(max_length=MAX_SET_KEYS)]
     tenant: str
     version: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
 
     def trusted(self) -> dict[str, bytes]:
-        """The keys whose signatures are to be believed, by id."""
+        """Return the public keys that are not revoked, by key id."""
         return {key.keyid: base64url.decode(key.public_key) for key in self.keys if key.state != REVOKED}
 
 
@@ -59,7 +56,7 @@ class KeysetSignature(Struct, frozen=True):
 
 
 class SignedKeyset(Struct, frozen=True, rename="camel"):
-    """A set of keys and its signatures, as a DSSE envelope."""
+    """A key set in a DSSE envelope."""
 
     payload: str
     payload_type: str
@@ -67,76 +64,71 @@ class SignedKeyset(Struct, frozen=True, rename="camel"):
 
 
 def encode(keyset: Keyset) -> bytes:
-    """Return the payload: the canonical form of a set."""
+    """Return the canonical payload of a key set."""
     return canonical.encode(keyset)
 
 
 def signed_bytes(payload: bytes) -> bytes:
-    """Return what is signed: the PAE of the payload."""
+    """Return the bytes that a key set's signatures cover."""
     return dsse.pae(KEYSET_PAYLOAD_TYPE, payload)
 
 
 def wrap(payload: bytes, signatures: Sequence[tuple[str, bytes]]) -> SignedKeyset:
-    """Return the envelope of a payload with its signatures, each with the id of its key."""
+    """Build the envelope from a payload and (key id, signature) pairs."""
     return SignedKeyset(
         _base64(payload), KEYSET_PAYLOAD_TYPE, [KeysetSignature(keyid, _base64(sig)) for keyid, sig in signatures]
     )
 
 
 def follow(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: int) -> Keyset:
-    """Return the set that `raw` brings, for somebody who trusts the keys `trusted` (by id) and has seen `version`.
+    """Verify an update, whose keys then replace the `trusted` keys.
 
-    From then on they trust what its `trusted()` says, and that alone. The same version may come again. Raises
-    KeysetRefused: no signature of a trusted key holds, it is another tenant's, or it is older.
+    Raises KeysetRefused if no trusted key signed the set, or it is for another tenant or older than `version`.
     """
     payload, signatures = _unwrap(raw)
     message = signed_bytes(payload)
     if not any(keyid in trusted and ed25519.verify(trusted[keyid], message, sig) for keyid, sig in signatures):
-        raise KeysetUnknown("no signature by a key that is trusted already holds")
-    keyset = _decode(payload)
+        raise KeysetUnknown("the key set has no signature from a trusted key")
+    keyset = _decode_keyset(payload)
     if keyset.tenant != tenant:
-        raise KeysetRefused("it is another tenant's")
+        raise KeysetRefused("the key set belongs to another tenant")
     if keyset.version < version:
-        raise KeysetRefused("it is older than what is known")
+        raise KeysetRefused("the key set is older than the known version")
     return keyset
 
 
 def meet(raw: bytes, *, tenant: str) -> Keyset:
-    """Return the set that `raw` brings, for somebody who trusts no key of the tenant's yet.
-
-    Its own keys speak for it, so it is as good as the way on which it came. Raises KeysetRefused.
-    """
+    """Trust a self-signed key set on first use. This is only as secure as the transport. Raises KeysetRefused."""
     payload, _ = _unwrap(raw)
-    return follow(raw, tenant=tenant, trusted=_decode(payload).trusted(), version=0)
+    return follow(raw, tenant=tenant, trusted=_decode_keyset(payload).trusted(), version=0)
 
 
 def _unwrap(raw: bytes) -> tuple[bytes, list[tuple[str, bytes]]]:
-    """The payload, and each signature with the id of its key."""
     if len(raw) > MAX_KEYSET_BYTES:
-        raise KeysetRefused(f"a set of keys has at most {MAX_KEYSET_BYTES} bytes")
+        raise KeysetRefused(f"a key set has at most {MAX_KEYSET_BYTES} bytes")
     try:
         signed = msgspec.json.decode(raw, type=SignedKeyset)
         payload = binascii.a2b_base64(signed.payload, strict_mode=True)
         signatures = [(each.keyid, binascii.a2b_base64(each.sig, strict_mode=True)) for each in signed.signatures]
     except (ValueError, RecursionError):
-        raise KeysetRefused("this is no DSSE envelope") from None
+        raise KeysetRefused("the key set is not a DSSE envelope") from None
     if signed.payload_type != KEYSET_PAYLOAD_TYPE:
         raise KeysetRefused(f"payloadType is not {KEYSET_PAYLOAD_TYPE}")
     return payload, signatures
 
 
-def _decode(payload: bytes) -> Keyset:
+def _decode_keyset(payload: bytes) -> Keyset:
     try:
         keyset = msgspec.json.decode(payload, type=Keyset)
         for key in keyset.keys:
             public_key = base64url.decode(key.public_key)
             ed25519.check_public_key(public_key)
             if ed25519.thumbprint(public_key) != key.keyid:
-                raise ValueError("another id")
+                raise ValueError("the key id does not match")
     except (ValueError, RecursionError):
-        raise KeysetRefused("its payload is no set of keys") from None
+        raise KeysetRefused("the payload is not a valid key set") from None
     if not canonical.is_canonical(payload, keyset):
-        raise KeysetRefused("its payload is not in canonical form")
+        raise KeysetRefused("the key set is not in canonical form")
     return keyset
 
 

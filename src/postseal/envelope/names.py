@@ -1,9 +1,8 @@
-"""How names are spelled (protocol section 1). Each pattern is one of the whole name."""
+"""The syntax of identifiers (protocol section 1). Use the patterns with `fullmatch`."""
 
 import re
 from typing import Final
 
-ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")
-"""Of a tenant, a project, a producer, a device, a destination."""
+ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, producers, devices and destinations
 IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{8,128}")
 KEYID: Final = re.compile("[A-Za-z0-9_-]{43}")

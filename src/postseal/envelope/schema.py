@@ -1,4 +1,4 @@
-"""The published JSON Schemas (2020-12) of envelope and payload, which tests hold against `dsse` and `v1`."""
+"""The published JSON Schemas of the envelope and the payload. Tests check them against the parsers."""
 
 import json
 from importlib import resources
@@ -12,10 +12,7 @@ def envelope_schema() -> bytes:
 
 
 def payload_schema(kinds: Kinds = NO_KINDS) -> bytes:
-    """Return the schema as UTF-8 JSON. It describes everything about a payload but its canonical form.
-
-    Each of `kinds` stands in it under `$defs`, as a schema resource of its own whose references stay its own.
-    """
+    """Return the payload schema as UTF-8 JSON. Each custom kind gets an `$id`, which keeps its references local."""
     published = read_schema("payload.v1.schema.json")
     if not kinds:
         return published

@@ -1,22 +1,10 @@
-"""The payload of controlplane/v1: closed metadata, read in two stages (protocol sections 3 and 4).
+"""The controlplane/v1 payload, read in two stages (protocol sections 3 and 4).
 
-Before the signature holds, `read_claims` reads only what can refuse, each step only after the one before it:
+Before the signature is verified, `read_claims` provides the route and the identifiers, for use only in refusing the
+envelope. Afterwards, `open_claims` checks the version, every member, and the canonical form.
 
-    2a  the payload is a JSON object                        else envelope_malformed
-    2b  Claims.route: three strings                         else identity_out_of_bounds
-    2c  (the caller compares them with who is calling       else route_mismatch)
-    2d  Claims.identities: present, typed, in their bounds  else identity_out_of_bounds
-
-After the signature holds, `open_claims` reads all of it:
-
-    4   protocol and schemaVersion are ours                 else schema_version_unsupported
-        every member is known, typed and in its bounds,
-        and the bytes are the canonical form                else payload_invalid
-
-Where a member is repeated, both stages read the last one, and the canonical form then refuses the payload.
-
-What is right in every point is decoded once, by `read_claims`, and no step needs to look again. Only where something is
-amiss does each step read for itself, so that the first one that refuses the payload says why.
+A valid payload is decoded once. An invalid payload is decoded again by each check, so that the first failing check
+gives the reason. If a member is repeated, both stages read the last value, and the payload is refused as not canonical.
 """
 
 import re
@@ -47,11 +35,11 @@ Revision = Annotated[int, Meta(ge=1, le=2**31 - 1)]
 
 
 class Closed(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
-    """An object of the payload: the members below and no others; an optional one is left out, never null."""
+    """A payload object without unknown members. An optional member is omitted, never null."""
 
 
 class Proposal(Closed, frozen=True, tag_field="kind", tag="proposal"):
-    """A device puts a revision of a proposal forward; its content travels elsewhere, by digest."""
+    """A revision of a proposal. The content is sent separately and identified by its digest."""
 
     proposal_id: UUID
     revision: Revision
@@ -61,7 +49,7 @@ class Proposal(Closed, frozen=True, tag_field="kind", tag="proposal"):
 
 
 class ProposalDecision(Closed, frozen=True, tag_field="kind", tag="proposal-decision"):
-    """What was decided about one revision of a proposal."""
+    """The decision on one revision of a proposal."""
 
     proposal_id: UUID
     revision: Revision
@@ -70,7 +58,7 @@ class ProposalDecision(Closed, frozen=True, tag_field="kind", tag="proposal-deci
 
 
 class TaskStatus(Closed, frozen=True, tag_field="kind", tag="task-status"):
-    """How far one attempt at a task has come; progress in percent."""
+    """The status of one attempt at a task, with progress in percent."""
 
     task_id: UUID
     attempt: Annotated[int, Meta(ge=1, le=10**6)]
@@ -83,14 +71,14 @@ class TaskStatus(Closed, frozen=True, tag_field="kind", tag="task-status"):
 
 
 class Acknowledgement(Closed, frozen=True, tag_field="kind", tag="acknowledgement"):
-    """What became of an event that the other side sent."""
+    """The result of processing an event from the other side."""
 
     ack_event_id: UUID
     verdict: Literal["received", "applied", "rejected"]
 
 
 class Heartbeat(Closed, frozen=True, tag_field="kind", tag="heartbeat"):
-    """A sign of life: which boot, how long it is up, how much waits to be sent."""
+    """A liveness report with the boot id, the uptime and the number of unsent events."""
 
     boot_id: UUID
     uptime_ms: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
@@ -101,7 +89,7 @@ Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat
 
 
 class Route(Closed, frozen=True):
-    """Where an event comes from; the control plane adds the `audience`, its destination's id."""
+    """The origin of an event. A delivery also has an `audience`, the name of its destination."""
 
     tenant: Id
     project: Id
@@ -116,7 +104,7 @@ class _RouteClaim(Struct):
 
 
 class Identities(Struct, frozen=True, kw_only=True, rename="camel"):
-    """What makes an event one event in its stream."""
+    """The identifiers of an event, each unique within its stream."""
 
     event_id: UUID
     idempotency_key: IdempotencyKey
@@ -134,75 +122,71 @@ class _Event(Closed, frozen=True):
 
 
 class Payload(_Event, frozen=True):
-    """One event. Built in Python its bounds are not checked before `encode_payload`."""
+    """An event of a built-in kind. The constructor does not validate it; `encode_payload` does."""
 
     data: Data
 
 
 class DeploymentPayload(_Event, frozen=True):
-    """One event of a kind that the deployment added; a closed schema describes its `data`, `kind` included."""
+    """An event of a custom kind. The kind's schema describes `data`."""
 
     data: dict[str, Any]
 
 
-def _no_float(_token: str) -> float:
+def _reject_float(_token: str) -> float:
     raise ValueError("a float")
 
 
-# float() takes the numbers that msgspec's own reading refuses as too great: they are JSON, and refused later.
+# float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _PAYLOAD = msgspec.json.Decoder(Payload)
-# A schema takes 1.0 for an integer. Other than that, what a closed schema takes is within the canonical subset.
-_DEPLOYMENT_PAYLOAD = msgspec.json.Decoder(DeploymentPayload, float_hook=_no_float)
+# JSON Schema counts 1.0 as an integer. All other values that a closed schema accepts have a canonical form.
+_DEPLOYMENT_PAYLOAD = msgspec.json.Decoder(DeploymentPayload, float_hook=_reject_float)
 _KIND = re.compile(rb'"kind":"([^"]*)"')
 
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """A payload before its signature holds: good only to refuse it."""
+    """A payload whose signature is not verified yet."""
 
     payload: bytes
     kinds: Kinds
-    """Those of the deployment, by which it is read."""
     event: Payload | DeploymentPayload | None
-    """All of it, if it is canonical and each member in its bounds; of a deployment's kind no schema was asked yet."""
+    """The decoded event if it is valid and canonical. A custom kind's schema has not been applied."""
 
     @property
     def members(self) -> dict[str, Any]:
-        """Whatever the object has, held against no rule."""
+        """The payload's members, unvalidated."""
         return _members(self.payload)
 
     def route(self) -> Route:
-        """Return what the payload says its route is: three strings, held against no pattern.
-
-        Refused with `identity_out_of_bounds` where one is absent or no string.
-        """
+        """Return the claimed route. Raises Refused (`identity_out_of_bounds`) unless it has three strings."""
         if self.event is not None:
             return self.event.route
         try:
             claim = msgspec.convert(self.members.get("route"), _RouteClaim)
         except msgspec.ValidationError:
-            detail = "route has no tenant, project and producer that are all strings"
+            detail = "route must have the strings tenant, project and producer"
             raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, detail) from None
         return Route(tenant=claim.tenant, project=claim.project, producer=claim.producer)
 
     def identities(self) -> Identities:
-        """Return them; Refused with `identity_out_of_bounds` where one is absent or breaks its rule."""
+        """Return the claimed identifiers. Raises Refused (`identity_out_of_bounds`) if any is missing or invalid."""
         if (event := self.event) is not None:
             return Identities(event_id=event.event_id, idempotency_key=event.idempotency_key, sequence=event.sequence)
         members = self.members
         try:
             identities = msgspec.convert(members, Identities)
         except msgspec.ValidationError as error:
-            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, f"{_place(error)} breaks its rule") from None
-        # msgspec reads a UUID in capitals, or without hyphens, too.
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, f"{_error_path(error)} is invalid") from None
+        # msgspec also accepts a UUID in upper case or without hyphens.
         if str(identities.event_id) != members["eventId"]:
-            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "eventId is no lower-case UUID")
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "eventId must be a lower-case UUID")
         return identities
 
 
 def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
-    """Step 2a. Refused with `envelope_malformed` unless the payload is a JSON object."""
+    """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
     try:
         event = _decode(payload, kinds)
         if canonical.is_canonical(payload, event):
@@ -214,35 +198,32 @@ def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
 
 
 def open_claims(claims: Claims) -> Payload | DeploymentPayload:
-    """Step 4: read an event that came in. Refused with `schema_version_unsupported` or `payload_invalid`.
-
-    An event whose kind is one of the deployment's is a DeploymentPayload, every other one a Payload.
-    """
+    """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`)."""
     opened = claims.event
     if opened is None:
         opened = _open(claims.payload, claims.kinds)
     else:
         _require_schema(opened, claims.kinds)
     if opened.route.audience is not UNSET:
-        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is only for what the control plane sends")
+        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
     return opened
 
 
 def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | DeploymentPayload:
-    """Steps 2a and 4 at once, of a payload whose claims nobody needs."""
+    """Read and validate a device's event in one step. Raises Refused."""
     return open_claims(read_claims(payload, kinds))
 
 
 def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | DeploymentPayload:
-    """Read an event that the control plane sent: as `open_payload`, but `route.audience` must be there."""
+    """Read and validate a delivery, which must have `route.audience`. Raises Refused."""
     opened = _open(payload, kinds)
     if opened.route.audience is UNSET:
-        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is absent")
+        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is missing")
     return opened
 
 
 def encode_payload(payload: Payload | DeploymentPayload, kinds: Kinds = NO_KINDS) -> bytes:
-    """Return the canonical bytes, ready to sign; ValueError past 4,096, or where a member breaks its rule."""
+    """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds 4,096 bytes."""
     raw = canonical.encode(payload)
     if len(raw) > MAX_PAYLOAD_BYTES:
         raise ValueError(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
@@ -254,19 +235,18 @@ def encode_payload(payload: Payload | DeploymentPayload, kinds: Kinds = NO_KINDS
 
 
 def _members(payload: bytes) -> dict[str, Any]:
-    """Refused with `envelope_malformed` unless there are any."""
     try:
         return _CLAIMS.decode(payload)
     except (ValueError, RecursionError):
         # No chained cause, here and below: msgspec's messages may quote the payload.
-        raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is no JSON object") from None
+        raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object") from None
 
 
 def _open(payload: bytes, kinds: Kinds) -> Payload | DeploymentPayload:
     try:
         opened = _decode(payload, kinds)
     except (ValueError, RecursionError) as error:
-        raise _fault(payload, _broken_rule(error)) from None
+        raise _refusal(payload, _describe_error(error)) from None
     _require_schema(opened, kinds)
     if not canonical.is_canonical(payload, opened):
         raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form")
@@ -274,57 +254,55 @@ def _open(payload: bytes, kinds: Kinds) -> Payload | DeploymentPayload:
 
 
 def _decode(payload: bytes, kinds: Kinds) -> Payload | DeploymentPayload:
-    """Read all members; of a deployment's kind, which is one of `kinds`, those outside of `data`."""
-    if not (kinds and _spells_one_of(payload, kinds)):
+    if not (kinds and _has_custom_kind(payload, kinds)):
         return _PAYLOAD.decode(payload)
     opened = _DEPLOYMENT_PAYLOAD.decode(payload)
     kind = opened.data.get("kind")
     if not isinstance(kind, str) or kind not in kinds:
-        raise ValueError("none of the deployment's kinds")
+        raise ValueError("unknown custom kind")
     return opened
 
 
-def _spells_one_of(payload: bytes, kinds: Kinds) -> bool:
-    """Whether one of `kinds` stands somewhere as `data.kind` does in canonical form; no kind of ours has such text."""
+def _has_custom_kind(payload: bytes, kinds: Kinds) -> bool:
+    """Detect a custom kind without parsing. A valid payload of a built-in kind cannot contain this text."""
     return any(name.decode("utf-8", "replace") in kinds for name in _KIND.findall(payload))
 
 
 def _require_schema(opened: Payload | DeploymentPayload, kinds: Kinds) -> None:
-    """Hold the data of a deployment's kind against its schema."""
     if isinstance(opened, DeploymentPayload) and (place := kinds[opened.data["kind"]].fault(opened.data)):
-        broken = "has not the members of its kind" if place == "$.data" else "breaks its rule"
+        broken = "has missing or unknown members" if place == "$.data" else "is invalid"
         raise Refused(Reason.PAYLOAD_INVALID, f"{place} {broken}")
 
 
-def _fault(payload: bytes, detail: str) -> Refused:
-    """Which of step 4's two reasons a payload earns that cannot be read as ours."""
+def _refusal(payload: bytes, detail: str) -> Refused:
+    """Choose the reason for an invalid payload. An unsupported version takes precedence."""
     members = _members(payload)
     version = members.get("schemaVersion")
-    # True and 1.0 equal 1 in Python and are other things in JSON.
+    # True and 1.0 equal 1 in Python but not in JSON.
     if members.get("protocol") != PROTOCOL or type(version) is not int or version != SCHEMA_VERSION:
         detail = f"protocol and schemaVersion are not {PROTOCOL} and {SCHEMA_VERSION}"
         return Refused(Reason.SCHEMA_VERSION_UNSUPPORTED, detail)
     return Refused(Reason.PAYLOAD_INVALID, detail)
 
 
-def _broken_rule(error: Exception) -> str:
-    """What is wrong, and where. Of the payload's own text nothing is said, and so no name that is not ours."""
-    place, text = _place(error), str(error)
+def _describe_error(error: Exception) -> str:
+    """Describe a decoding error without quoting values or unknown member names."""
+    place, text = _error_path(error), str(error)
     if place == "$.data.kind":
-        return f"{place} is none that is known here"
+        return f"{place} is not a known kind"
     if text.startswith("Object contains unknown field "):
-        return f"{place} has a member that is not known here"
+        return f"{place} has an unknown member"
     if absent := re.match(r"Object missing required field `([A-Za-z]+)`", text):
         return f"{place} has no {absent[1]}"
     if text.startswith("Invalid enum value "):
-        return f"{place} breaks its rule: it is none of the values that are allowed"
-    # These messages tell the rule and the type of the value, never the value.
+        return f"{place} is not one of the allowed values"
+    # These messages give the rule and the type of the value, never the value.
     rule = plain_rule(text)
-    told = f": {rule}" if rule.startswith("expected ") else ""
-    return f"{place} breaks its rule{told}"
+    suffix = f": {rule}" if rule.startswith("expected ") else ""
+    return f"{place} is invalid{suffix}"
 
 
-def _place(error: Exception) -> str:
-    """Where in the payload a msgspec error lies, such as `$.data.progress`: names of ours, never a value."""
+def _error_path(error: Exception) -> str:
+    """Return the path of a msgspec error, such as `$.data.progress`."""
     found = re.search(r" - at `(\$[A-Za-z.]+)`\Z", str(error))
     return found[1] if found else "the payload"

@@ -1,7 +1,4 @@
-"""What becomes of a delivery after an attempt (protocol section 7, "Retries"): the whole decision, and its words.
-
-Pure: the clock is the database's, and the caller gives the randomness.
-"""
+"""Delivery states, failure codes and the retry decision (protocol section 7, "Retries")."""
 
 from enum import StrEnum
 
@@ -9,7 +6,7 @@ from msgspec import Struct
 
 
 class State(StrEnum):
-    """How a delivery stands."""
+    """The state of a delivery."""
 
     PENDING = "pending"
     DELIVERING = "delivering"
@@ -20,7 +17,7 @@ class State(StrEnum):
 
 
 class Code(StrEnum):
-    """Why an attempt failed: stable words, never what a receiver said."""
+    """The cause of a failed attempt. Codes are stable and never contain a receiver's text."""
 
     DNS_FAILED = "dns_failed"
     ADDRESS_REFUSED = "address_refused"
@@ -35,26 +32,21 @@ class Code(StrEnum):
     STATUS_5XX = "status_5xx"
     RATE_LIMITED = "status_429"
     GONE = "status_410"
-    REJECTED = "rejected"
-    """The device that pulled it said so."""
-    DEFERRED = "deferred"
-    """The device that pulled it wants it later."""
-    UNTRUSTED = "untrusted"
-    """The device that pulled it does not trust the key that signed it."""
+    REJECTED = "rejected"  # by the pulling device
+    DEFERRED = "deferred"  # by the pulling device
+    UNTRUSTED = "untrusted"  # the pulling device does not trust the signing key
     LEASE_EXPIRED = "lease_expired"
-    """Whoever had it never said what became of it."""
     ATTEMPTS_EXHAUSTED = "attempts_exhausted"
     SECRET_UNUSABLE = "secret_unusable"  # noqa: S105 - a reason, not a secret
-    SENDER_FAILED = "sender_failed"
-    """A fault of ours."""
+    SENDER_FAILED = "sender_failed"  # an internal error
 
 
 UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED, Code.SEND_TIMEOUT}
-"""Nobody can tell for certain whether the receiver has such a fault, or our network and settings."""
+"""Failures that the receiver, our network or our settings may have caused."""
 
 
 class SealCode(StrEnum):
-    """Why an intent is unsealed."""
+    """The reason why a request or an intent was not enqueued."""
 
     DESTINATION_UNKNOWN = "destination_unknown"
     DESTINATION_FULL = "destination_full"
@@ -66,59 +58,50 @@ class SealCode(StrEnum):
 
 
 MAX_TRIES = {SealCode.EXPIRED: 1, SealCode.IDEMPOTENCY_CONFLICT: 1, SealCode.PAYLOAD_INVALID: 900}
-"""After how many tries an intent is given up that was refused so; of any other code it is tried again for ever.
-
-What has expired or met another content stays so. What is not valid here can be so for another process, which was given
-another folder of kinds: 900 tries take three days."""
+"""Other codes are retried forever. An invalid payload gets three days, because another process may know its kind."""
 
 
 def gives_up(code: SealCode, tries: int) -> bool:
-    """Whether an intent is never tried again whose try number `tries` was refused so."""
+    """Return whether to stop retrying an intent after try number `tries` failed with `code`."""
     return code in MAX_TRIES and tries >= MAX_TRIES[code]
 
 
 class Verdict(StrEnum):
-    """What becomes of a delivery that is out."""
+    """How to settle a delivery that is in flight."""
 
     DELIVERED = "delivered"
     RETRY = "retry"
     DEAD = "dead"
-    RELEASE = "release"
-    """It is tried again, and the attempt does not count: the limit goes up by one."""
+    RELEASE = "release"  # retry without counting the attempt: the limit rises by one
 
 
 class Attempted(Struct, frozen=True):
-    """How one attempt went. `code` is None exactly when it was delivered."""
+    """The result of one attempt. `code` is None on success."""
 
     code: Code | None = None
     retry_after_s: float | None = None
-    """How long the receiver asked to be left alone."""
-    ours: bool = False
-    """The fault is on our side: such an attempt does not count."""
-    advice: str | None = None
-    """The cause and the setting that helps, where they are known. It may name addresses: not for tenants."""
-    status: int | None = None
-    """The HTTP status of an answer that is not a success."""
+    ours: bool = False  # the failure is on our side, so the attempt does not count
+    advice: str | None = None  # cause and fix for operators; may contain addresses, so never show it to tenants
+    status: int | None = None  # the HTTP status of a failure
 
     @property
     def delivered(self) -> bool:
-        """Whether the receiver took it."""
+        """Whether the receiver accepted the delivery."""
         return self.code is None
 
     @property
     def throttled(self) -> bool:
-        """Whether the receiver asked for fewer requests: such an attempt does not count either."""
+        """Whether the receiver asked for fewer requests. A throttled attempt does not count."""
         if self.code in {Code.STATUS_4XX, Code.STATUS_5XX}:
             return self.retry_after_s is not None
         return self.code is Code.RATE_LIMITED
 
 
 MAX_EXPONENT = 100
-"""Of a backoff, which has reached its cap long before."""
 
 
 class Backoff(Struct, frozen=True):
-    """Exponential, capped, shortened by at most `jitter` of itself, so that what failed together does not return so."""
+    """Capped exponential backoff. Each delay is shortened at random by up to the fraction `jitter`."""
 
     base_s: float = 5.0
     factor: float = 2.0
@@ -126,14 +109,14 @@ class Backoff(Struct, frozen=True):
     jitter: float = 0.2
 
     def delay_s(self, attempt: int, random: float) -> float:
-        """How long to wait after `attempt` (1 for the first); `random` lies in [0, 1)."""
-        # A device may name any number: 2.0**1024 is no float any more.
+        """Return the delay after `attempt` (1 for the first). `random` is in [0, 1)."""
+        # A device can report any attempt number, and 2.0**1024 overflows.
         exponent = min(attempt - 1, MAX_EXPONENT)
         return min(self.cap_s, self.base_s * self.factor**exponent) * (1 - self.jitter * random)
 
 
 class Decision(Struct, frozen=True):
-    """A verdict, and how long a retry or a release waits."""
+    """A verdict, with the delay before a retry."""
 
     verdict: Verdict
     code: Code | None = None
@@ -150,13 +133,11 @@ def decide(
     schedule_attempt: int = 0,
     failing_long: bool = False,
 ) -> Decision:
-    """What becomes of a delivery whose attempt number `attempt` of at most `attempt_limit` went so.
+    """Decide how to settle a delivery after attempt number `attempt`.
 
-    The retry schedule began after `schedule_attempt` attempts: 0, or as many as do not count.
-    A receiver's `Retry-After` lengthens the wait, within the cap of the backoff, and never shortens it. A fault on our
-    side and a receiver that asks for fewer requests pause the whole destination (`rules.flow`), so the delivery itself
-    waits no longer than after a first attempt. Once the destination has been failing for three days (`failing_long`),
-    these attempts count, unless the fault is certainly on our side.
+    The backoff ignores the first `schedule_attempt` attempts. `Retry-After` can lengthen the delay up to the cap.
+    Throttling and failures on our side pause the whole destination, so they do not count and get the shortest delay.
+    After three days of failures (`failing_long`) they do count, unless the failure is certainly on our side.
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
@@ -165,6 +146,6 @@ def decide(
         return Decision(Verdict.RELEASE, attempted.code, backoff.delay_s(1, random))
     if attempted.code is Code.REJECTED or attempt >= attempt_limit:
         return Decision(Verdict.DEAD, attempted.code)
-    asked_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
+    requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
-    return Decision(Verdict.RETRY, attempted.code, max(asked_s, delay_s))
+    return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s))

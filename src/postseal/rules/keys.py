@@ -1,9 +1,6 @@
-"""How keys stand, what may become of them, and what still holds one that is to be removed (protocol section 8).
+"""The key lifecycle, and the conditions that block a key's removal (protocol section 8).
 
-A key falls: next, active, retiring, verify-only, revoked, removed; it may leave steps out and never rises. A retiring
-key whose time is over counts as verify-only, by the database's clock.
-
-Pure: the facts are read by whoever asks, and so is the clock.
+A key only moves forward through the states, and may skip some. An expired retiring key counts as verify-only.
 """
 
 from collections.abc import Sequence
@@ -14,53 +11,45 @@ from msgspec import Struct
 
 
 class KeyState(StrEnum):
-    """How a key stands at one moment."""
+    """The lifecycle state of a key."""
 
-    NEXT = "next"
-    """Of a tenant's signing keys: published, so that everybody knows it before it signs deliveries."""
+    NEXT = "next"  # a signing key that is published before it is used
     ACTIVE = "active"
-    RETIRING = "retiring"
-    """Brings something new until its time is over."""
+    RETIRING = "retiring"  # accepted for new envelopes until its deadline
     VERIFY_ONLY = "verify-only"
     REVOKED = "revoked"
-    REMOVED = "removed"
-    """Only its public half is left."""
+    REMOVED = "removed"  # only the public key remains
 
 
-_BELOW: dict[KeyState, frozenset[KeyState]] = {
+_TRANSITIONS: dict[KeyState, frozenset[KeyState]] = {
     KeyState.NEXT: frozenset({KeyState.ACTIVE, KeyState.REVOKED}),
     KeyState.ACTIVE: frozenset({KeyState.RETIRING, KeyState.VERIFY_ONLY, KeyState.REVOKED}),
     KeyState.RETIRING: frozenset({KeyState.VERIFY_ONLY, KeyState.REVOKED}),
-    # What may still bring something new is never removed: it is retired or revoked first.
+    # A key must be retired or revoked before it can be removed.
     KeyState.VERIFY_ONLY: frozenset({KeyState.REVOKED, KeyState.REMOVED}),
     KeyState.REVOKED: frozenset({KeyState.REMOVED}),
     KeyState.REMOVED: frozenset(),
 }
 
 MAX_KEYS = 32
-"""Of one device that are neither revoked nor removed, since a proof is tried with each; of one tenant that are not
-removed, since a set of keys is served whole."""
+"""Limits a device's usable keys (a proof is tried with each) and a tenant's unremoved keys (served as one set)."""
 
 NOTED_WITHIN = timedelta(minutes=2)
-"""How much later than noted the last use of a key can have been. A process notes it once a minute; the commits before
-and after each have their deadline of ten seconds."""
+"""The maximum lag of a key's recorded last use: one minute between updates, plus the commit deadlines."""
 
 
 def may_become(state: KeyState, to: KeyState) -> bool:
-    """Whether an act may let a key that stands at `state` stand at `to`."""
-    return to in _BELOW[state]
+    """Return whether the transition from `state` to `to` is allowed."""
+    return to in _TRANSITIONS[state]
 
 
 class Use(Struct, frozen=True):
-    """What a device's key brought into one stream, as it was noted."""
+    """The recorded use of a device key in one stream."""
 
     project: str
-    last_at: datetime
-    """When its last envelope was accepted."""
-    kept_until: datetime
-    """When the last payload that it signed expires."""
-    has_holes: bool
-    """Whether sequences are missing in the stream, below its highest."""
+    last_at: datetime  # when its last envelope was accepted
+    kept_until: datetime  # when its last payload expires
+    has_holes: bool  # whether the stream has gaps
 
 
 class ObstacleKind(StrEnum):
@@ -69,20 +58,15 @@ class ObstacleKind(StrEnum):
     NEXT = "next"
     ACTIVE = "active"
     RETIRING = "retiring"
-    WINDOW = "window"
-    """Its last envelope is too recent."""
-    PAYLOAD = "payload"
-    """Payloads that it signed are kept."""
-    HOLES = "holes"
-    """What is missing in a stream may have been signed by it."""
-    ENVELOPE = "envelope"
-    """Outbound envelopes that it signed are kept, delivered or not."""
-    ON_HOLD = "on-hold"
-    """A hold keeps all payloads of its tenant, whatever their time."""
+    WINDOW = "window"  # the key was used too recently
+    PAYLOAD = "payload"  # events that it signed are retained
+    HOLES = "holes"  # it may have signed events that are still missing
+    ENVELOPE = "envelope"  # deliveries that it signed are retained
+    ON_HOLD = "on-hold"  # the tenant has a legal hold
 
 
 class Obstacle(Struct, frozen=True):
-    """One thing that holds a key: where (a project, or project/destination), and until when, where that is known."""
+    """A condition that blocks removal. `place` is a project or project/destination. `until` is None if unknown."""
 
     kind: ObstacleKind
     place: str | None = None
@@ -98,21 +82,18 @@ def obstacles_of_device_key(
     window: timedelta,
     now: datetime,
 ) -> list[Obstacle]:
-    """All that holds a device's key; nothing does if the list is empty.
-
-    `on_hold` says whether its tenant's payloads are on hold; so it is below.
-    """
-    obstacles = _obstacles_of_state(state, accept_until)
+    """Return the blockers for removing a device key. `on_hold` means that the tenant has a legal hold."""
+    blockers = _state_blockers(state, accept_until)
     if on_hold and uses:
-        obstacles.append(Obstacle(ObstacleKind.ON_HOLD))
+        blockers.append(Obstacle(ObstacleKind.ON_HOLD))
     if uses:
         last_at = max(use.last_at for use in uses)
-        obstacles += _obstacle_until(Obstacle(ObstacleKind.WINDOW, until=last_at + NOTED_WITHIN + window), now)
+        blockers += _unless_expired(Obstacle(ObstacleKind.WINDOW, until=last_at + NOTED_WITHIN + window), now)
     for use in uses:
-        obstacles += _obstacle_until(Obstacle(ObstacleKind.PAYLOAD, use.project, use.kept_until + NOTED_WITHIN), now)
+        blockers += _unless_expired(Obstacle(ObstacleKind.PAYLOAD, use.project, use.kept_until + NOTED_WITHIN), now)
         if use.has_holes:
-            obstacles.append(Obstacle(ObstacleKind.HOLES, use.project))
-    return obstacles
+            blockers.append(Obstacle(ObstacleKind.HOLES, use.project))
+    return blockers
 
 
 def obstacles_of_signing_key(
@@ -124,25 +105,22 @@ def obstacles_of_signing_key(
     window: timedelta,
     now: datetime,
 ) -> list[Obstacle]:
-    """All that holds a tenant's signing key, beside envelopes of it that are kept.
-
-    `ended_at` is when it ended to sign, None if it has not.
-    """
-    obstacles = _obstacles_of_state(state, accept_until)
+    """Return the blockers for removing a signing key, except retained deliveries. It last signed at `ended_at`."""
+    blockers = _state_blockers(state, accept_until)
     if on_hold:
-        obstacles.append(Obstacle(ObstacleKind.ON_HOLD))
+        blockers.append(Obstacle(ObstacleKind.ON_HOLD))
     if ended_at is not None:
-        obstacles += _obstacle_until(Obstacle(ObstacleKind.WINDOW, until=ended_at + NOTED_WITHIN + window), now)
-    return obstacles
+        blockers += _unless_expired(Obstacle(ObstacleKind.WINDOW, until=ended_at + NOTED_WITHIN + window), now)
+    return blockers
 
 
-def free_at(obstacles: Sequence[Obstacle]) -> datetime | None:
-    """When the last of what holds a key ends, as things stand; None if nothing does, or if that cannot be told."""
-    times = [obstacle.until for obstacle in obstacles if obstacle.until is not None]
-    return max(times, default=None) if len(times) == len(obstacles) else None
+def free_at(blockers: Sequence[Obstacle]) -> datetime | None:
+    """Return when the last blocker ends, or None if there is no blocker or an end is unknown."""
+    times = [blocker.until for blocker in blockers if blocker.until is not None]
+    return max(times, default=None) if len(times) == len(blockers) else None
 
 
-def _obstacles_of_state(state: KeyState, accept_until: datetime | None) -> list[Obstacle]:
+def _state_blockers(state: KeyState, accept_until: datetime | None) -> list[Obstacle]:
     match state:
         case KeyState.NEXT:
             return [Obstacle(ObstacleKind.NEXT)]
@@ -154,5 +132,5 @@ def _obstacles_of_state(state: KeyState, accept_until: datetime | None) -> list[
             return []
 
 
-def _obstacle_until(obstacle: Obstacle, now: datetime) -> list[Obstacle]:
-    return [obstacle] if obstacle.until is not None and now < obstacle.until else []
+def _unless_expired(blocker: Obstacle, now: datetime) -> list[Obstacle]:
+    return [blocker] if blocker.until is not None and now < blocker.until else []

@@ -1,7 +1,6 @@
-"""What becomes of an event that a device sent, by what the service answered (protocol section 10).
+"""A device's reaction to a refused event (protocol section 10).
 
-An event leaves the outbox only by an answer to exactly its bytes that will not change. Some answers say that nothing
-else of its stream will fare better either: sending more would only repeat them.
+An event leaves the outbox only after a final response to exactly its bytes.
 """
 
 from enum import Enum, auto
@@ -10,30 +9,23 @@ from postseal.outcomes import Reason
 
 
 class Fate(Enum):
-    """What the device does about one event."""
+    """The device's next action for a refused event."""
 
-    WAIT = auto()
-    """The same bytes, later."""
-    SIGN_AGAIN = auto()
-    """The same payload, with the key that the device has now."""
-    RENUMBER = auto()
-    """The same event under the next free sequence: its own is lost to it for ever."""
-    PARK = auto()
-    """It is the event's fault, and will be: a person decides. Its sequence is free for another one."""
-    ARRIVED = auto()
-    """The service has the event already, under another sequence. A heartbeat takes the place of this one."""
-    DROP = auto()
-    """It was there to fill a place, which is taken or closed by now."""
-    BLOCK = auto()
-    """It is the device's, its key's or its stream's: the whole stream waits for a person."""
+    WAIT = auto()  # Resend the same bytes later.
+    SIGN_AGAIN = auto()  # Sign the same payload with the current key.
+    RENUMBER = auto()  # Resend the event with the next free sequence.
+    PARK = auto()  # Set the invalid event aside for an operator, and free its sequence.
+    ARRIVED = auto()  # The service has the event under another sequence. Fill this sequence with a heartbeat.
+    DROP = auto()  # Discard a filler whose sequence is already taken or closed.
+    BLOCK = auto()  # Stop the stream until an operator fixes the device, its key or the stream.
 
 
 def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) -> Fate:
-    """What becomes of an event that was refused with `reason`.
+    """Choose the action for an event that was refused with `reason`.
 
-    `key_is_current`: it is signed with the key that the device has now. `overtaken`: its sequence is one that this
-    device, or what it was restored from, may have used before it began anew further up. `fills`: it is a heartbeat that
-    says nothing, in a place that would be empty without it.
+    `key_is_current`: the event is signed with the device's current key.
+    `overtaken`: the device may have used this sequence before it was restored or skipped ahead.
+    `fills`: the event is a heartbeat that only fills a gap.
     """
     if reason.retryable:
         return Fate.WAIT
@@ -47,7 +39,7 @@ def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) 
         case Reason.BELOW_REPLAY_FLOOR:
             return Fate.RENUMBER
         case Reason.EVENT_CONFLICT if not fills:
-            return Fate.ARRIVED  # an event keeps its id whatever becomes of its sequence, and its data never changes
+            return Fate.ARRIVED  # Renumbering changes neither the id nor the data of an event.
         case (
             Reason.BODY_TOO_LARGE
             | Reason.ENVELOPE_MALFORMED
@@ -57,7 +49,7 @@ def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) 
             | Reason.EVENT_CONFLICT
             | Reason.IDEMPOTENCY_CONFLICT
         ):
-            # Where a heartbeat is refused for good, nothing will be taken.
+            # If even a heartbeat is invalid, the service will accept no event.
             return Fate.BLOCK if fills else Fate.PARK
         case _:
             return Fate.BLOCK

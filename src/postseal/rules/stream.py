@@ -1,20 +1,4 @@
-"""What becomes of one verified envelope, judged under its stream's lock (protocol section 5).
-
-`judge` is the whole decision. Its rules, of which the first that holds decides:
-
-1. retained with the same event id and event identity: `duplicate`
-2. the stream is retired: `stream_retired`
-3. the key may bring nothing new: `key_revoked`, `key_retired`
-4. the event id is retained with another identity: `event_conflict`
-5. the idempotency key is retained for another event: `idempotency_conflict`
-6. sequence <= floor: `below_replay_floor`
-7. the sequence is retained: `sequence_conflict`
-8. sequence > contiguous + window: `sequence_beyond_window`
-9. else it is new: `reordered`, `accepted` or `gap`
-
-A key that was removed after its signature was checked stands before all of these: check 3 of `receive()` would
-have refused it.
-"""
+"""Stream cursors, and the decision to accept or refuse a verified envelope (protocol section 5)."""
 
 from msgspec import Struct
 
@@ -23,11 +7,10 @@ from postseal.rules.keys import KeyState
 
 
 class Cursor(Struct, frozen=True, gc=False):
-    """Where a stream stands.
+    """The position of a stream.
 
-    `above` is a bitmap of what is retained above `contiguous`: bit i is sequence `contiguous + 1 + i`. Its lowest
-    bit is never set, since the contiguous cursor would have advanced through it. Python's integers make it one
-    number, so that neither the cursor nor the holes need a look at the retained identities.
+    `above` is a bitmap of the retained sequences above `contiguous`: bit i is sequence `contiguous + 1 + i`. Bit 0 is
+    never set, because `contiguous` would have advanced. Finding gaps therefore needs no query.
     """
 
     floor: int = 0
@@ -42,27 +25,24 @@ class Cursor(Struct, frozen=True, gc=False):
         return bool(self.above >> (sequence - self.contiguous - 1) & 1)
 
     def retaining(self, sequence: int) -> "Cursor":
-        """The cursor after `sequence`, which was not retained, is."""
+        """Return the cursor after accepting a new `sequence`."""
         above = self.above | 1 << (sequence - self.contiguous - 1)
-        return _settled(self.floor, self.contiguous, max(self.highest, sequence), above)
+        return _advance(self.floor, self.contiguous, max(self.highest, sequence), above)
 
     def raised_to(self, floor: int) -> "Cursor":
-        """The cursor after the floor rises: holes at or below it are closed."""
+        """Return the cursor after raising the replay floor, which closes the gaps at or below it."""
         if floor < self.floor:
-            raise ValueError("a replay floor only rises")
+            raise ValueError("a replay floor cannot be lowered")
         passed = max(0, floor - self.contiguous)
-        return _settled(floor, self.contiguous + passed, max(self.highest, floor), self.above >> passed)
+        return _advance(floor, self.contiguous + passed, max(self.highest, floor), self.above >> passed)
 
     @property
     def hole_count(self) -> int:
-        """How many ranges are missing: above each begins a run of what is retained."""
+        """The number of gaps. Each run of set bits follows one gap."""
         return (self.above & ~(self.above << 1)).bit_count()
 
     def holes(self, most: int | None = None) -> list[tuple[int, int]]:
-        """The missing ranges between the contiguous cursor and the highest, both ends included, in order.
-
-        All of them, or the first `most`.
-        """
+        """Return the first `most` gaps, by default all, as inclusive ranges in order."""
         ranges: list[tuple[int, int]] = []
         first, bits = self.contiguous + 1, self.above
         while bits and len(ranges) != most:
@@ -76,23 +56,21 @@ class Cursor(Struct, frozen=True, gc=False):
 
 
 class Matches(Struct, frozen=True, gc=False):
-    """What the stream retains under the envelope's names; None where nothing is."""
+    """Retained events that share an identifier with the envelope."""
 
-    identity_of_event: bytes | None
-    """The event identity that is retained with the envelope's event id."""
-    event_of_idempotency_key: bytes | None
-    """The event id (16 bytes) that is retained with the envelope's idempotency key."""
+    identity_of_event: bytes | None  # the event identity stored under its event id
+    event_of_idempotency_key: bytes | None  # the event id stored under its idempotency key
 
 
 class Judgement(Struct, frozen=True):
-    """The answer to one envelope, and the cursor after it. A refusal and a duplicate leave the cursor as it was."""
+    """The outcome for one envelope and the resulting cursor. Only a new envelope changes the cursor."""
 
     answer: Outcome | Reason
     cursor: Cursor
 
     @property
     def is_new(self) -> bool:
-        """Whether the envelope is to be retained."""
+        """Whether the envelope must be stored."""
         return isinstance(self.answer, Outcome) and self.answer is not Outcome.DUPLICATE
 
 
@@ -107,8 +85,8 @@ def judge(
     key: KeyState,
     window: int,
 ) -> Judgement:
-    """Judge one verified envelope against its locked stream; the module's docstring numbers the rules."""
-    if key is KeyState.REMOVED:
+    """Decide the outcome of a verified envelope under its stream's lock. The protocol fixes the order of checks."""
+    if key is KeyState.REMOVED:  # removed since the signature was verified
         return Judgement(Reason.KEY_UNKNOWN, cursor)
     if matches.identity_of_event == event_identity:
         return Judgement(Outcome.DUPLICATE, cursor)
@@ -139,8 +117,8 @@ def _outcome_of_new(cursor: Cursor, sequence: int) -> Outcome:
     return Outcome.GAP
 
 
-def _settled(floor: int, contiguous: int, highest: int, above: int) -> Cursor:
-    """The cursor advanced through all that is contiguous."""
+def _advance(floor: int, contiguous: int, highest: int, above: int) -> Cursor:
+    """Advance `contiguous` over the retained sequences that directly follow it."""
     run = _trailing_ones(above)
     return Cursor(floor, contiguous + run, highest, above >> run)
 
