@@ -1,4 +1,4 @@
-"""What is enqueued is sealed before the answer, in order, once, and with nothing that a failure would leave behind."""
+"""Enqueueing is ordered and idempotent, and a failure leaves no gap."""
 
 import asyncio
 import random
@@ -40,29 +40,26 @@ pytestmark = pytest.mark.anyio
 NOW_MS = 1_000
 
 
-async def one(
-    outbox: Outbox, wanted: DeliveryRequest, project: str = PROJECT, tenant: str = TENANT
+async def enqueue_one(
+    outbox: Outbox, request: DeliveryRequest, project: str = PROJECT, tenant: str = TENANT
 ) -> Enqueued | NotEnqueued:
-    """The result of one wanted."""
-    [result] = await outbox.enqueue(tenant, project, [wanted], "owner-1")
+    [result] = await outbox.enqueue(tenant, project, [request], "owner-1")
     return result
 
 
-async def sealed(outbox: Outbox, wanted: DeliveryRequest) -> Enqueued:
-    """The delivery of one that is sealed."""
-    result = await one(outbox, wanted)
+async def enqueued(outbox: Outbox, request: DeliveryRequest) -> Enqueued:
+    result = await enqueue_one(outbox, request)
     assert isinstance(result, Enqueued)
     return result
 
 
 def code(result: Enqueued | NotEnqueued) -> SealCode:
-    """Why it was not sealed."""
     assert isinstance(result, NotEnqueued)
     return result.code
 
 
-class Failing:
-    """Signing keys of which one call fails: the first, or the one of that number."""
+class FailingKeys:
+    """A key store that fails on call number `call`."""
 
     def __init__(self, folder: Path, fail: Callable[[], Awaitable[bytes]], call: int = 1) -> None:
         self._good = PemFolder(folder)
@@ -75,27 +72,27 @@ class Failing:
         return await (self._good.sign(tenant, keyid, message) if self._left else self._fail())
 
 
-async def test_a_delivery_is_whole(outbox: Outbox, destination: Destination, public_key: bytes, access: Access):
-    """Payload, signature, queue and audit event say one thing; it is due at once."""
-    wanted = wish(attempt_limit=3, expires_at_ms=4_000_000_000_000)
+async def test_enqueue_writes_envelope_queue_row_and_audit_event(
+    outbox: Outbox, destination: Destination, public_key: bytes, access: Access
+):
+    request = wish(attempt_limit=3, expires_at_ms=4_000_000_000_000)
     before_ms = time.time() * 1000
-    made = await sealed(outbox, wanted)
+    made = await enqueued(outbox, request)
     [row] = require_whole(destination, public_key)
     assert made == Enqueued(
-        wanted.delivery, DESTINATION, wanted.idempotency_key, 1, row.event_identity, State.PENDING, new=True
+        request.delivery, DESTINATION, request.idempotency_key, 1, row.event_identity, State.PENDING, new=True
     )
-    assert row.event["data"] == wanted.data
+    assert row.event["data"] == request.data
     assert abs(row.event["issuedAtMs"] - before_ms) < 60_000
     assert (row.lane, row.attempt_limit, row.expires_at.timestamp()) == ("push", 3, 4_000_000_000)
     assert audited(access) == [("owner-1", "enqueue", "accepted", row.event_identity)]
 
 
-async def test_many_are_numbered_in_order(outbox: Outbox, access: Access, public_key: bytes):
-    """Results stand in the order of the wishes; each destination counts for itself; a bad one stops no other."""
+async def test_each_destination_is_numbered_in_request_order(outbox: Outbox, access: Access, public_key: bytes):
     second = new_destination(access, "parts")
-    wishes = [wish(), wish("parts"), wish("nowhere"), wish(data={"kind": "proposal-decision"}), wish(), wish("parts")]
-    results = await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
-    assert [result.delivery for result in results] == [wanted.delivery for wanted in wishes]
+    requests = [wish(), wish("parts"), wish("nowhere"), wish(data={"kind": "proposal-decision"}), wish(), wish("parts")]
+    results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
+    assert [result.delivery for result in results] == [request.delivery for request in requests]
     assert [result.sequence if isinstance(result, Enqueued) else result.code for result in results] == [
         1,
         1,
@@ -107,14 +104,13 @@ async def test_many_are_numbered_in_order(outbox: Outbox, access: Access, public
     assert [row.attempt_limit for row in require_whole(second, public_key)] == [8, 8]
 
 
-async def test_a_key_that_comes_again_brings_the_same(outbox: Outbox, destination: Destination, public_key: bytes):
-    """The original, whatever its options are now: no second envelope, no number."""
-    wanted = wish()
-    first = await sealed(outbox, wanted)
+async def test_repeated_key_returns_the_original(outbox: Outbox, destination: Destination, public_key: bytes):
+    request = wish()
+    first = await enqueued(outbox, request)
     again = DeliveryRequest(
         destination=DESTINATION,
-        data=dict(reversed(wanted.data.items())),
-        idempotency_key=wanted.idempotency_key,
+        data=dict(reversed(request.data.items())),
+        idempotency_key=request.idempotency_key,
         attempt_limit=1,
         expires_at_ms=NOW_MS,
     )
@@ -123,14 +119,13 @@ async def test_a_key_that_comes_again_brings_the_same(outbox: Outbox, destinatio
         results[0]
         == results[2]
         == Enqueued(
-            first.delivery, DESTINATION, wanted.idempotency_key, 1, first.event_identity, State.PENDING, new=False
+            first.delivery, DESTINATION, request.idempotency_key, 1, first.event_identity, State.PENDING, new=False
         )
     )
     assert len(require_whole(destination, public_key)) == 2
 
 
-async def test_a_key_in_one_call_twice(outbox: Outbox, destination: Destination, public_key: bytes):
-    """The second is the first; with other content it conflicts."""
+async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destination, public_key: bytes):
     first = wish()
     same = DeliveryRequest(destination=DESTINATION, data=first.data, idempotency_key=first.idempotency_key)
     other = DeliveryRequest(destination=DESTINATION, data=decision(), idempotency_key=first.idempotency_key)
@@ -143,28 +138,29 @@ async def test_a_key_in_one_call_twice(outbox: Outbox, destination: Destination,
 
 
 @pytest.mark.parametrize("state", ["delivered", "dead", "expired", "cancelled"])
-async def test_the_original_in_whatever_state(outbox: Outbox, destination: Destination, public_key: bytes, state: str):
-    """What has ended is told as it ended."""
-    wanted = wish()
-    await sealed(outbox, wanted)
+async def test_repeated_key_reports_the_current_state(
+    outbox: Outbox, destination: Destination, public_key: bytes, state: str
+):
+    request = wish()
+    await enqueued(outbox, request)
     destination.end(1, state, "rejected" if state == "dead" else None)
-    assert (await sealed(outbox, wanted)).state == state
+    assert (await enqueued(outbox, request)).state == state
 
 
-async def test_other_content_is_a_conflict(outbox: Outbox, access: Access, public_key: bytes):
-    """In one destination; another destination's keys are its own."""
+async def test_key_reused_for_other_content_conflicts_per_destination(
+    outbox: Outbox, access: Access, public_key: bytes
+):
     new_destination(access, "parts")
     key = "order:0001"
-    await sealed(outbox, wish(idempotency_key=key))
-    result = await one(outbox, wish(idempotency_key=key))
+    await enqueued(outbox, wish(idempotency_key=key))
+    result = await enqueue_one(outbox, wish(idempotency_key=key))
     assert (code(result), result.reason) == (SealCode.IDEMPOTENCY_CONFLICT, Reason.IDEMPOTENCY_CONFLICT)  # type: ignore[union-attr]
-    assert (await sealed(outbox, wish("parts", idempotency_key=key))).new
+    assert (await enqueued(outbox, wish("parts", idempotency_key=key))).new
 
 
-async def test_a_delivery_id_is_used_once(outbox: Outbox, destination: Destination, public_key: bytes):
-    """An id that another delivery has seals nothing, in a later call and in the same one."""
+async def test_delivery_id_is_unique(outbox: Outbox, destination: Destination, public_key: bytes):
     taken = uuid4()
-    await sealed(outbox, wish(delivery=taken))
+    await enqueued(outbox, wish(delivery=taken))
     results = await outbox.enqueue(TENANT, PROJECT, [wish(delivery=taken), wish()], "owner-1")
     assert code(results[0]) is SealCode.IDEMPOTENCY_CONFLICT
     twice = uuid4()
@@ -189,97 +185,88 @@ BAD = {
 
 
 @pytest.mark.parametrize("members", BAD.values(), ids=BAD)
-async def test_what_is_not_valid(
+async def test_invalid_request_does_not_affect_the_batch(
     outbox: Outbox, destination: Destination, public_key: bytes, members: dict[str, object]
 ):
-    """It is refused as `payload_invalid` and leaves nothing, while its neighbour is sealed."""
     results = await outbox.enqueue(TENANT, PROJECT, [wish(**members), wish()], "owner-1")
     assert code(results[0]) is SealCode.PAYLOAD_INVALID
     assert len(require_whole(destination, public_key)) == 1
 
 
 @pytest.mark.parametrize("name", ["", "Orders", "../orders", "orders\0", "orders\n", "x" * 64])
-async def test_what_is_no_destination(outbox: Outbox, public_key: bytes, name: str):
-    """It is not found, whatever it is."""
-    assert code(await one(outbox, wish(name))) is SealCode.DESTINATION_UNKNOWN
+async def test_malformed_destination_is_unknown(outbox: Outbox, public_key: bytes, name: str):
+    assert code(await enqueue_one(outbox, wish(name))) is SealCode.DESTINATION_UNKNOWN
 
 
 async def test_nothing_crosses_tenants_or_projects(
     outbox: Outbox, access: Access, destination: Destination, folder: Path
 ):
-    """A destination of that name elsewhere is not there; another tenant's key signs nothing."""
     signing_key(access, folder)
     new_tenant(access, "beta", "apollo", "zeus")
-    assert code(await one(outbox, wish(), tenant="beta")) is SealCode.DESTINATION_UNKNOWN
-    assert code(await one(outbox, wish(), project="zeus")) is SealCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, wish(), tenant="beta")) is SealCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, wish(), project="zeus")) is SealCode.DESTINATION_UNKNOWN
     new_destination(access, tenant="beta")
-    result = await one(outbox, wish(), tenant="beta")
+    result = await enqueue_one(outbox, wish(), tenant="beta")
     assert code(result) is SealCode.SIGNING_KEY_MISSING
     assert destination.highest() == 0
 
 
-async def test_an_expiry_in_the_past(outbox: Outbox, destination: Destination, public_key: bytes):
-    """By the database's clock: it is refused, and the next one takes its number."""
+async def test_expired_request_uses_no_sequence(outbox: Outbox, destination: Destination, public_key: bytes):
     results = await outbox.enqueue(TENANT, PROJECT, [wish(expires_at_ms=NOW_MS), wish()], "owner-1")
     assert code(results[0]) is SealCode.EXPIRED
     assert isinstance(results[1], Enqueued)
     assert results[1].sequence == 1
 
 
-async def test_a_full_destination(outbox: Outbox, access: Access, public_key: bytes):
-    """No more than may be are pending, within one call too; what has ended makes room, and a known key needs none."""
+async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access: Access, public_key: bytes):
     small = new_destination(access, "small", max_pending=2)
-    wishes = [wish("small") for _ in range(3)]
-    results = await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
+    requests = [wish("small") for _ in range(3)]
+    results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
     assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
     assert results[2] == NotEnqueued(
-        wishes[2].delivery, SealCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
+        requests[2].delivery, SealCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
     )
-    assert not (await sealed(outbox, wishes[0])).new
+    assert not (await enqueued(outbox, requests[0])).new
     small.end(1, "delivered")
-    assert (await sealed(outbox, wishes[2])).sequence == 3
-    assert code(await one(outbox, wish("small"))) is SealCode.DESTINATION_FULL
+    assert (await enqueued(outbox, requests[2])).sequence == 3
+    assert code(await enqueue_one(outbox, wish("small"))) is SealCode.DESTINATION_FULL
 
 
 @pytest.mark.parametrize(("mode", "lane"), [("push", "push"), ("pull", "pull")])
-async def test_lanes(outbox: Outbox, access: Access, public_key: bytes, mode: str, lane: str):
-    """Mail waits in its destination's lane; a disabled destination takes it and holds it."""
+async def test_disabled_destination_still_accepts_deliveries(
+    outbox: Outbox, access: Access, public_key: bytes, mode: str, lane: str
+):
     made = new_destination(access, "other", mode=mode)
-    await sealed(outbox, wish("other"))
+    await enqueued(outbox, wish("other"))
     assert [row.lane for row in require_whole(made, public_key)] == [lane]
     made.disable()
-    await sealed(outbox, wish("other"))
+    await enqueued(outbox, wish("other"))
     assert [row.lane for row in require_whole(made, public_key)] == [lane, lane]
 
 
 async def refuse() -> bytes:
-    """A key that cannot be used."""
     raise SigningFailed(SealCode.SIGNING_FAILED, "not today")
 
 
 async def hang() -> bytes:
-    """A key that never answers."""
     await asyncio.Event().wait()
     return b""
 
 
 async def forge() -> bytes:
-    """Another key's signature."""
     return ed25519.sign(ed25519.generate(), b"something")
 
 
 async def say_nothing() -> bytes:
-    """No signature at all."""
     return None  # type: ignore[return-value]
 
 
 async def break_down() -> bytes:
-    """A fault of whoever wrote these keys."""
     raise KeyError("hush")
 
 
 @pytest.mark.parametrize("fail", [refuse, hang, forge, say_nothing, break_down])
-async def test_a_failed_signature_uses_no_number(
+async def test_failed_signature_uses_no_sequence(
     database: Database,
     destination: Destination,
     public_key: bytes,
@@ -287,9 +274,8 @@ async def test_a_failed_signature_uses_no_number(
     fail: Callable[[], Awaitable[bytes]],
     monkeypatch: pytest.MonkeyPatch,
 ):
-    """Refused, late, broken or not the key's own: nothing is sealed in that call, and the next one begins at 1."""
     monkeypatch.setattr("postseal.delivery.enqueue.SIGN_TIMEOUT_S", 0.05)
-    outbox = Outbox(database, Failing(folder, fail), kinds=NO_KINDS, attempt_limit=8)
+    outbox = Outbox(database, FailingKeys(folder, fail), kinds=NO_KINDS, attempt_limit=8)
     with capture_logs() as logs:
         results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")
     assert [entry["event"] for entry in logs] == ["not_signed"]
@@ -297,46 +283,43 @@ async def test_a_failed_signature_uses_no_number(
     assert [code(result) for result in results] == [SealCode.SIGNING_FAILED] * 2
     assert results[0].reason is Reason.SIGNING_UNAVAILABLE  # type: ignore[union-attr]
     assert destination.highest() == 0
-    assert (await sealed(outbox, wish())).sequence == 1
+    assert (await enqueued(outbox, wish())).sequence == 1
     require_whole(destination, public_key)
 
 
-async def test_a_failed_signature_in_the_middle(
+async def test_failed_signature_keeps_earlier_deliveries(
     database: Database, destination: Destination, folder: Path, public_key: bytes
 ):
-    """What was signed before it is sealed; it and what is behind it are not, and leave no hole."""
-    outbox = Outbox(database, Failing(folder, refuse, call=2), kinds=NO_KINDS, attempt_limit=8)
+    outbox = Outbox(database, FailingKeys(folder, refuse, call=2), kinds=NO_KINDS, attempt_limit=8)
     results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish(), wish()], "owner-1")
     assert [type(result) for result in results] == [Enqueued, NotEnqueued, NotEnqueued]
     assert len(require_whole(destination, public_key)) == 1
 
 
-async def test_signatures_that_take_too_long(
+async def test_retry_continues_after_the_signing_budget(
     outbox: Outbox, database: Database, destination: Destination, public_key: bytes
 ):
-    """What is signed when their time is over is sealed; the rest was not tried, and the same call again goes on."""
-    wishes = [(PROJECT, "owner-1", wish()) for _ in range(3)]
+    requests = [(PROJECT, "owner-1", wish()) for _ in range(3)]
 
-    async def seal() -> list[Enqueued | NotEnqueued]:
+    async def enqueue() -> list[Enqueued | NotEnqueued]:
         return await database.transact(
-            lambda connection: outbox.enqueue_in(connection, TENANT, wishes, budget_s=0.0), tenant=None
+            lambda connection: outbox.enqueue_in(connection, TENANT, requests, budget_s=0.0), tenant=None
         )
 
-    first = await seal()
+    first = await enqueue()
     assert [isinstance(result, Enqueued) for result in first] == [True, False, False]
     assert [(result.tried, result.reason) for result in first if isinstance(result, NotEnqueued)] == [
         (False, Reason.SIGNING_UNAVAILABLE)
     ] * 2
-    assert [isinstance(result, Enqueued) for result in await seal()] == [True, True, False]
+    assert [isinstance(result, Enqueued) for result in await enqueue()] == [True, True, False]
     assert [row.delivery for row in require_whole(destination, public_key)] == [
-        request.delivery for _, _, request in wishes[:2]
+        request.delivery for _, _, request in requests[:2]
     ]
 
 
-async def test_concurrent_enqueues_leave_no_hole(
+async def test_concurrent_enqueues_leave_no_gap(
     outbox: Outbox, access: Access, destination: Destination, public_key: bytes, seed: int
 ):
-    """Many at once, on several destinations, some bad, some again: each key once, numbers whole, none lost."""
     chance = random.Random(seed)
     destinations = {DESTINATION: destination} | {
         name: new_destination(access, name) for name in ("parts", "bills", "notes")
@@ -351,43 +334,41 @@ async def test_concurrent_enqueues_leave_no_hole(
         chance.shuffle(mixed)
         return mixed
 
-    async def enqueue(wishes: list[DeliveryRequest]) -> list[Enqueued | NotEnqueued]:
-        return await outbox.enqueue(TENANT, PROJECT, wishes, "owner-1")
+    async def enqueue(requests: list[DeliveryRequest]) -> list[Enqueued | NotEnqueued]:
+        return await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
 
     batches = [batch() for _ in range(40)]
     results = await asyncio.gather(*map(enqueue, batches))
-    told: dict[tuple[str, str], set[tuple[int, bytes]]] = {}
+    reported: dict[tuple[str, str], set[tuple[int, bytes]]] = {}
     new = 0
-    for wishes, answers in zip(batches, results, strict=True):
-        for wanted, answer in zip(wishes, answers, strict=True):
+    for requests, answers in zip(batches, results, strict=True):
+        for request, answer in zip(requests, answers, strict=True):
             if isinstance(answer, Enqueued):
                 place = (answer.sequence, answer.event_identity)
-                told.setdefault((wanted.destination, wanted.idempotency_key), set()).add(place)
+                reported.setdefault((request.destination, request.idempotency_key), set()).add(place)
                 new += answer.new
             else:
                 assert answer.code in (SealCode.PAYLOAD_INVALID, SealCode.DESTINATION_UNKNOWN)
-    assert all(len(places) == 1 for places in told.values())
+    assert all(len(places) == 1 for places in reported.values())
     kept = {
         (name, row.idempotency_key): {(row.sequence, row.event_identity)}
         for name, made in destinations.items()
         for row in require_whole(made, public_key)
     }
-    assert kept == told
+    assert kept == reported
     assert new == len(kept)
 
 
-async def test_nothing_is_known_without_a_database(
+async def test_retry_after_unavailable_succeeds(
     outbox: Outbox, access: Access, public_key: bytes, destination: Destination
 ):
-    """A commit that is not certain is Unavailable; the same call again finds what was sealed, or seals it."""
-    wanted = wish()
+    request = wish()
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE deliveries IN ACCESS EXCLUSIVE MODE")
         with pytest.raises(Unavailable):
-            await one(outbox, wanted)
-    assert (await sealed(outbox, wanted)).sequence == 1
+            await enqueue_one(outbox, request)
+    assert (await enqueued(outbox, request)).sequence == 1
 
 
-def test_secrets_are_not_shown() -> None:
-    """The data of a wish is in no repr."""
+def test_repr_hides_the_data() -> None:
     assert "proposalId" not in repr(wish())

@@ -1,4 +1,4 @@
-"""An application leaves intents in its own transactions and can do nothing else; each driver runs the statement."""
+"""An application can insert intents in its own transactions, with any driver, and can do nothing else."""
 
 import asyncio
 import subprocess
@@ -24,7 +24,6 @@ EXPIRES_AT = datetime(2090, 1, 2, 3, 4, 5, 678_000, tzinfo=UTC)
 
 @pytest.fixture(scope="module")
 def its_destination(shared_access: Access) -> Destination:
-    """A destination of project apollo; zeus and another tenant are there too."""
     new_tenant(shared_access, "acme", "zeus")
     new_tenant(shared_access, "beta")
     return new_destination(shared_access)
@@ -32,7 +31,6 @@ def its_destination(shared_access: Access) -> Destination:
 
 @pytest.fixture(scope="module")
 def its_login(shared_access: Access, its_destination: Destination) -> Iterator[Application]:
-    """A login that may leave intents for project apollo."""
     with new_application(shared_access) as application:
         application.allow()
         yield application
@@ -40,7 +38,6 @@ def its_login(shared_access: Access, its_destination: Destination) -> Iterator[A
 
 @pytest.fixture
 def application(its_login: Application) -> Iterator[Application]:
-    """The same, and nothing that an earlier test left."""
     yield its_login
     with as_owner(its_login.access) as owner:
         owner.execute("DELETE FROM intents")
@@ -53,13 +50,11 @@ FROM intents
 
 
 def left(application: Application) -> list[tuple[Any, ...]]:
-    """The intents that wait."""
     with as_owner(application.access) as owner:
         return owner.execute(LEFT).fetchall()
 
 
 def row_of(left: Intent, login: str) -> tuple[Any, ...]:
-    """What an intent must be in the database."""
     return (
         left.tenant,
         left.project,
@@ -90,16 +85,14 @@ FULL = {"attempt_limit": 3, "expires_at": EXPIRES_AT, "data": decision() | {"tex
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
-def test_psycopg_leaves_it(application: Application, members: dict[str, Any]) -> None:
-    """All that was given is in the row, and the login that left it."""
+def test_insert_with_psycopg(application: Application, members: dict[str, Any]) -> None:
     one = wanted(**members)
     application.leave(one)
     assert left(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
-def test_asyncpg_leaves_it(application: Application, members: dict[str, Any]) -> None:
-    """The same through asyncpg."""
+def test_insert_with_asyncpg(application: Application, members: dict[str, Any]) -> None:
     one, parts = wanted(**members), application.parts
 
     async def leave() -> None:
@@ -121,8 +114,7 @@ def test_asyncpg_leaves_it(application: Application, members: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
-def test_sqlalchemy_leaves_it(application: Application, members: dict[str, Any]) -> None:
-    """The same through SQLAlchemy's `text`."""
+def test_insert_with_sqlalchemy(application: Application, members: dict[str, Any]) -> None:
     one = wanted(**members)
     engine = sqlalchemy.create_engine(
         "postgresql+psycopg://", creator=application.connect, poolclass=sqlalchemy.NullPool
@@ -133,8 +125,7 @@ def test_sqlalchemy_leaves_it(application: Application, members: dict[str, Any])
     assert left(application) == [row_of(one, application.login)]
 
 
-def test_a_transaction_that_rolls_back_leaves_nothing(application: Application) -> None:
-    """Neither the application's own doing nor the intent."""
+def test_rollback_leaves_no_intent(application: Application) -> None:
     with application.connect() as connection:
         connection.execute(*wanted().psycopg())
         connection.rollback()
@@ -146,15 +137,13 @@ def test_a_transaction_that_rolls_back_leaves_nothing(application: Application) 
     [{"project": "zeus"}, {"tenant": "beta"}, {"tenant": "nobody"}, {"project": "nowhere"}],
     ids=["project", "tenant", "no tenant", "no project"],
 )
-def test_only_for_what_its_login_is_allowed(application: Application, members: dict[str, Any]) -> None:
-    """Row level security refuses any other tenant and project, whatever they are."""
+def test_other_tenants_and_projects_are_denied(application: Application, members: dict[str, Any]) -> None:
     with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege):
         connection.execute(*wanted(**members).psycopg())
     assert left(application) == []
 
 
-def test_a_login_without_leave_leaves_nothing(application: Application) -> None:
-    """Being a member of the role is not enough, nor is what another login may."""
+def test_login_without_a_grant_is_denied(application: Application) -> None:
     with (
         new_application(application.access) as stranger,
         stranger.connect() as connection,
@@ -182,8 +171,7 @@ DENIED = [
 
 
 @pytest.mark.parametrize("statement", DENIED)
-def test_an_application_can_do_nothing_else(application: Application, statement: str) -> None:
-    """Not even look at what it left, or say that somebody else has left it."""
+def test_application_can_only_insert(application: Application, statement: str) -> None:
     application.leave(wanted())
     with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege):
         connection.execute(statement.encode())
@@ -203,49 +191,44 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("members", UNFIT.values(), ids=UNFIT)
-def test_the_application_hears_of_it(application: Application, members: dict[str, Any]) -> None:
-    """What no delivery can have is refused in the application's own transaction."""
+def test_invalid_columns_fail_in_the_applications_transaction(
+    application: Application, members: dict[str, Any]
+) -> None:
     unfit = replace(wanted(), **members)
     with application.connect() as connection, pytest.raises(errors.CheckViolation):
         connection.execute(*unfit.psycopg())
     assert left(application) == []
 
 
-def test_it_locks_nothing(application: Application, its_destination: Destination) -> None:
-    """A destination that is locked, as sealing locks it, keeps no application waiting."""
+def test_insert_does_not_wait_for_a_locked_destination(application: Application, its_destination: Destination) -> None:
     with as_owner(application.access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE stream = %s FOR UPDATE", [its_destination.stream])
         application.leave(wanted())
     assert len(left(application)) == 1
 
 
-def test_a_time_needs_a_zone() -> None:
-    """The database would read it in a zone of its own."""
+def test_expiry_needs_a_time_zone() -> None:
     with pytest.raises(ValueError, match="zone"):
         intent("acme", "apollo", "orders", decision(), "key:00000001", expires_at=datetime(2030, 1, 1))  # noqa: DTZ001
 
 
-def test_a_text_in_any_script_has_room(application: Application) -> None:
-    """Whatever fits into an envelope fits into an intent: no letter takes more bytes than it has."""
+def test_non_ascii_text_is_not_inflated(application: Application) -> None:
     one = wanted(data={"kind": "x", "text": "ж" * 2000, "more": "漢" * 1000})
     application.leave(one)
     assert left(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize("value", [float("nan"), "half \ud800"], ids=["NaN", "half a surrogate pair"])
-def test_what_is_no_json_is_refused_at_once(value: object) -> None:
-    """Before it comes to the database, where it would end the application's transaction."""
+def test_non_json_data_fails_before_the_insert(value: object) -> None:
     with pytest.raises(ValueError, match="JSON"):
         wanted(data={"kind": "x", "revision": value}).psycopg()
 
 
-def test_the_data_is_in_no_repr() -> None:
-    """An intent can be logged."""
+def test_repr_hides_the_data() -> None:
     assert "proposalId" not in repr(wanted())
 
 
-def test_it_needs_nothing_of_the_service() -> None:
-    """The module is imported by an application that has neither the server's half nor any driver."""
+def test_import_needs_no_server_dependency() -> None:
     program = (
         f"import sys; sys.modules |= dict.fromkeys({HIDDEN!r}); import postseal.intents;"
         "print(sorted(name for name in sys.modules if name.startswith('postseal')))"

@@ -1,4 +1,4 @@
-"""The signed set of a tenant's keys: who trusts one of them follows all rotations, and is led astray by nobody."""
+"""Signed key sets: a receiver follows key rotations and rejects forgeries."""
 
 import json
 from pathlib import Path
@@ -58,43 +58,36 @@ class Signing:
 
 @pytest.fixture
 def signing(access: Access, database: Database, destination: object, tmp_path: Path) -> Signing:
-    """Tenant acme."""
     return Signing(access, database, tmp_path / "signing")
 
 
 @pytest.fixture
 def first(signing: Signing) -> bytes:
-    """The seed of its first key."""
     return signing_key(signing.access, signing.folder)
 
 
 def trusting(*seeds: bytes) -> dict[str, bytes]:
-    """The public keys of these, by id."""
     public_keys = [ed25519.public_key(seed) for seed in seeds]
     return {ed25519.thumbprint(public_key): public_key for public_key in public_keys}
 
 
 def keyid_of(seed: bytes) -> str:
-    """Its key's id."""
     [keyid] = trusting(seed)
     return keyid
 
 
 def believed(raw: bytes, *seeds: bytes, version: int = 0) -> keyset.Keyset:
-    """What somebody who trusts these keys and has seen `version` makes of a set."""
     return follow(raw, tenant="acme", trusted=trusting(*seeds), version=version)
 
 
 def forged(seed: bytes, payload: Any, kind: str = keyset.KEYSET_PAYLOAD_TYPE) -> bytes:
-    """A set that a key signed over whatever bytes or document."""
     raw = payload if isinstance(payload, bytes) else canonical.encode(payload)
     message = b"DSSEv1 %d %b %d %b" % (len(kind), kind.encode(), len(raw), raw)
     signed = keyset.wrap(raw, [(keyid_of(seed), ed25519.sign(seed, message))])
     return msgspec.json.encode(msgspec.structs.replace(signed, payload_type=kind))
 
 
-async def test_who_trusts_an_old_key_follows_two_rotations(signing: Signing, first: bytes) -> None:
-    """At once, and step by step; versions grow, and the newest key is active."""
+async def test_old_key_verifies_two_rotations(signing: Signing, first: bytes) -> None:
     before = believed(await signing.served(), first)
     second = await signing.rotate()
     between = believed(await signing.served(), first, version=before.version)
@@ -111,8 +104,7 @@ async def test_who_trusts_an_old_key_follows_two_rotations(signing: Signing, fir
     ]
 
 
-async def test_one_version_is_always_the_same_bytes(signing: Signing, first: bytes) -> None:
-    """Also once a retiring key's time is over; other keys being here may only change who signs it."""
+async def test_one_version_always_has_the_same_payload(signing: Signing, first: bytes) -> None:
     await signing.rotate()
     before = json.loads(await signing.served())
     path_of(signing.folder, "acme", keyid_of(first)).unlink()
@@ -122,8 +114,7 @@ async def test_one_version_is_always_the_same_bytes(signing: Signing, first: byt
     assert keyid_of(first) not in {each["keyid"] for each in after["signatures"]}
 
 
-async def test_a_revoked_key_speaks_for_none(signing: Signing, first: bytes) -> None:
-    """It signs no set although its file is there, and whoever follows trusts it no more."""
+async def test_revoked_key_neither_signs_nor_is_trusted(signing: Signing, first: bytes) -> None:
     second = await signing.rotate()
     await signing.do(signing_keys.revoke, keyid_of(first))
     raw = await signing.served()
@@ -135,8 +126,7 @@ async def test_a_revoked_key_speaks_for_none(signing: Signing, first: bytes) -> 
     assert [key.state for key in followed.keys] == ["revoked", "active"]
 
 
-async def test_a_removed_key_is_in_no_set(signing: Signing, first: bytes) -> None:
-    """Nor does it sign one."""
+async def test_removed_key_is_omitted(signing: Signing, first: bytes) -> None:
     second = await signing.rotate()
     with as_owner(signing.access) as owner:
         owner.execute("UPDATE signing_keys SET accept_until = now() - interval '9 days' WHERE state = 'retiring'")
@@ -146,8 +136,7 @@ async def test_a_removed_key_is_in_no_set(signing: Signing, first: bytes) -> Non
     assert len(json.loads(raw)["signatures"]) == 1
 
 
-async def test_a_set_that_nobody_here_can_sign_is_not_served(signing: Signing, first: bytes) -> None:
-    """Nor one of a tenant without keys: `signing_unavailable`, whether once or again."""
+async def test_set_without_a_usable_key_is_unavailable(signing: Signing, first: bytes) -> None:
     path_of(signing.folder, "acme", keyid_of(first)).unlink()
     for tenant in ("acme", "nobody"):
         with pytest.raises(Refused) as refused:
@@ -155,8 +144,7 @@ async def test_a_set_that_nobody_here_can_sign_is_not_served(signing: Signing, f
         assert refused.value.reason is Reason.SIGNING_UNAVAILABLE
 
 
-async def test_any_dsse_library_verifies_it(signing: Signing, first: bytes) -> None:
-    """With each of its keys, over exactly the bytes of the payload."""
+async def test_standard_dsse_library_verifies_the_set(signing: Signing, first: bytes) -> None:
     second = await signing.rotate()
     envelope = Envelope.from_dict(json.loads(await signing.served()))
     keys = [
@@ -166,8 +154,7 @@ async def test_any_dsse_library_verifies_it(signing: Signing, first: bytes) -> N
     assert len(envelope.verify(keys, 2)) == 2
 
 
-async def test_who_follows_is_led_astray_by_nobody(signing: Signing, first: bytes) -> None:
-    """By no older set, no other tenant's, no other kind of document, and nothing that is not whole or not canonical."""
+async def test_stale_foreign_and_malformed_sets_are_refused(signing: Signing, first: bytes) -> None:
     stranger = ed25519.generate()
     raw = await signing.served()
     whole = believed(raw, first)

@@ -1,4 +1,4 @@
-"""Envelopes that an application has signed itself: taken as they are, if they are exactly the next ones."""
+"""Envelopes that the sender has signed itself."""
 
 from pathlib import Path
 from typing import Any
@@ -22,14 +22,12 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture
 def own_seed(access: Access, destination: Destination) -> bytes:
-    """The private half of the tenant's signing key, which is the application's own."""
     seed = ed25519.generate()
     register(access, seed)
     return seed
 
 
 def payload(sequence: int, /, **changes: Any) -> dict[str, Any]:
-    """A valid one under fresh names; `changes` replaces members, and leaves out those given as `...`."""
     members = {
         "protocol": "controlplane/v1",
         "schemaVersion": 1,
@@ -44,20 +42,17 @@ def payload(sequence: int, /, **changes: Any) -> dict[str, Any]:
 
 
 async def take(outbox: Outbox, body: bytes, **options: Any) -> Enqueued:
-    """Give it to the outbox."""
     scope = {"tenant": TENANT, "project": PROJECT, "account": "owner-1"}
     return await outbox.enqueue_signed(body=body, **(scope | options))
 
 
 async def reason(outbox: Outbox, body: bytes, **options: Any) -> Reason:
-    """Why it is refused."""
     with pytest.raises(Refused) as raised:
         await take(outbox, body, **options)
     return raised.value.reason
 
 
-async def test_the_next_ones_are_taken_as_they_are(outbox: Outbox, destination: Destination, own_seed: bytes):
-    """Byte for byte, in order; one that comes again is what it was, and takes no number."""
+async def test_envelopes_are_stored_unchanged_and_once(outbox: Outbox, destination: Destination, own_seed: bytes):
     first, second = signed(payload(1), own_seed), signed(payload(2), own_seed)
     made = await take(outbox, first, attempt_limit=2)
     assert (made.sequence, made.new, made.event_identity) == (1, True, dsse.unwrap(first).identity)
@@ -70,8 +65,9 @@ async def test_the_next_ones_are_taken_as_they_are(outbox: Outbox, destination: 
 
 
 @pytest.mark.parametrize("sequence", [1, 3, 2**53 - 1])
-async def test_only_exactly_the_next(outbox: Outbox, destination: Destination, own_seed: bytes, sequence: int):
-    """Neither one that is taken nor one that leaves a hole."""
+async def test_only_the_next_sequence_is_accepted(
+    outbox: Outbox, destination: Destination, own_seed: bytes, sequence: int
+):
     await take(outbox, signed(payload(1), own_seed))
     assert await reason(outbox, signed(payload(sequence), own_seed)) is Reason.SEQUENCE_CONFLICT
     assert destination.highest() == 1
@@ -97,20 +93,18 @@ FAULTS: dict[str, tuple[dict[str, Any], Reason]] = {
 
 
 @pytest.mark.parametrize(("changes", "expected"), FAULTS.values(), ids=FAULTS)
-async def test_faults(
+async def test_invalid_envelope_uses_no_sequence(
     outbox: Outbox,
     destination: Destination,
     own_seed: bytes,
     changes: dict[str, Any],
     expected: Reason,
 ):
-    """Each has its reason and uses no number."""
     assert await reason(outbox, signed(payload(1, **changes), own_seed)) is expected
     assert (await take(outbox, signed(payload(1), own_seed))).sequence == 1
 
 
-async def test_keys(outbox: Outbox, access: Access, own_seed: bytes):
-    """Only a signing key of the tenant that may sign now, and only with its own signature."""
+async def test_signature_needs_a_usable_key_of_the_tenant(outbox: Outbox, access: Access, own_seed: bytes):
     stranger = ed25519.generate()
     assert await reason(outbox, signed(payload(1), stranger)) is Reason.KEY_UNKNOWN
     register(access, stranger, state="revoked")
@@ -121,8 +115,7 @@ async def test_keys(outbox: Outbox, access: Access, own_seed: bytes):
     assert await reason(outbox, b"{}") is Reason.ENVELOPE_MALFORMED
 
 
-async def test_names_are_used_once(outbox: Outbox, own_seed: bytes):
-    """An event id or an idempotency key that another envelope has is a conflict."""
+async def test_event_id_and_key_are_unique(outbox: Outbox, own_seed: bytes):
     first = payload(1)
     await take(outbox, signed(first, own_seed))
     same_event = payload(2, eventId=first["eventId"])
@@ -131,8 +124,9 @@ async def test_names_are_used_once(outbox: Outbox, own_seed: bytes):
     assert await reason(outbox, signed(same_key, own_seed)) is Reason.IDEMPOTENCY_CONFLICT
 
 
-async def test_room_and_expiry(outbox: Outbox, access: Access, own_seed: bytes, destination: Destination):
-    """What has expired and what finds no room is refused, and uses no number."""
+async def test_expired_envelope_and_full_destination_are_refused(
+    outbox: Outbox, access: Access, own_seed: bytes, destination: Destination
+):
     assert await reason(outbox, signed(payload(1), own_seed), expires_at_ms=1) is Reason.REQUEST_INVALID
     with as_owner(access) as owner:
         owner.execute("UPDATE destinations SET max_pending = 1")
@@ -144,16 +138,14 @@ async def test_room_and_expiry(outbox: Outbox, access: Access, own_seed: bytes, 
 @pytest.mark.parametrize(
     "options", [{"attempt_limit": 0}, {"attempt_limit": 101}, {"expires_at_ms": 4_102_444_800_001}]
 )
-async def test_options_lie_in_their_bounds(
+async def test_options_out_of_range_are_refused(
     outbox: Outbox, own_seed: bytes, options: dict[str, int], destination: Destination
 ):
-    """As for what the service seals; refused, it uses no number."""
     assert await reason(outbox, signed(payload(1), own_seed), **options) is Reason.REQUEST_INVALID
     assert destination.highest() == 0
 
 
-async def test_what_is_new_is_told(database: Database, folder: Path, own_seed: bytes):
-    """Once, so that whoever delivers need not look for it."""
+async def test_on_commit_is_called_only_for_a_new_delivery(database: Database, folder: Path, own_seed: bytes):
     on_commit: list[tuple[str, list[int]]] = []
     outbox = Outbox(
         database,
@@ -168,8 +160,9 @@ async def test_what_is_new_is_told(database: Database, folder: Path, own_seed: b
     assert on_commit == [(TENANT, [1])]
 
 
-async def test_beside_what_is_sealed_here(outbox: Outbox, access: Access, destination: Destination, public_key: bytes):
-    """What the service seals takes the next number, which the application's own then cannot have."""
+async def test_sender_and_service_share_the_sequence(
+    outbox: Outbox, access: Access, destination: Destination, public_key: bytes
+):
     [made] = await outbox.enqueue(TENANT, PROJECT, [wish()], "owner-1")
     assert isinstance(made, Enqueued)
     retiring = ed25519.generate()

@@ -1,4 +1,4 @@
-"""A device pulls from a destination of its own name in each of its projects, made when it enrols."""
+"""Enrolment creates a pull destination for the device in each of its projects."""
 
 from collections.abc import AsyncIterator
 
@@ -24,14 +24,12 @@ ADA = Actor("os:ada")
 
 @pytest.fixture
 async def admin(access: Access) -> AsyncIterator[Database]:
-    """The administrators' part; apollo and zeus are there."""
     new_tenant(access, "acme", "apollo", "zeus")
     async with Database(access.of(Part.ADMIN), prepare=True) as database:
         yield database
 
 
 async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool = False) -> None:
-    """Invite the device, and let it enrol itself."""
     invitation = await invite_device(
         local_operator(admin), NewInvitation("device-01", list(projects), adds_key=adds_key)
     )
@@ -49,7 +47,6 @@ async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool 
 
 
 def pulled(access: Access) -> list[tuple[str, str, str, int, int]]:
-    """Destinations, their room and how much of their mail has left."""
     with as_owner(access) as owner:
         return owner.execute(
             "SELECT project, destination, mode, max_pending, settled FROM destinations"
@@ -57,8 +54,7 @@ def pulled(access: Access) -> list[tuple[str, str, str, int, int]]:
         ).fetchall()
 
 
-async def test_enrolment_makes_them(admin: Database, access: Access):
-    """One for each project, once; a further project brings a further one."""
+async def test_enrolment_creates_one_destination_per_project(admin: Database, access: Access):
     seed = ed25519.generate()
     await enrol_in(admin, seed, "apollo")
     assert pulled(access) == [("apollo", "device-01", "pull", 17, 0)]
@@ -66,8 +62,7 @@ async def test_enrolment_makes_them(admin: Database, access: Access):
     assert pulled(access) == [("apollo", "device-01", "pull", 17, 0), ("zeus", "device-01", "pull", 17, 0)]
 
 
-async def test_a_name_that_is_taken_stays_as_it_is(admin: Database, access: Access):
-    """A destination that has the device's name already is not touched, and the device enrols all the same."""
+async def test_existing_destination_is_unchanged(admin: Database, access: Access):
     new_destination(access, "device-01")
     await enrol_in(admin, ed25519.generate(), "apollo")
     assert pulled(access) == [("apollo", "device-01", "push", 1000, 0)]

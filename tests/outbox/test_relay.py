@@ -1,4 +1,4 @@
-"""The sealer makes deliveries of committed intents; what cannot be sealed waits, and keeps nothing else waiting."""
+"""The relay enqueues committed intents. A failing intent or tenant blocks no other."""
 
 import asyncio
 import json
@@ -35,26 +35,22 @@ DEADLINE_S = 20.0
 
 @pytest.fixture
 def application(access: Access, destination: Destination) -> Iterator[Application]:
-    """A login that may leave intents for project apollo."""
     with new_application(access) as application:
         application.allow()
         yield application
 
 
 @pytest.fixture
-def sealer(outbox: Outbox, database: Database) -> Relay:
-    """A sealer that looks often."""
+def relay(outbox: Outbox, database: Database) -> Relay:
     return Relay(outbox, database, poll_s=0.02)
 
 
 def waiting(access: Access) -> dict[UUID, tuple[str | None, int]]:
-    """Code and tries of the intents that wait."""
     with as_owner(access) as owner:
         return {row[0]: (row[1], row[2]) for row in owner.execute("SELECT delivery, code, tries FROM intents")}
 
 
-def raw(access: Access, data: str = "{}", **columns: Any) -> UUID:
-    """An intent as nobody's helper would write it, under the rights of the owner."""
+def insert_raw(access: Access, data: str = "{}", **columns: Any) -> UUID:
     members = {
         "tenant": "acme",
         "delivery": uuid4(),
@@ -74,31 +70,28 @@ def raw(access: Access, data: str = "{}", **columns: Any) -> UUID:
 
 
 def given_up(access: Access) -> set[UUID]:
-    """The intents that are never tried again."""
     with as_owner(access) as owner:
         return {row[0] for row in owner.execute("SELECT delivery FROM intents WHERE due_at = 'infinity'")}
 
 
 def due_now(access: Access) -> None:
-    """Let every intent be due."""
     with as_owner(access) as owner:
         owner.execute("UPDATE intents SET due_at = clock_timestamp()")
 
 
-async def test_committed_intents_become_deliveries(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
+async def test_committed_intents_become_deliveries_once(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    """Under the intent's own id, with what it says, in the login's name; nothing before the commit, nothing twice."""
     first, second = wanted(attempt_limit=2), wanted()
     with application.connect() as connection:
         connection.execute(*first.psycopg())
-        assert await sealer.once() == 0
+        assert await relay.once() == 0
     application.leave(second)
     with application.connect() as connection:
         connection.execute(*wanted().psycopg())
         connection.rollback()
-    assert await sealer.once() == 2
-    assert await sealer.once() == 0
+    assert await relay.once() == 2
+    assert await relay.once() == 0
     rows = require_whole(destination, public_key)
     assert [(row.delivery, row.idempotency_key, row.attempt_limit) for row in rows] == [
         (first.delivery, first.idempotency_key, 2),
@@ -106,19 +99,18 @@ async def test_committed_intents_become_deliveries(
     ]
     assert [row.event["data"] for row in rows] == [first.data, second.data]
     assert waiting(access) == {}
-    told = [(f"login:{application.login}", "enqueue", "accepted", row.event_identity) for row in rows]
-    assert audited(access) == told
+    expected = [(f"login:{application.login}", "enqueue", "accepted", row.event_identity) for row in rows]
+    assert audited(access) == expected
 
 
-async def test_a_key_that_comes_again(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
+async def test_repeated_key_is_dropped_or_given_up(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    """The same content leaves no second delivery and no intent; other content is given up with its code."""
     first = wanted()
     again = wanted(data=first.data, idempotency_key=first.idempotency_key)
     other = wanted(idempotency_key=first.idempotency_key)
     application.leave(first, again, other)
-    assert await sealer.once() == 3
+    assert await relay.once() == 3
     assert len(require_whole(destination, public_key)) == 1
     assert waiting(access) == {other.delivery: (SealCode.IDEMPOTENCY_CONFLICT, 1)}
     assert given_up(access) == {other.delivery}
@@ -142,10 +134,9 @@ POISON: dict[str, tuple[dict[str, Any], SealCode]] = {
 }
 
 
-async def test_poison_stops_nothing(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, seed: int
+async def test_invalid_intents_do_not_block_valid_intents(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, seed: int
 ):
-    """Whatever stands in an intent, it waits with its code, and every good one around it is sealed in the same turn."""
     order = list(POISON)
     random.Random(seed).shuffle(order)
     codes: dict[UUID, tuple[str, int]] = {}
@@ -153,98 +144,93 @@ async def test_poison_stops_nothing(
     for name, one in zip(order, good, strict=True):
         members, code = POISON[name]
         members = {"data": json.dumps(decision())} | members
-        codes[raw(access, **members)] = (code, 1)
+        codes[insert_raw(access, **members)] = (code, 1)
         application.leave(one)
-    assert await sealer.once() == 2 * len(order)
+    assert await relay.once() == 2 * len(order)
     assert waiting(access) == codes
     assert given_up(access) == {delivery for delivery, (code, _) in codes.items() if code == SealCode.EXPIRED}
     assert {row.delivery for row in require_whole(destination, public_key)} == {one.delivery for one in good}
 
 
-async def test_a_refused_intent_tells_which_member_is_wrong(sealer: Relay, access: Access, destination: Destination):
-    """As the same data is refused over HTTP; what cannot be read at all says so too."""
-    wrong = [raw(access, data=json.dumps(decision(decision="perhaps"))), raw(access, data="[]")]
-    assert await sealer.once() == 2
+async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, destination: Destination):
+    wrong = [insert_raw(access, data=json.dumps(decision(decision="perhaps"))), insert_raw(access, data="[]")]
+    assert await relay.once() == 2
     with as_owner(access) as owner:
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
     assert details[wrong[0]] == "$.data.decision is not one of the allowed values"
     assert details[wrong[1]] == "data is not a valid JSON object"
 
 
-async def test_what_is_not_valid_is_given_up_in_time(sealer: Relay, access: Access, destination: Destination):
-    """Another sealer may know its kind, so it is tried for days."""
-    one, last = raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[SealCode.PAYLOAD_INVALID]
+async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: Access, destination: Destination):
+    one, last = insert_raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[SealCode.PAYLOAD_INVALID]
     for tries in (1, last - 1, last):
         with as_owner(access) as owner:
             owner.execute("UPDATE intents SET tries = %s, due_at = clock_timestamp()", [tries - 1])
-        assert await sealer.once() == 1
+        assert await relay.once() == 1
         assert waiting(access) == {one: (SealCode.PAYLOAD_INVALID, tries)}
         assert given_up(access) == ({one} if tries == last else set())
-    assert await sealer.once() == 0
+    assert await relay.once() == 0
 
 
-async def test_what_the_database_refuses_is_sought_out(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
+async def test_intent_that_the_database_rejects_is_isolated(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    """One that fails in the database itself waits alone; those that were taken with it are sealed one by one."""
     before, bad, after = wanted(), wanted(idempotency_key="poison:0001"), wanted()
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE deliveries ADD CHECK (idempotency_key <> 'poison:0001')")
     application.leave(before, bad, after)
-    assert await sealer.once() == 3
+    assert await relay.once() == 3
     assert waiting(access) == {bad.delivery: (SealCode.PAYLOAD_INVALID, 1)}
     assert {row.delivery for row in require_whole(destination, public_key)} == {before.delivery, after.delivery}
 
 
-async def test_what_waits_is_sealed_once_it_can_be(
-    sealer: Relay, application: Application, access: Access, destination: Destination, folder: Path
+async def test_refused_intent_is_retried_when_due(
+    relay: Relay, application: Application, access: Access, destination: Destination, folder: Path
 ):
-    """Without a key, a destination or room an intent waits, is not looked at before its time, and is sealed then."""
     small = new_destination(access, "small", max_pending=1)
     first, second, third = wanted(), wanted("later"), wanted("small")
     application.leave(first, second, third)
-    assert await sealer.once() == 3
+    assert await relay.once() == 3
     assert waiting(access) == {
         first.delivery: (SealCode.SIGNING_KEY_MISSING, 1),
         second.delivery: (SealCode.DESTINATION_UNKNOWN, 1),
         third.delivery: (SealCode.SIGNING_KEY_MISSING, 1),
     }
-    assert await sealer.once() == 0
+    assert await relay.once() == 0
     public_key = ed25519.public_key(signing_key(access, folder))
     later = new_destination(access, "later")
     due_now(access)
     fourth = wanted("small")
     application.leave(fourth)
-    assert await sealer.once() == 4
+    assert await relay.once() == 4
     assert waiting(access) == {fourth.delivery: (SealCode.DESTINATION_FULL, 1)}
     assert [len(require_whole(each, public_key)) for each in (destination, small, later)] == [1, 1, 1]
 
 
-async def test_tenants_take_turns(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, folder: Path
+async def test_round_takes_at_most_100_intents_per_tenant(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, folder: Path
 ):
-    """A turn seals at most 100 of a tenant, so that nobody's backlog keeps another tenant's intent waiting."""
     new_tenant(access, "zeta")
     other = new_destination(access, tenant="zeta")
     others_key = ed25519.public_key(signing_key(access, folder, "zeta"))
     application.allow(tenant="zeta")
     application.leave(*(wanted() for _ in range(150)), wanted(tenant="zeta"))
-    assert await sealer.once() == 101
+    assert await relay.once() == 101
     assert len(require_whole(destination, public_key)) == 100
     assert len(require_whole(other, others_key)) == 1
-    assert await sealer.once() == 50
+    assert await relay.once() == 50
     assert len(require_whole(destination, public_key)) == 150
 
 
-class Acmes:
-    """Signing keys that are good for every tenant but acme, whose call is another."""
+class HookedKeys:
+    """A key store that calls a hook before it signs for acme."""
 
     def __init__(self, folder: Path, sign: Callable[[], Awaitable[None]]) -> None:
         self._good = PemFolder(folder)
         self._sign = sign
 
     async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
-        """Sign, after the other call where it is for acme."""
+        """Call the hook, then sign."""
         if tenant == "acme":
             await self._sign()
         return await self._good.sign(tenant, keyid, message)
@@ -252,19 +238,17 @@ class Acmes:
 
 @pytest.fixture
 def others(access: Access, application: Application, folder: Path) -> tuple[Destination, bytes]:
-    """A destination of tenant zeta, which comes behind acme, and the public half of its key."""
     new_tenant(access, "zeta")
     other = new_destination(access, tenant="zeta")
     application.allow(tenant="zeta")
     return other, ed25519.public_key(signing_key(access, folder, "zeta"))
 
 
-def sealer_with(database: Database, keys: SigningKeys) -> Relay:
-    """A sealer with signing keys of its own."""
+def relay_with(database: Database, keys: SigningKeys) -> Relay:
     return Relay(Outbox(database, keys, kinds=NO_KINDS, attempt_limit=8), database, poll_s=0.02)
 
 
-async def test_keys_that_break_keep_nothing_waiting(
+async def test_broken_key_store_affects_one_tenant(
     database: Database,
     application: Application,
     access: Access,
@@ -273,28 +257,26 @@ async def test_keys_that_break_keep_nothing_waiting(
     others: tuple[Destination, bytes],
     folder: Path,
 ):
-    """Whatever they raise for one tenant: its intents wait with a code, and the next tenant's are sealed."""
 
     async def break_down() -> None:
         raise RuntimeError("broken")
 
     mine = wanted()
     application.leave(mine, wanted(tenant="zeta"))
-    assert await sealer_with(database, Acmes(folder, break_down)).once() == 2
+    assert await relay_with(database, HookedKeys(folder, break_down)).once() == 2
     assert len(require_whole(*others)) == 1
     assert destination.highest() == 0
     assert waiting(access) == {mine.delivery: (SealCode.SIGNING_FAILED, 1)}
 
 
-async def test_one_tenants_fault_is_its_own(
-    sealer: Relay,
+async def test_database_error_affects_one_tenant(
+    relay: Relay,
     application: Application,
     access: Access,
     destination: Destination,
     public_key: bytes,
     others: tuple[Destination, bytes],
 ):
-    """A fault of the database that only one tenant meets keeps the next tenant's intents from nothing."""
     mine = wanted()
     application.leave(mine, wanted(tenant="zeta"))
     with as_owner(access) as owner:
@@ -303,30 +285,29 @@ async def test_one_tenants_fault_is_its_own(
             "CREATE TRIGGER broken BEFORE INSERT ON deliveries FOR EACH ROW WHEN (NEW.tenant = 'acme')"
             " EXECUTE FUNCTION break_down()"
         )
-    assert await sealer.once() == 1
+    assert await relay.once() == 1
     assert len(require_whole(*others)) == 1
     assert waiting(access) == {mine.delivery: (None, 0)}
 
 
-async def test_a_tenant_whose_intents_take_long_to_find_waits_alone(
-    sealer: Relay,
+async def test_slow_search_delays_one_tenant(
+    relay: Relay,
     application: Application,
     access: Access,
     destination: Destination,
     public_key: bytes,
     others: tuple[Destination, bytes],
 ):
-    """Other tenants' intents are sealed at once, as when one application has a million that it never commits."""
     application.leave(wanted(), wanted(tenant="zeta"))
     policy = "ALTER POLICY intents_to_seal ON intents USING ({})"
     with as_owner(access) as owner:
         owner.execute(policy.format("CASE WHEN tenant = 'acme' THEN pg_sleep(0.3)::text = '' ELSE true END").encode())
     try:
-        assert await sealer.once() == 1
+        assert await relay.once() == 1
         assert others[0].highest() == 1
         stop = asyncio.Event()
-        running = asyncio.create_task(sealer.run(stop))
-        await until_sealed(destination, 1)
+        running = asyncio.create_task(relay.run(stop))
+        await until_enqueued(destination, 1)
         stop.set()
         await asyncio.wait_for(running, DEADLINE_S)
     finally:
@@ -335,7 +316,7 @@ async def test_a_tenant_whose_intents_take_long_to_find_waits_alone(
     assert len(require_whole(destination, public_key)) == 1
 
 
-async def test_slow_keys_hold_up_no_other_tenant(
+async def test_slow_key_delays_one_tenant(
     database: Database,
     application: Application,
     access: Access,
@@ -344,7 +325,6 @@ async def test_slow_keys_hold_up_no_other_tenant(
     others: tuple[Destination, bytes],
     folder: Path,
 ):
-    """While one tenant's signature is waited for, the others have their turns; and it counts when it comes."""
     came = asyncio.Event()
 
     async def wait() -> None:
@@ -352,7 +332,7 @@ async def test_slow_keys_hold_up_no_other_tenant(
 
     await database.transact(notice_return, tenant=None)  # as each process of a service does when it starts
     application.leave(wanted(), wanted(tenant="zeta"))
-    turn = asyncio.create_task(sealer_with(database, Acmes(folder, wait)).once())
+    turn = asyncio.create_task(relay_with(database, HookedKeys(folder, wait)).once())
     try:
         await until_async(lambda: others[0].highest() == 1)
         came.set()
@@ -362,53 +342,50 @@ async def test_slow_keys_hold_up_no_other_tenant(
     assert len(require_whole(destination, public_key)) == 1
 
 
-async def test_slow_keys_wedge_nothing(
-    sealer: Relay,
+async def test_intents_beyond_the_signing_budget_stay_due(
+    relay: Relay,
     application: Application,
     access: Access,
     destination: Destination,
     public_key: bytes,
     monkeypatch: pytest.MonkeyPatch,
 ):
-    """What is signed when a turn's time is over is committed; the rest is due as it was, and gets its own turn."""
     monkeypatch.setattr("postseal.delivery.relay.SIGNING_BUDGET_S", 0.0)
     intents = [wanted() for _ in range(3)]
     application.leave(*intents)
-    for sealed in (1, 2, 3):
-        assert await sealer.once() == 1
+    for count in (1, 2, 3):
+        assert await relay.once() == 1
         rows = require_whole(destination, public_key)
-        assert [row.delivery for row in rows] == [one.delivery for one in intents[:sealed]]
-        assert waiting(access) == {one.delivery: (None, 0) for one in intents[sealed:]}
+        assert [row.delivery for row in rows] == [one.delivery for one in intents[:count]]
+        assert waiting(access) == {one.delivery: (None, 0) for one in intents[count:]}
 
 
-async def test_it_runs_until_it_is_stopped(
-    sealer: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
+async def test_relay_survives_database_errors_until_stopped(
+    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    """It seals what commits meanwhile, outlives faults of the database, and ends at once when it is told."""
     stop = asyncio.Event()
-    running = asyncio.create_task(sealer.run(stop))
+    running = asyncio.create_task(relay.run(stop))
     try:
         application.leave(wanted())
-        await until_sealed(destination, 1)
+        await until_enqueued(destination, 1)
         await asyncio.to_thread(rename, access, "intents", "hidden")
         await asyncio.sleep(0.1)
         await asyncio.to_thread(rename, access, "hidden", "intents")
         application.leave(wanted())
-        await until_sealed(destination, 2)
+        await until_enqueued(destination, 2)
     finally:
         stop.set()
         await asyncio.wait_for(running, DEADLINE_S)
     require_whole(destination, public_key)
 
 
-async def test_many_sealers_and_applications(
+async def test_concurrent_relays_enqueue_each_intent_once(
     outbox: Outbox, database: Database, access: Access, destination: Destination, application: Application,
     public_key: bytes, seed: int,
 ):  # fmt: skip
-    """Several sealers beside enqueues and applications that commit or not: each committed intent once, no hole."""
     chance = random.Random(seed)
     stop = asyncio.Event()
-    sealers = [asyncio.create_task(Relay(outbox, database, poll_s=0.01).run(stop)) for _ in range(3)]
+    relays = [asyncio.create_task(Relay(outbox, database, poll_s=0.01).run(stop)) for _ in range(3)]
     committed: set[UUID] = set()
 
     def work() -> None:
@@ -424,20 +401,18 @@ async def test_many_sealers_and_applications(
 
     try:
         await asyncio.gather(*(asyncio.to_thread(work) for _ in range(2)))
-        await until_sealed(destination, len(committed))
+        await until_enqueued(destination, len(committed))
     finally:
         stop.set()
-        await asyncio.gather(*sealers)
+        await asyncio.gather(*relays)
     assert {row.delivery for row in require_whole(destination, public_key)} == committed
     assert waiting(access) == {}
 
 
 def rename(access: Access, old: str, new: str) -> None:
-    """Give a table another name: whoever looks for it meets a fault."""
     with as_owner(access) as owner:
         owner.execute(sql.SQL("ALTER TABLE {} RENAME TO {}").format(sql.Identifier(old), sql.Identifier(new)))
 
 
-async def until_sealed(destination: Destination, count: int) -> None:
-    """Return once so many are sealed."""
+async def until_enqueued(destination: Destination, count: int) -> None:
     await until_async(lambda: destination.highest() >= count)
