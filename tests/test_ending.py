@@ -1,4 +1,4 @@
-"""Signals interrupt nothing where there is something to release: each test is a program of its own, which gets them."""
+"""Signal handling. Each test runs in its own process."""
 
 import signal
 import subprocess
@@ -6,90 +6,85 @@ import sys
 
 import pytest
 
-BEGIN = """
+PRELUDE = """
 import asyncio, os, signal
 from postseal.ending import *
-def signalled(number=signal.SIGTERM):
+def send_signal(number=signal.SIGTERM):
     os.kill(os.getpid(), number)
 """
 
 
-def ran(program: str) -> tuple[int, list[str]]:
-    """The exit code of a program, and what it printed."""
+def run_program(program: str) -> tuple[int, list[str]]:
+    """Return the exit code and output lines of a program."""
     done = subprocess.run(
-        [sys.executable, "-c", BEGIN + program], capture_output=True, text=True, check=False, timeout=60
+        [sys.executable, "-c", PRELUDE + program], capture_output=True, text=True, check=False, timeout=60
     )
     assert done.stderr == ""
     return done.returncode, done.stdout.splitlines()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_held_signal_breaks_no_step_and_ends_the_process_behind_the_last(number: signal.Signals) -> None:
-    """Whatever runs goes on to its end; then the exit code tells the signal."""
+def test_signal_is_deferred_to_the_end_of_the_block(number: signal.Signals) -> None:
     program = f"""
 with signals_held():
     try:
-        signalled({number})
+        send_signal({number})
         print("step")
     finally:
         print("released")
 print("never")
 """
-    assert ran(program) == (128 + number, ["step", "released"])
+    assert run_program(program) == (128 + number, ["step", "released"])
 
 
-def test_a_held_signal_ends_the_process_where_it_may_end() -> None:
-    """At `end_if_asked`, and what is open is released on the way."""
+def test_deferred_signal_exits_at_a_safe_point() -> None:
     program = """
 with signals_held():
     end_if_asked()
     try:
-        signalled()
+        send_signal()
         end_if_asked()
         print("never")
     finally:
         print("released")
 """
-    assert ran(program) == (143, ["released"])
+    assert run_program(program) == (143, ["released"])
 
 
-def test_a_second_signal_ends_the_process_at_once() -> None:
-    """Whatever hangs in the release cannot keep a process alive."""
+def test_second_signal_exits_immediately() -> None:
     program = """
 with signals_held():
     try:
-        signalled()
+        send_signal()
         print("step", flush=True)
     finally:
-        signalled()
+        send_signal()
         print("never")
 """
-    assert ran(program) == (143, ["step"])
+    assert run_program(program) == (143, ["step"])
 
 
 @pytest.mark.parametrize("when", ["before", "within"])
-def test_a_signal_cancels_what_runs_until_asked(when: str) -> None:
-    """Also one that came before the loop ran; what the flow holds is released."""
+def test_signal_cancels_the_coroutine(when: str) -> None:
     program = f"""
 async def flow():
     try:
         if {when == "within"}:
-            signalled()
+            send_signal()
         await asyncio.Event().wait()
     finally:
         await asyncio.sleep(0)
         print("released")
 with signals_held():
     if {when == "before"}:
-        signalled()
+        send_signal()
     run_until_asked(flow())
 print("never")
 """
-    assert ran(program) == (143, ["released"])
+    assert run_program(program) == (143, ["released"])
 
 
-def test_a_flow_that_comes_to_its_end_keeps_its_result() -> None:
-    """Without a signal nothing is different, and signals mean again what they meant."""
+def test_result_is_returned_and_handlers_are_restored() -> None:
     program = """
 async def flow():
     return 7
@@ -97,42 +92,40 @@ with signals_held():
     print(run_until_asked(flow()))
 print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
 """
-    assert ran(program) == (0, ["7", "True"])
+    assert run_program(program) == (0, ["7", "True"])
 
 
 @pytest.mark.parametrize("when", ["before", "within"])
-def test_a_signal_asks_a_service_for_its_end_and_is_answered_by_it(when: str) -> None:
-    """A service that ends in its own time ends well."""
+def test_graceful_shutdown_exits_with_zero(when: str) -> None:
     program = f"""
 async def serve():
-    with ending_asked_by_signals(60) as ending:
+    with shutdown_on_signal(60) as shutdown:
         if {when == "within"}:
-            signalled()
-        await ending.asked.wait()
+            send_signal()
+        await shutdown.requested.wait()
         print("answered what was in flight")
 with signals_held():
     if {when == "before"}:
-        signalled()
+        send_signal()
     asyncio.run(serve())
     end_if_asked()
 print("ended")
 """
-    assert ran(program) == (0, ["answered what was in flight", "ended"])
+    assert run_program(program) == (0, ["answered what was in flight", "ended"])
 
 
-def test_an_end_that_hangs_is_cut() -> None:
-    """Within the seconds that it was given, with the code of one that did not come to its end."""
+def test_hanging_shutdown_times_out() -> None:
     program = """
 async def serve():
-    with ending_asked_by_signals(0.1) as ending:
-        signalled()
-        await ending.asked.wait()
+    with shutdown_on_signal(0.1) as shutdown:
+        send_signal()
+        await shutdown.requested.wait()
         await asyncio.Event().wait()
 with signals_held():
     asyncio.run(serve())
 """
     done = subprocess.run(
-        [sys.executable, "-c", BEGIN + program], capture_output=True, text=True, check=False, timeout=60
+        [sys.executable, "-c", PRELUDE + program], capture_output=True, text=True, check=False, timeout=60
     )
     assert done.returncode == 143
-    assert "was cut" in done.stdout + done.stderr
+    assert "shutdown timed out" in done.stdout + done.stderr

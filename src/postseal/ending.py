@@ -1,8 +1,7 @@
-"""How a process comes to its end: asked for by a signal, which interrupts nothing, and bounded in time.
+"""Graceful shutdown on SIGTERM and SIGINT.
 
-An exception raised by a signal's handler can come up anywhere: in a clean-up, which then fails, or in a call-back,
-which swallows it. So from where there is something to release, SIGTERM and SIGINT are held: they are noted, and
-answered where the code says so.
+An exception raised by a signal handler can interrupt cleanup or be swallowed by a callback. Signals are therefore
+recorded, and acted on only at safe points.
 """
 
 import asyncio
@@ -19,23 +18,21 @@ import structlog
 
 T = TypeVar("T")
 
-ENDED_AT_ONCE = 128 + signal.SIGTERM
-"""The exit code of a process that did not come to its end by itself."""
+FORCED_EXIT_CODE = 128 + signal.SIGTERM
+"""Exit code of a shutdown that timed out or was forced by a second signal."""
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @dataclass(slots=True)
 class _Signals:
-    """What came to this process while signals were held."""
-
-    came: bool = False
-    unanswered: int | None = None
+    received: bool = False
+    pending: int | None = None
 
     def note(self, number: int, _frame: FrameType | None) -> None:
-        if self.came:
+        if self.received:
             os._exit(128 + number)
-        self.came, self.unanswered = True, number
+        self.received, self.pending = True, number
 
 
 _signals = _Signals()
@@ -43,104 +40,100 @@ _signals = _Signals()
 
 @contextmanager
 def signals_held() -> Generator[None]:
-    """SIGTERM and SIGINT interrupt nothing within it; in a process's main thread.
+    """Defer a signal until `end_if_asked` or the end of the block. Main thread only.
 
-    One that nobody answered ends the process with 128 + its number, at `end_if_asked` or behind the block; a second one
-    at once.
+    The exit code is 128 plus the signal number. A second signal exits immediately.
     """
-    before = {number: signal.signal(number, _signals.note) for number in SIGNALS}
+    previous = {number: signal.signal(number, _signals.note) for number in SIGNALS}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)
     end_if_asked()
 
 
 def end_if_asked() -> None:
-    """Raise SystemExit if a signal came that nobody answered: said where all can be undone."""
-    if _signals.unanswered is not None:
-        sys.exit(128 + _signals.unanswered)
+    """Raise SystemExit if a deferred signal is pending."""
+    if _signals.pending is not None:
+        sys.exit(128 + _signals.pending)
 
 
 @contextmanager
-def answering(answer: Callable[[int], None]) -> Generator[None]:
-    """In an event loop: each signal is answered with its number, and so is one that was held before."""
+def handling_signals(on_signal: Callable[[int], None]) -> Generator[None]:
+    """Call `on_signal` in the running event loop for each signal, including one that is already pending."""
     loop = asyncio.get_running_loop()
 
-    def answer_it(number: int) -> None:
-        _signals.came, _signals.unanswered = True, None
-        answer(number)
+    def handle(number: int) -> None:
+        _signals.received, _signals.pending = True, None
+        on_signal(number)
 
-    before = {number: signal.getsignal(number) for number in SIGNALS}
+    previous = {number: signal.getsignal(number) for number in SIGNALS}
     for number in SIGNALS:
-        loop.add_signal_handler(number, answer_it, number)
+        loop.add_signal_handler(number, handle, number)
     try:
-        if _signals.unanswered is not None:
-            answer_it(_signals.unanswered)
+        if _signals.pending is not None:
+            handle(_signals.pending)
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             loop.remove_signal_handler(number)
             signal.signal(number, handler)
 
 
 def run_until_asked(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:
-    """The result of `flow`, run in an event loop of its own by `run`; a signal cancels it: then SystemExit."""
-    asked_by: list[int] = []
+    """Run `flow` in a new event loop and return its result. A signal cancels it and raises SystemExit."""
+    received: list[int] = []
 
-    async def cancelled_if_asked() -> T:
+    async def run_cancellable() -> T:
         task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - it runs
+        assert task is not None  # noqa: S101 - called inside a task
 
         def cancel(number: int) -> None:
-            if asked_by:
+            if received:
                 os._exit(128 + number)
-            asked_by.append(number)
+            received.append(number)
             task.cancel()
 
-        with answering(cancel):
+        with handling_signals(cancel):
             return await flow
 
     try:
-        return run(cancelled_if_asked())
+        return run(run_cancellable())
     except asyncio.CancelledError:
-        if asked_by:
-            sys.exit(128 + asked_by[0])
+        if received:
+            sys.exit(128 + received[0])
         raise
 
 
-class Ending:
-    """The end of what serves or delivers: `asked` is set once it shall end.
+class Shutdown:
+    """A shutdown request. The process is forced to exit `timeout_s` seconds after `requested` is set."""
 
-    `within_s` after that the process is ended in any case, whatever hangs.
-    """
+    def __init__(self, timeout_s: float) -> None:
+        self.requested = asyncio.Event()
+        self._timeout_s = timeout_s
 
-    def __init__(self, within_s: float) -> None:
-        self.asked = asyncio.Event()
-        self._within_s = within_s
-
-    def ask(self) -> None:
-        """Let it end."""
-        if not self.asked.is_set():
-            asyncio.get_running_loop().call_later(self._within_s, _cut)
-        self.asked.set()
+    def request(self) -> None:
+        """Begin the shutdown."""
+        if not self.requested.is_set():
+            asyncio.get_running_loop().call_later(self._timeout_s, _force_exit)
+        self.requested.set()
 
 
 @contextmanager
-def ending_asked_by_signals(within_s: float, *, insist: bool = True) -> Generator[Ending]:
-    """An Ending that is asked for by a signal. A second one ends the process at once where `insist` says so."""
-    ending = Ending(within_s)
+def shutdown_on_signal(timeout_s: float, *, force_on_repeat: bool = True) -> Generator[Shutdown]:
+    """Request a shutdown on the first signal. With `force_on_repeat`, a second signal exits immediately."""
+    shutdown = Shutdown(timeout_s)
 
-    def answer(_number: int) -> None:
-        if insist and ending.asked.is_set():
-            os._exit(ENDED_AT_ONCE)
-        ending.ask()
+    def on_signal(_number: int) -> None:
+        if force_on_repeat and shutdown.requested.is_set():
+            os._exit(FORCED_EXIT_CODE)
+        shutdown.request()
 
-    with answering(answer):
-        yield ending
+    with handling_signals(on_signal):
+        yield shutdown
 
 
-def _cut() -> None:
-    structlog.get_logger().error("the end took too long and was cut")
-    os._exit(ENDED_AT_ONCE)
+def _force_exit() -> None:
+    structlog.get_logger().error("shutdown timed out")
+    os._exit(FORCED_EXIT_CODE)

@@ -1,4 +1,4 @@
-"""`postseal serve`, alone and with several processes: signals, deaths, and what is in flight meanwhile."""
+"""`postseal serve` under signals and crashes, with one process and with several."""
 
 import http.client
 import json
@@ -17,7 +17,7 @@ from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
 from family import cpu_s
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
-from postseal.ending import ENDED_AT_ONCE
+from postseal.ending import FORCED_EXIT_CODE
 from postseal.postgres.access import Access
 from postseal.settings import Settings
 from postseal.web.server import SHUTDOWN_S, shutdown_timeout_s
@@ -80,8 +80,7 @@ def in_flight(access: Access, device: Device, port: int) -> Iterator[InFlight]:
 
 
 @ALONE_AND_FAMILY
-def test_the_first_signal_answers_what_is_in_flight(access: Access, processes: int) -> None:
-    """SIGTERM closes the port at once; an envelope that waits for its stream is committed and answered; exit code 0."""
+def test_first_signal_closes_the_port_and_completes_requests(access: Access, processes: int) -> None:
     device = enrol(access)
     with serving(access, processes) as (service, port, out, err), in_flight(access, device, port) as envelope:
         service.send_signal(signal.SIGTERM)
@@ -94,8 +93,7 @@ def test_the_first_signal_answers_what_is_in_flight(access: Access, processes: i
 
 
 @ALONE_AND_FAMILY
-def test_the_second_signal_ends_it_at_once(access: Access, processes: int) -> None:
-    """What is in flight is cut, nothing of it lives on, and the exit code is 143."""
+def test_second_signal_forces_an_exit(access: Access, processes: int) -> None:
     device = enrol(access)
     with serving(access, processes) as (service, port, _, _), in_flight(access, device, port) as envelope:
         children = children_of(service)
@@ -111,8 +109,7 @@ def test_the_second_signal_ends_it_at_once(access: Access, processes: int) -> No
 
 
 @ALONE_AND_FAMILY
-def test_ctrl_c_stops_it_cleanly(access: Access, processes: int) -> None:
-    """A terminal sends SIGINT to the whole process group: the same as SIGTERM, exit code 0."""
+def test_ctrl_c_stops_gracefully(access: Access, processes: int) -> None:
     device = enrol(access)
     with serving(access, processes) as (service, port, _, err), in_flight(access, device, port) as envelope:
         os.killpg(service.pid, signal.SIGINT)
@@ -122,8 +119,7 @@ def test_ctrl_c_stops_it_cleanly(access: Access, processes: int) -> None:
         assert "Traceback" not in "".join(err.rest())
 
 
-def test_a_signal_to_every_process_at_once_is_one_signal(access: Access) -> None:
-    """Service managers signal a whole control group: no child takes that for a second signal."""
+def test_signal_to_all_processes_counts_once(access: Access) -> None:
     device = enrol(access)
     with serving(access, 2) as (service, port, _, _), in_flight(access, device, port) as envelope:
         for pid in [*children_of(service), service.pid]:
@@ -133,8 +129,7 @@ def test_a_signal_to_every_process_at_once_is_one_signal(access: Access) -> None
         assert service.wait(DEADLINE_S) == 0
 
 
-def test_a_signal_ends_a_family_that_waits_to_restart_a_child(access: Access) -> None:
-    """No child is started any more, and none that lives is forgotten."""
+def test_signal_cancels_a_pending_restart(access: Access) -> None:
     with serving(access, 2) as (service, _, _, err):
         children = children_of(service)
         os.kill(children[0], signal.SIGKILL)
@@ -144,8 +139,7 @@ def test_a_signal_ends_a_family_that_waits_to_restart_a_child(access: Access) ->
         assert not lives(children[1])
 
 
-def test_a_family_that_is_stopped_while_it_starts(access: Access) -> None:
-    """Children that have not come up yet end as well, without a word."""
+def test_signal_during_startup_stops_all_children(access: Access) -> None:
     with started("serve", "--port", "0", "--processes", "2", **on(access)) as (service, out, err):
         until(lambda: len(children_of(service)) == 2)
         children = children_of(service)
@@ -156,8 +150,7 @@ def test_a_family_that_is_stopped_while_it_starts(access: Access) -> None:
         assert len(out.rest()) <= 1
 
 
-def test_a_child_that_cannot_start_is_told_in_one_line(access: Access) -> None:
-    """What is at fault comes from the child, that it ends from the parent; nothing lives on."""
+def test_child_startup_error_is_reported_in_one_line(access: Access) -> None:
     environment = on(access) | {"POSTSEAL_KINDS_DIR": "/nowhere", "POSTSEAL_LOG_LEVEL": "error"}
     with started("serve", "--port", "0", "--processes", "2", **environment) as (service, out, err):
         assert service.wait(DEADLINE_S) == 1
@@ -168,8 +161,7 @@ def test_a_child_that_cannot_start_is_told_in_one_line(access: Access) -> None:
     assert lines[2] == "postseal: A server process failed to start. See the errors above.\n"
 
 
-def test_children_finish_when_their_parent_was_killed(access: Access) -> None:
-    """What is in flight is answered, without spinning meanwhile; then they end, and the port is free."""
+def test_children_stop_gracefully_when_the_supervisor_is_killed(access: Access) -> None:
     device = enrol(access)
     with serving(access, 2) as (service, port, _, err), in_flight(access, device, port) as envelope:
         children = children_of(service)
@@ -187,8 +179,7 @@ def test_children_finish_when_their_parent_was_killed(access: Access) -> None:
         pass
 
 
-def test_a_killed_child_is_replaced_under_load(access: Access) -> None:
-    """Twice: another takes its place, and every envelope is acknowledged and there once."""
+def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> None:
     devices = [enrol(access, f"device-{n}") for n in range(4)]
     with serving(access, 2) as (service, port, _, err):
         with sending(devices, port) as senders:
@@ -203,15 +194,13 @@ def test_a_killed_child_is_replaced_under_load(access: Access) -> None:
     require_each_once(access, senders)
 
 
-def test_only_a_worker_gets_its_grace() -> None:
-    """The end is cut after END_S; with a worker, as long after that as its pushes may take to end."""
+def test_shutdown_timeout_includes_the_worker_grace_period() -> None:
     assert shutdown_timeout_s(Settings(worker=False, stop_grace_s=7)) == SHUTDOWN_S
     assert shutdown_timeout_s(Settings(stop_grace_s=7)) == SHUTDOWN_S + 7
 
 
 @pytest.mark.soak
-def test_a_database_that_answers_nothing_does_not_hold_up_the_end() -> None:
-    """The end is cut if it must be; it does not take longer than it says."""
+def test_unresponsive_database_does_not_block_shutdown() -> None:
     with own_server() as server:
         device = enrol(server.access)
         with serving(server.access, 1) as (service, port, _, err):
@@ -226,5 +215,5 @@ def test_a_database_that_answers_nothing_does_not_hold_up_the_end() -> None:
                 envelope.join()
             print(f"exit code {code} after {took_s:.1f} s")
             assert took_s < SHUTDOWN_S + 2
-            assert code in (0, ENDED_AT_ONCE)
+            assert code in (0, FORCED_EXIT_CODE)
             assert "Traceback" not in "".join(err.rest())

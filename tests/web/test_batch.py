@@ -1,4 +1,4 @@
-"""`POST /v1/envelopes/batch`: lines split on LF alone, one result a line in order, whole refusals audited once."""
+"""`POST /v1/envelopes/batch`: line splitting, results per line, and refusal of a whole batch."""
 
 import json
 import re
@@ -31,8 +31,7 @@ def send(site: Site, device: Device, body: bytes) -> Answer:
     return site.ask(post_batch(device.token.reveal(), body))
 
 
-def test_one_result_a_line_in_order(site: Site) -> None:
-    """Good and bad lines are answered side by side, each with its status and the correlation id of its audit event."""
+def test_one_result_per_line_in_order(site: Site) -> None:
     device = enrol(site.access, "mixed")
     good = [device.envelope(sequence) for sequence in (1, 2, 3)]
     overlong = b'{"payload":"' + b"a" * 8192
@@ -57,8 +56,7 @@ def test_one_result_a_line_in_order(site: Site) -> None:
     assert answer.body.endswith(b"}\n")
 
 
-def test_undecodable_lines_share_an_audit_event(site: Site) -> None:
-    """One for each reason, with their number, under the correlation id that each of these lines is told."""
+def test_undecodable_lines_share_one_audit_event_per_reason(site: Site) -> None:
     device = enrol(site.access, "garbage")
     answer = send(site, device, b"\n".join([b"x", device.envelope(1), *[b"x"] * 50]))
     assert [line["status"] for line in answer.lines] == [400, 201, *[400] * 50]
@@ -73,15 +71,13 @@ def test_undecodable_lines_share_an_audit_event(site: Site) -> None:
 
 
 @pytest.mark.parametrize("end", [b"", b"\n"])
-def test_the_last_line_feed_is_free(site: Site, end: bytes) -> None:
-    """One line feed may end the last line, and makes no further line."""
+def test_final_line_feed_is_optional(site: Site, end: bytes) -> None:
     device = enrol(site.access, f"ended-{len(end)}")
     answer = send(site, device, device.envelope(1) + b"\n" + device.envelope(2) + end)
     assert [line["outcome"] for line in answer.lines] == ["accepted", "accepted"]
 
 
-def test_a_carriage_return_belongs_to_its_line(site: Site) -> None:
-    """Lines are split on LF alone; a CR before it is white space behind a JSON text, and ends no line by itself."""
+def test_carriage_return_does_not_split_lines(site: Site) -> None:
     device = enrol(site.access, "returns")
     first, second, third = (device.envelope(sequence) for sequence in (1, 2, 3))
     answer = send(site, device, first + b"\r\n" + second + b"\r" + third)
@@ -89,8 +85,7 @@ def test_a_carriage_return_belongs_to_its_line(site: Site) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}\n" * 101], ids=["none", "101"])
-def test_a_batch_has_1_to_100_lines(site: Site, body: bytes) -> None:
-    """None, or more than 100, and the whole is refused with one audit event."""
+def test_batch_needs_1_to_100_lines(site: Site, body: bytes) -> None:
     device = enrol(site.access, f"lines-{len(body)}")
     answer = send(site, device, body)
     assert (answer.status, answer.reason) == (400, "envelope_malformed")
@@ -100,16 +95,14 @@ def test_a_batch_has_1_to_100_lines(site: Site, body: bytes) -> None:
     assert count == (1,)
 
 
-def test_100_lines_are_taken(site: Site) -> None:
-    """The greatest batch."""
+def test_100_lines_are_accepted(site: Site) -> None:
     device = enrol(site.access, "hundred")
     answer = send(site, device, b"\n".join(device.envelope(sequence) for sequence in range(1, 101)))
     assert [line["outcome"] for line in answer.lines] == ["accepted"] * 100
     assert answer.lines[-1]["contiguousThrough"] == 100
 
 
-def test_more_than_a_mebibyte_is_refused_whole(site: Site) -> None:
-    """1 MiB is the limit of the body, declared or not."""
+def test_batch_over_one_mebibyte_is_refused(site: Site) -> None:
     device = enrol(site.access, "heavy")
     answer = send(site, device, b"x" * (1024 * 1024 + 1))
     assert (answer.status, answer.reason) == (413, "body_too_large")
@@ -117,7 +110,6 @@ def test_more_than_a_mebibyte_is_refused_whole(site: Site) -> None:
 
 
 def test_permits_are_all_or_nothing(site: Site) -> None:
-    """A batch that costs more than is left takes nothing, and is told when to come again."""
     device = enrol(site.access, "limited")
     assert send(site, device, b"\n".join([b"{}"] * 100)).status == 200
     assert send(site, device, b"\n".join([b"{}"] * 60)).status == 200
@@ -131,8 +123,7 @@ def test_permits_are_all_or_nothing(site: Site) -> None:
     assert send(site, device, b"{}").status == 429
 
 
-def test_the_first_refusal_by_the_limit_is_audited(site: Site) -> None:
-    """It is written off the request's path, soon after."""
+def test_first_rate_limit_refusal_is_audited(site: Site) -> None:
     device = enrol(site.access, "counted")
     for _ in range(3):
         send(site, device, b"\n".join([b"{}"] * 100))
@@ -148,15 +139,13 @@ def test_the_first_refusal_by_the_limit_is_audited(site: Site) -> None:
     assert audited() == [("refused", None)]
 
 
-def test_every_line_is_a_json_object_of_its_own(site: Site) -> None:
-    """A reader can take the answer line by line."""
+def test_every_result_line_is_a_json_object(site: Site) -> None:
     device = enrol(site.access, "reader")
     answer = send(site, device, b"{}\n[]\nnull")
     assert all(isinstance(json.loads(line), dict) for line in answer.body.split(b"\n")[:-1])
 
 
-def test_over_the_limit_an_adapters_refusal_is_audited_with_its_own_reason(site: Site) -> None:
-    """Its caller is told the adapter's reason; the first `sync_rate_limited` in the trail is one that was answered."""
+def test_body_refusal_keeps_its_reason_when_rate_limited(site: Site) -> None:
     device = enrol(site.access, "overdrawn")
     for _ in range(BURST // 100):
         assert send(site, device, b"\n".join([b"{}"] * 100)).status == 200
@@ -168,8 +157,7 @@ def test_over_the_limit_an_adapters_refusal_is_audited_with_its_own_reason(site:
     assert site.audits(heavy.document["correlationId"]) == [("refused", "body_too_large", None, None, False)]
 
 
-def test_a_body_may_come_in_small_chunks(site: Site) -> None:
-    """The frames of its chunks do not count against the limit of the head."""
+def test_chunk_framing_does_not_count_towards_head_limit(site: Site) -> None:
     device = enrol(site.access, "crumbs")
     lines = b"\n".join(device.envelope(sequence) for sequence in range(1, 81))
     chunks = b"".join(b"%08x\r\n%b\r\n" % (len(part), part) for part in re.findall(b"(?s).{1,32}", lines))

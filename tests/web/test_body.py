@@ -1,4 +1,4 @@
-"""Bodies: no length that is declared, left out or wrong is taken at its word, and every refusal is audited."""
+"""Limits on the size, memory and arrival time of request bodies."""
 
 import gc
 import hashlib
@@ -27,7 +27,7 @@ HALF = b"x" * (PENDING_BYTES * 5 // 8)
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server with a short deadline and little room for bodies that are on their way."""
+    """A server with a short deadline and a small body budget."""
     settings = Settings(receive_deadline_s=DEADLINE_S, max_pending_body_bytes=PENDING_BYTES)
     with running_site(shared_access, settings) as site:
         yield site
@@ -35,7 +35,7 @@ def site(shared_access: Access) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def patient(site: Site) -> Iterator[Site]:
-    """Another server on the same database, with as little room and more time."""
+    """A server with the same budget and a longer deadline."""
     settings = Settings(receive_deadline_s=PATIENT_DEADLINE_S, max_pending_body_bytes=PENDING_BYTES)
     with running_site(site.access, settings, device=site.device) as patient:
         yield patient
@@ -47,7 +47,7 @@ def chunked(*parts: bytes) -> bytes:
 
 
 def require_audited(site: Site, answer: Answer, reason: str, received: bytes) -> None:
-    """The refusal was committed, under the name of what had come."""
+    """Assert that the refusal has an audit event with the hash of the received bytes."""
     assert answer.reason == reason
     identity = hashlib.sha256(b"postseal-undecodable\0" + received).digest()
     assert site.audits(answer.document["correlationId"]) == [("refused", reason, None, identity, True)]
@@ -55,7 +55,7 @@ def require_audited(site: Site, answer: Answer, reason: str, received: bytes) ->
 
 @contextmanager
 def holding(site: Site, token: str) -> Iterator[tuple[Answer, Client]]:
-    """Two bodies that do not end: what the one is told that finds no room, and the connection of the other."""
+    """Send two unfinished bodies. Yield the response to the refused one and the client of the other."""
     with site.client() as one, site.client() as other:
         for client in (one, other):
             client.send(post_batch(token, HALF, content_length=str(len(HALF) + 1)))
@@ -64,13 +64,12 @@ def holding(site: Site, token: str) -> Iterator[tuple[Answer, Client]]:
 
 
 def open_post(site: Site, **headers: str) -> bytes:
-    """The head of a single envelope's request, its body to follow."""
+    """Return the head of an envelope request."""
     token = site.device.token.reveal()
     return request("POST", "/v1/envelopes", credential=token, **{"content_type": ENVELOPE, **headers})
 
 
-def test_a_declared_length_over_the_limit_is_refused_unread(site: Site) -> None:
-    """413 comes before any byte of the body; the caller is not told to go on sending."""
+def test_oversized_content_length_is_refused_before_the_body(site: Site) -> None:
     head = open_post(site, content_length="8193", expect="100-continue")
     with site.client() as client:
         answer = client.ask(head)
@@ -78,14 +77,12 @@ def test_a_declared_length_over_the_limit_is_refused_unread(site: Site) -> None:
         require_audited(site, answer, "body_too_large", b"")
 
 
-def test_a_declared_length_over_the_limit_is_told_although_all_of_it_was_sent(site: Site) -> None:
-    """The answer is not lost to a reset when the body was on its way already."""
+def test_413_reaches_a_client_that_sends_the_whole_body(site: Site) -> None:
     answer = site.ask(post(site.device.token.reveal(), bytes(8_000_000)))
     assert answer.status == 413
 
 
-def test_a_chunked_body_is_counted_as_it_comes(site: Site) -> None:
-    """413 at the byte that is too many, without waiting for the end."""
+def test_chunked_body_is_refused_at_the_first_excess_byte(site: Site) -> None:
     with site.client() as client:
         client.send(open_post(site, transfer_encoding="chunked") + chunked(b"a" * 8192))
         client.send(chunked(b"b"))
@@ -94,8 +91,7 @@ def test_a_chunked_body_is_counted_as_it_comes(site: Site) -> None:
         require_audited(site, answer, "body_too_large", b"a" * 8192)
 
 
-def test_a_chunked_envelope_is_taken(site: Site) -> None:
-    """Chunks are as good as a declared length, trickling in or not."""
+def test_chunked_envelope_is_accepted(site: Site) -> None:
     device = enrol(site.access, "chunked")
     body = device.envelope(1)
     head = request(
@@ -108,14 +104,12 @@ def test_a_chunked_envelope_is_taken(site: Site) -> None:
         assert client.answer().status == 201
 
 
-def test_the_greatest_body_is_read(site: Site) -> None:
-    """8,192 bytes are within the limit; what is wrong with them is another matter."""
+def test_body_at_the_limit_is_read(site: Site) -> None:
     answer = site.ask(post(site.device.token.reveal(), b"x" * 8192))
     assert answer.reason == "envelope_malformed"
 
 
-def test_a_body_longer_than_declared_is_no_second_success(site: Site) -> None:
-    """What stands behind the declared length is another request, or nothing; never part of this one."""
+def test_bytes_after_content_length_are_not_part_of_the_body(site: Site) -> None:
     device = enrol(site.access, "lying")
     body = device.envelope(1)
     with site.client() as client:
@@ -128,8 +122,7 @@ def test_a_body_longer_than_declared_is_no_second_success(site: Site) -> None:
         assert client.answer().reason == "envelope_malformed"
 
 
-def test_a_truncated_body_changes_nothing(site: Site) -> None:
-    """A client that goes away in the middle is answered nothing, and nothing is kept."""
+def test_truncated_body_is_not_committed(site: Site) -> None:
     device = enrol(site.access, "truncated")
     with site.client() as client:
         client.send(post(device.token.reveal(), device.envelope(1))[:-1])
@@ -138,8 +131,7 @@ def test_a_truncated_body_changes_nothing(site: Site) -> None:
     assert site.ask(post(device.token.reveal(), device.envelope(1))).document["outcome"] == "accepted"
 
 
-def test_a_slow_body_is_timed_out(site: Site) -> None:
-    """408 once the deadline for the whole request is over, however the body trickles; then the end."""
+def test_slow_body_gets_408(site: Site) -> None:
     with site.client() as client:
         client.send(open_post(site, content_length="1000") + b"{")
         answer = client.answer()
@@ -148,15 +140,13 @@ def test_a_slow_body_is_timed_out(site: Site) -> None:
         assert client.is_closed()
 
 
-def test_a_body_that_does_not_begin_is_timed_out(site: Site) -> None:
-    """The deadline counts from the head's first byte, not from the body's."""
+def test_missing_body_gets_408(site: Site) -> None:
     with site.client() as client:
         client.send(open_post(site, content_length="1000"))
         require_audited(site, client.answer(), "request_timeout", b"")
 
 
-def test_a_slow_body_of_a_stranger_is_timed_out(site: Site) -> None:
-    """The same for who is not known; there is no tenant to audit it for."""
+def test_anonymous_slow_body_gets_408_without_audit_event(site: Site) -> None:
     with site.client() as client:
         client.send(post(None, b"{}", content_length="1000"))
         answer = client.answer()
@@ -177,8 +167,7 @@ def test_a_slow_body_of_a_stranger_is_timed_out(site: Site) -> None:
         {"content_length": "0\r\nx: y", "transfer_encoding": "gzip, chunked"},
     ],
 )
-def test_any_other_media_type_or_encoding_is_refused(site: Site, headers: dict[str, str]) -> None:
-    """One media type, without parameters, and no encoding at all."""
+def test_other_media_types_and_encodings_get_415(site: Site, headers: dict[str, str]) -> None:
     if "transfer_encoding" in headers:
         raw = open_post(site, transfer_encoding="gzip, chunked") + b"0\r\n\r\n"
     else:
@@ -188,15 +177,13 @@ def test_any_other_media_type_or_encoding_is_refused(site: Site, headers: dict[s
     require_audited(site, answer, "unsupported_media_type", b"")
 
 
-def test_the_media_type_has_no_case(site: Site) -> None:
-    """Media types are compared without case (RFC 9110)."""
+def test_media_type_is_case_insensitive(site: Site) -> None:
     device = enrol(site.access, "shouting")
     answer = site.ask(post(device.token.reveal(), device.envelope(1), content_type=ENVELOPE.upper()))
     assert answer.status == 201
 
 
-def test_strangers_cannot_use_up_the_room_of_known_callers(patient: Site) -> None:
-    """What strangers' bodies may hold at once is capped: 503 beyond, while a known caller's body is taken."""
+def test_anonymous_clients_have_a_separate_budget(patient: Site) -> None:
     known = enrol(patient.access, "known")
     assert patient.ask(post(known.token.reveal(), known.envelope(1))).status == 201
     with holding(patient, "nobody") as (answer, holder):
@@ -207,8 +194,7 @@ def test_strangers_cannot_use_up_the_room_of_known_callers(patient: Site) -> Non
     assert patient.ask(post_batch("nobody", HALF)).reason == "unauthenticated"
 
 
-def test_a_refused_body_gives_its_room_back(site: Site) -> None:
-    """Room is not lost with a body that is refused or whose sender goes away."""
+def test_refused_body_releases_its_budget(site: Site) -> None:
     part = b"x" * (PENDING_BYTES - 1)
     for _ in range(3):
         with site.client() as client:
@@ -219,8 +205,7 @@ def test_a_refused_body_gives_its_room_back(site: Site) -> None:
         assert site.ask(post_batch("nobody", part)).reason == "unauthenticated"
 
 
-def test_refused_bodies_leave_the_memory_at_once(site: Site) -> None:
-    """Nobody waits for the collector, who comes rarely: a stranger's bodies would fill the memory meanwhile."""
+def test_refused_body_is_freed_without_garbage_collection(site: Site) -> None:
     gc.collect()
     gc.disable()
     tracemalloc.start()
@@ -236,7 +221,7 @@ def test_refused_bodies_leave_the_memory_at_once(site: Site) -> None:
         gc.enable()
 
 
-def test_bodies_that_were_never_read_leave_the_memory_at_once(site: Site) -> None:
+def test_unread_body_is_freed_without_garbage_collection(site: Site) -> None:
     """Requests that were refused by their head grew a process by 300 MB."""
     gc.disable()
     tracemalloc.start()
@@ -249,8 +234,7 @@ def test_bodies_that_were_never_read_leave_the_memory_at_once(site: Site) -> Non
         gc.enable()
 
 
-def test_no_holder_has_more_than_a_share():
-    """One tenant, or one stranger's address, cannot use up the room of the others; what is let go is free again."""
+def test_holder_is_limited_to_its_share():
     held = HeldBytes(64 << 20)
     evil, good = held.of("evil"), held.of("good")
     assert evil.take(held.share_bytes)
@@ -263,15 +247,14 @@ def test_no_holder_has_more_than_a_share():
     assert (held.free_bytes, dict(held.held_by)) == (64 << 20, {})
 
 
-def test_a_body_without_room_costs_no_commit(patient: Site) -> None:
-    """A known caller's body for which there is no room is `unavailable`, and nothing of it is audited."""
+def test_exhausted_budget_gets_503_without_audit_event(patient: Site) -> None:
     device = enrol(patient.access, "crowded")
     with holding(patient, device.token.reveal()) as (answer, _):
         assert (answer.status, answer.reason, answer.headers["retry-after"]) == (503, "unavailable", "1")
         assert patient.audits(answer.document["correlationId"]) == []
 
 
-def test_one_caller_leaves_room_for_the_others_of_its_tenant(site: Site) -> None:
+def test_one_caller_cannot_use_the_whole_tenant_share(site: Site) -> None:
     """Eight unfinished batches of one device stopped its whole tenant."""
     held = HeldBytes(64 << 20)
     greedy, other = (held.of_caller(enrol(site.access, name).inbound(b"").caller) for name in ("greedy", "modest"))

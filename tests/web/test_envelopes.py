@@ -1,4 +1,4 @@
-"""`POST /v1/envelopes`: each outcome, and each refusal that one envelope can meet, over a real socket."""
+"""`POST /v1/envelopes`: every outcome and refusal, over a real socket."""
 
 import hashlib
 from collections.abc import Callable, Iterator
@@ -116,8 +116,7 @@ def test_every_refusal_is_a_problem_and_is_audited(
         ),
     ],
 )
-def test_refusals_by_what_an_administrator_did(site: Site, reason: str, change: str) -> None:
-    """A retired stream, a revoked or retired key and a raised floor refuse what is new."""
+def test_retirement_revocation_and_replay_floor_refuse_new_envelopes(site: Site, reason: str, change: str) -> None:
     device = enrol(site.access, f"closed-{reason.replace('_', '-')}")
     with as_owner(site.access) as owner:
         owner.execute(change.encode(), [device.tenant, device.name])
@@ -147,8 +146,7 @@ def test_a_wrong_role_is_refused_and_audited(site: Site) -> None:
         "Bearer {token}\r\nauthorization: Bearer {token}",
     ],
 )
-def test_who_is_not_known_is_unauthenticated(site: Site, authorization: str | None) -> None:
-    """A missing, foreign, non-ASCII or repeated credential is no credential; nothing of it is audited."""
+def test_invalid_credential_gets_401_without_audit_event(site: Site, authorization: str | None) -> None:
     headers = {}
     if authorization is not None:
         headers["authorization"] = authorization.format(token=site.device.token.reveal())
@@ -158,29 +156,25 @@ def test_who_is_not_known_is_unauthenticated(site: Site, authorization: str | No
     assert site.audits(answer.document["correlationId"]) == []
 
 
-def test_the_scheme_of_the_credential_has_no_case(site: Site) -> None:
-    """`bearer` is as good as `Bearer` (RFC 9110)."""
+def test_bearer_scheme_is_case_insensitive(site: Site) -> None:
     device = enrol(site.access, "lower-case")
     answer = site.ask(post(None, device.envelope(1), authorization=f"bearer {device.token.reveal()}"))
     assert answer.status == 201
 
 
-def test_a_second_key_of_the_device_signs_too(site: Site) -> None:
-    """The key is found in the device's scope by its id."""
+def test_second_device_key_is_accepted(site: Site) -> None:
     device = enrol(site.access, "two-keys")
     second = ed25519.generate()
     add_key(site.access, device, second)
     assert send(site, device, device.envelope(1, seed=second)).status == 201
 
 
-def test_another_method_is_not_allowed(site: Site) -> None:
-    """A GET where only POST is known names the methods that are."""
+def test_wrong_method_gets_405_with_allow_header(site: Site) -> None:
     answer = site.ask(get("/v1/envelopes"))
     assert (answer.status, answer.reason, answer.headers["allow"]) == (405, "method_not_allowed", "POST")
 
 
-def test_without_room_nobody_is_asked_who_they_are(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the database has no room all are told `unavailable`, were it a caller without a credential."""
+def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Access, "accepting", lambda _access: False)
     with running_site(site.access, Settings(), device=site.device) as full:
         for credential in (None, site.device.token.reveal()):
@@ -198,8 +192,7 @@ def forgetful(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         yield forgetful
 
 
-def test_a_line_of_the_log_names_its_caller_however_long_the_answer_took(forgetful: Site) -> None:
-    """A refusal of the inbox, of the adapter, of the limit and of a read."""
+def test_refusal_log_names_the_caller_of_a_slow_request(forgetful: Site) -> None:
     device = enrol(forgetful.access, "logged")
     token = device.token.reveal()
     with capture_logs() as events:
@@ -221,8 +214,7 @@ def test_a_line_of_the_log_names_its_caller_however_long_the_answer_took(forgetf
     ]
 
 
-def test_a_credential_revoked_while_its_body_was_on_the_way_is_refused(forgetful: Site) -> None:
-    """Who is remembered no more by the time the body is there is verified again."""
+def test_credential_revoked_during_upload_is_refused(forgetful: Site) -> None:
     device = enrol(forgetful.access, "revoked")
     body = device.envelope(1)
     with forgetful.client() as client:

@@ -1,4 +1,4 @@
-"""`GET /metrics` and the log lines of refusals: exact numbers, bounded labels and lines, nothing of any tenant."""
+"""`GET /metrics` and the refusal log."""
 
 import json
 import os
@@ -26,7 +26,7 @@ from postseal.outcomes import Outcome, Reason
 from postseal.postgres.access import Access
 from postseal.sampler import Sampler
 from postseal.settings import Settings
-from postseal.web import metrics, responses
+from postseal.web import health, responses
 from until import until
 
 Series = dict[str, float]
@@ -38,7 +38,7 @@ LOG_LINES_PER_S = 2
 @pytest.fixture(autouse=True)
 def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each scrape is made anew, and reads the database."""
-    monkeypatch.setattr(metrics, "REMEMBERED_FOR_S", 0.0)
+    monkeypatch.setattr(health, "CACHE_S", 0.0)
     monkeypatch.setattr("postseal.sampler.BACKLOG_FOR_S", 0.0)
 
 
@@ -94,8 +94,7 @@ def heartbeats(device: Device, sequences: range) -> bytes:
     return b"\n".join(device.envelope(sequence) for sequence in sequences)
 
 
-def test_numbers_are_exact(fresh: Site) -> None:
-    """After a known run every outcome, refusal, permit, look-up and signature is counted, once each."""
+def test_counters_are_exact(fresh: Site) -> None:
     device, token = fresh.device, fresh.device.token.reveal()
     before = scrape(fresh.port)
     assert not any(value for name, value in before.items() if name.startswith(("postseal_env", "postseal_ref")))
@@ -156,8 +155,7 @@ def test_numbers_are_exact(fresh: Site) -> None:
     assert after["postseal_queue_entries"] == after["postseal_pool_waiting{pool=ingest}"] == 0
 
 
-def test_a_fault_of_the_service_is_told_apart(fresh: Site) -> None:
-    """A group that runs again one by one is `rerun`; what fails alone is `unavailable`, and the others are certain."""
+def test_retried_groups_and_failures_are_counted_separately(fresh: Site) -> None:
     device = fresh.device
     with as_owner(fresh.access) as owner:
         owner.execute("ALTER TABLE payloads ADD CHECK (sequence <> 2)")
@@ -174,8 +172,7 @@ def test_a_fault_of_the_service_is_told_apart(fresh: Site) -> None:
     assert moved(before, after, "postseal_refusals_total") == {"{reason=unavailable}": 1}
 
 
-def test_the_state_of_the_database(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Holes, the age of the payload that expires next, and what has expired are those of all tenants together."""
+def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     other = enrol(fresh.access, "other", tenant="umbrella")
     for device, sequences in ((fresh.device, (1, 2, 5, 9)), (other, (3,))):
         for sequence in sequences:
@@ -202,8 +199,7 @@ def test_the_state_of_the_database(fresh: Site, monkeypatch: pytest.MonkeyPatch)
     assert scrape(fresh.port)["postseal_streams_read"] == 1
 
 
-def test_a_database_that_is_slow_does_not_stop_the_scrape(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What cannot be read in time stays as it was, and so does the time at which it was read."""
+def test_slow_database_does_not_block_the_scrape(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postseal.sampler.BACKLOG_DEADLINE_S", 0.2)
     before = scrape(fresh.port)
     with as_owner(fresh.access) as owner, owner.transaction():
@@ -214,8 +210,7 @@ def test_a_database_that_is_slow_does_not_stop_the_scrape(fresh: Site, monkeypat
     assert scrape(fresh.port)[name] > before[name]
 
 
-def test_nothing_that_is_sent_makes_a_series_or_stands_in_one(fresh: Site, seed: int) -> None:
-    """Junk in paths, methods, heads, routes and bodies leaves the set of series as it was, and is not in the text."""
+def test_request_data_never_reaches_metrics(fresh: Site, seed: int) -> None:
     chance, device = random.Random(seed), fresh.device
     series = set(scrape(fresh.port))
     for number in range(60):
@@ -235,15 +230,14 @@ def test_nothing_that_is_sent_makes_a_series_or_stands_in_one(fresh: Site, seed:
         assert canary not in answer.body.decode()
 
 
-def test_each_outcome_and_reason_is_there_from_the_start(fresh: Site) -> None:
+def test_all_outcome_and_reason_series_exist_at_startup(fresh: Site) -> None:
     """A series that appears with its first event would hide that event from a rate."""
     found = scrape(fresh.port)
     assert {f"postseal_envelopes_total{{outcome={outcome}}}" for outcome in Outcome} <= set(found)
     assert {f"postseal_refusals_total{{reason={reason}}}" for reason in Reason} <= set(found)
 
 
-def test_formats(site: Site) -> None:
-    """OpenMetrics for who accepts it, else the Prometheus text format; both are read by the library's own parsers."""
+def test_format_follows_the_accept_header(site: Site) -> None:
     plain = site.ask(get("/metrics"))
     assert plain.headers["content-type"].startswith("text/plain; version=0.0.4")
     accept = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.2,*/*;q=0.1"
@@ -255,16 +249,14 @@ def test_formats(site: Site) -> None:
     assert site.ask(get("/metrics", accept="text/plain;version=x,application/openmetrics-text;version=y")).status == 200
 
 
-def test_a_text_is_made_once_a_second(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever asks again within that time gets the same, and costs nothing."""
-    monkeypatch.setattr(metrics, "REMEMBERED_FOR_S", 1000.0)
+def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "CACHE_S", 1000.0)
     first = site.ask(get("/metrics"))
     monkeypatch.setattr(Sampler, "sample_backlog", None)
     assert site.ask(get("/metrics")).body == first.body
 
 
-def test_each_refusal_is_told(fresh: Site) -> None:
-    """One line for each: in a batch, of a stranger, by both limits, of what is no request; and no secret in any."""
+def test_each_refusal_is_logged_without_secrets(fresh: Site) -> None:
     device, token, stranger = fresh.device, fresh.device.token.reveal(), new_token().reveal()
     with capture_logs() as events:
         fresh.ask(post_batch(token, b"{}\n" + device.envelope(9000) + b"\n[]"))
@@ -289,8 +281,7 @@ def test_each_refusal_is_told(fresh: Site) -> None:
     assert not any(secret[36:] in json.dumps(events) for secret in (token, stranger))
 
 
-def test_a_flood_of_refusals_does_not_flood_the_log(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of one reason so many lines are told a second, then how many were not; another reason is told all the same."""
+def test_refusal_log_is_rate_limited_per_reason(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responses, "LOG_LINES_PER_S", LOG_LINES_PER_S)
     began_s = time.monotonic()
     with capture_logs() as events:
@@ -308,8 +299,7 @@ def test_a_flood_of_refusals_does_not_flood_the_log(fresh: Site, monkeypatch: py
     assert [event["event"] for event in events if event.get("reason") == "unauthenticated"] == ["refused"]
 
 
-def test_gauges_of_a_process_that_ended_are_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its counters stay in the sums, also in those of its successor under the same number."""
+def test_exited_process_keeps_counters_but_not_gauges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path))
     monkeypatch.setattr(values, "ValueClass", values.ValueClass)
     made: list[Metrics] = []
@@ -336,7 +326,6 @@ def test_gauges_of_a_process_that_ended_are_left_out(tmp_path: Path, monkeypatch
 
 
 def test_one_scrape_shows_all_processes(access: Access, tmp_path: Path) -> None:
-    """Counters are the sum over both, also over one that was killed; its successor goes on in the same files."""
     device = enrol(access)
     with running_family(access, tmp_path) as family:
         port = family.port

@@ -1,4 +1,4 @@
-"""Who the peer is: the socket's, or what a proxy that we trust says, read from the right."""
+"""The client address behind trusted proxies."""
 
 from collections.abc import Iterator
 
@@ -41,19 +41,16 @@ PROXIES = ("10.0.0.0/8", "fd00::/8", "127.0.0.1/32")
         (None, [b"203.0.113.5"], UNKNOWN_PEER),
     ],
 )
-def test_the_rightmost_hop_that_is_no_proxy(socket_peer: str | None, forwarded: list[bytes], peer: str) -> None:
-    """Only a trusted socket peer is believed, and only as far as its proxies reach."""
+def test_peer_is_rightmost_untrusted_hop(socket_peer: str | None, forwarded: list[bytes], peer: str) -> None:
     assert TrustedProxies(PROXIES).peer(socket_peer, forwarded) == peer
 
 
-def test_without_proxies_nobody_is_believed() -> None:
-    """By default the field means nothing."""
+def test_forwarded_header_is_ignored_by_default() -> None:
     assert TrustedProxies(()).peer("127.0.0.1", [b"203.0.113.5"]) == "127.0.0.1"
 
 
 @pytest.mark.parametrize("cidr", ["10.0.0.1/8", "10.0.0.0/33", "proxy.example", ""])
-def test_a_wrong_network_stops_the_start(cidr: str) -> None:
-    """A CIDR with host bits, or none at all, is told at start-up."""
+def test_invalid_cidr_fails_startup(cidr: str) -> None:
     with pytest.raises(StartupError, match="trusted_proxies"):
         TrustedProxies((cidr,))
 
@@ -66,8 +63,7 @@ def site(shared_access: Access) -> Iterator[Site]:
         yield site
 
 
-def test_the_identity_limit_is_the_peers_own(site: Site) -> None:
-    """Two wrong credentials use one peer's limit up, and nobody else's."""
+def test_failed_logins_are_limited_per_peer(site: Site) -> None:
     statuses = [
         site.ask(post("wrong", b"{}", x_forwarded_for=peer)).status
         for peer in ("203.0.113.5", "203.0.113.5", "203.0.113.5", "203.0.113.6", "9.9.9.9, 203.0.113.5")
@@ -79,8 +75,7 @@ def test_the_identity_limit_is_the_peers_own(site: Site) -> None:
     assert answer.headers["ratelimit"] == f'"peer";r=0;t={answer.headers["retry-after"]}'
 
 
-def test_a_field_in_a_trailer_is_not_believed(site: Site) -> None:
-    """A client behind the proxy cannot bring the field behind its body."""
+def test_forwarded_trailer_is_not_trusted(site: Site) -> None:
     for _ in range(4):
         raw = post("wrong", b"", x_forwarded_for="203.0.113.7", transfer_encoding="chunked")
         raw = raw.replace(b"content-length: 0\r\n", b"") + b"2\r\n{}\r\n0\r\nx-forwarded-for: 203.0.113.8\r\n\r\n"
@@ -88,8 +83,7 @@ def test_a_field_in_a_trailer_is_not_believed(site: Site) -> None:
     assert site.ask(post("wrong", b"{}", x_forwarded_for="203.0.113.8")).status == 401
 
 
-def test_a_known_credential_is_not_limited_by_its_peer(site: Site) -> None:
-    """A fleet behind one address does not starve because of one that shows wrong credentials."""
+def test_valid_credential_bypasses_the_peer_limit(site: Site) -> None:
     peer = "203.0.113.10"
     body = site.device.envelope(1)
     assert site.ask(post(site.device.token.reveal(), body, x_forwarded_for=peer)).status == 201

@@ -1,4 +1,4 @@
-"""The parent of several processes: whom it deals connections to, and what it cleans up after others."""
+"""The supervisor and its child processes."""
 
 import os
 import resource
@@ -18,13 +18,13 @@ from until import until
 
 @pytest.fixture
 def family(access: Access, tmp_path: Path) -> Iterator[Family]:
-    """A family of two that has started."""
+    """A running supervisor with two children."""
     with running_family(access, tmp_path) as family:
         yield family
 
 
 def asking(family: Family, count: int, held: ExitStack) -> list[Client]:
-    """New connections, each with a request on its way."""
+    """Open connections and send a request on each."""
     clients = [held.enter_context(Client(family.port)) for _ in range(count)]
     for client in clients:
         client.send(get("/healthz"))
@@ -50,8 +50,7 @@ def test_connections_wait_until_killed_children_are_replaced(family: Family) -> 
         assert [client.answer().status for client in clients] == [200] * 4
 
 
-def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(family: Family) -> None:
-    """A parent without descriptors for another process ends none of the others, and tries again."""
+def test_failed_restart_is_retried(family: Family) -> None:
     parent, killed = family.parent, family.children()[0]
     before = resource.prlimit(parent.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(parent.pid, resource.RLIMIT_NOFILE, (3, before[1]))
@@ -62,8 +61,7 @@ def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(family: Famil
     until(lambda: len(family.children()) == 2)
 
 
-def test_folders_of_killed_parents_are_removed(tmp_path: Path) -> None:
-    """A parent that was killed leaves its metrics in memory; the next one removes them, and those alone."""
+def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
     past_every_process = int(Path("/proc/sys/kernel/pid_max").read_text()) + 1
     left_behind = tmp_path / f"{METRICS_PREFIX}{past_every_process}-a"
     living = tmp_path / f"{METRICS_PREFIX}{os.getpid()}-b"

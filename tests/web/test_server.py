@@ -1,4 +1,4 @@
-"""Beginning, ending and being ready; and that ordinary clients can talk to it."""
+"""Server startup, shutdown and readiness."""
 
 import asyncio
 import http.client
@@ -27,31 +27,27 @@ from until import until, waits_for_lock
 PATIENCE_S = 20.0
 
 
-def test_a_taken_port_stops_the_start() -> None:
-    """One line that names host and port."""
+def test_port_in_use_fails_startup() -> None:
     with bind("127.0.0.1", 0) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(StartupError, match=f"127.0.0.1 port {port}: Address already in use"):
             bind("127.0.0.1", port)
 
 
-def test_an_address_that_is_not_ours_stops_the_start() -> None:
-    """The same for a host that is not this one, or is none."""
+def test_foreign_address_fails_startup() -> None:
     for host in ("192.0.2.1", "no-such-host.invalid"):
         with pytest.raises(StartupError, match=host):
             bind(host, 0)
 
 
-def test_the_address_that_was_taken_is_told() -> None:
-    """Port 0 takes a free one; an IPv6 address is bracketed."""
+def test_address_of_returns_the_bound_url() -> None:
     with bind("127.0.0.1", 0) as listener:
         assert address_of(listener) == f"http://127.0.0.1:{listener.getsockname()[1]}"
     with bind("::1", 0) as listener:
         assert address_of(listener) == f"http://[::1]:{listener.getsockname()[1]}"
 
 
-def test_serve_tells_when_it_is_ready_and_ends_when_told(access: Access) -> None:
-    """From `ready` on requests are answered; once `stop` is set it returns and the port is free again."""
+def test_serve_reports_ready_and_frees_the_port_on_stop(access: Access) -> None:
 
     async def run() -> None:
         stop, ready = asyncio.Event(), asyncio.Event()
@@ -72,8 +68,7 @@ def test_serve_tells_when_it_is_ready_and_ends_when_told(access: Access) -> None
         runner.run(run())
 
 
-def test_what_is_in_flight_at_the_end_is_answered(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An envelope that waits for its stream's lock is committed and answered; a waiting reader gets its page."""
+def test_shutdown_completes_commits_and_long_polls(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     device = enrol(access)
     consumer = issue(access, "acme", None, ["apollo"], "consumer").reveal()
     answers: list[tuple[int, bytes]] = []
@@ -110,8 +105,7 @@ def test_what_is_in_flight_at_the_end_is_answered(access: Access, monkeypatch: p
     assert sorted(status for status, _ in answers) == [200, 201]
 
 
-def test_without_a_database_everything_is_unavailable_and_comes_back(access: Access) -> None:
-    """503 with Retry-After for envelopes and readiness, while the process itself is well; ready again by itself."""
+def test_database_outage_gives_503_until_it_ends(access: Access) -> None:
     device = enrol(access)
     with running_site(access, Settings(), device=device) as site:
         assert site.ask(post(device.token.reveal(), device.envelope(1))).status == 201
@@ -125,8 +119,7 @@ def test_without_a_database_everything_is_unavailable_and_comes_back(access: Acc
         assert site.ask(post(device.token.reveal(), device.envelope(2))).status == 201
 
 
-def test_a_locked_table_makes_it_not_ready(site: Site) -> None:
-    """Whichever it is, and although the database commits everything else."""
+def test_locked_table_fails_readiness(site: Site) -> None:
     until(lambda: site.ask(get("/readyz")).status == 200)
     with as_owner(site.access) as owner, owner.transaction():
         owner.execute("LOCK TABLE postseal.credentials IN ACCESS EXCLUSIVE MODE")
@@ -144,8 +137,7 @@ def allow_connections(access: Access, allowed: str) -> None:
             owner.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", [name])
 
 
-def test_the_standard_client_can_talk_to_it(site: Site) -> None:
-    """http.client: an acknowledgement, a problem, a chunked body and an early refusal, on one connection object."""
+def test_standard_library_client_works(site: Site) -> None:
     device: Device = enrol(site.access, "http-client")
     fields = {"Authorization": f"Bearer {device.token.reveal()}", "Content-Type": ENVELOPE}
     client = http.client.HTTPConnection("127.0.0.1", site.port, timeout=PATIENCE_S)

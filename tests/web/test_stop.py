@@ -1,4 +1,4 @@
-"""What a stop does to each connection: answered, closed, or cut at the grace's end; and the bounds of a process."""
+"""Connections during shutdown, and file descriptor limits."""
 
 import resource
 import threading
@@ -19,14 +19,12 @@ REQUESTS = 30
 HOLD_S = 0.3
 
 
-def test_a_process_ends_before_docker_kills_it() -> None:
-    """After 10 s, with whatever it has in flight: requests and pushes have their graces beside each other."""
+def test_grace_periods_fit_dockers_stop_timeout() -> None:
     assert server.GRACE_S + server.CANCEL_S < 10
     assert Settings().stop_grace_s + worker.CANCEL_TIMEOUT_S + worker.FINAL_SETTLE_TIMEOUT_S < 10
 
 
-def test_idle_connections_are_closed_and_a_retry_heals(access: Access) -> None:
-    """They hold nothing up. What is sent on one is not taken: the client gets an end, and no answer."""
+def test_shutdown_closes_idle_connections(access: Access) -> None:
     device = enrol(access)
     credential = device.token.reveal()
     with running_site(access, Settings(), device=device) as site:
@@ -44,10 +42,9 @@ def test_idle_connections_are_closed_and_a_retry_heals(access: Access) -> None:
 
 
 @pytest.mark.parametrize("sent", [b"POST /v1/envelopes HTTP/1.1\r\nHo", None], ids=["head", "body"])
-def test_a_slow_sender_is_cut(
+def test_shutdown_drops_slow_clients(
     access: Access, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, sent: bytes | None
 ) -> None:
-    """In the middle of a body at the end of the grace, long before its own deadline; nothing of it is kept."""
     monkeypatch.setattr(server, "GRACE_S", HOLD_S)
     device = enrol(access)
     half = post(device.token.reveal(), device.envelope(1))[:-100]
@@ -61,8 +58,7 @@ def test_a_slow_sender_is_cut(
     assert caplog.records == []
 
 
-def test_the_last_groups_are_committed(access: Access) -> None:
-    """All that had come before the end is answered after it, and is there."""
+def test_shutdown_commits_all_received_envelopes(access: Access) -> None:
     device = enrol(access)
     statuses: list[int] = []
     with as_owner(access) as locker:
@@ -82,8 +78,7 @@ def test_the_last_groups_are_committed(access: Access) -> None:
     assert stored(access, device).payloads == set(range(1, REQUESTS + 1))
 
 
-def test_a_process_may_open_as_many_files_as_it_needs() -> None:
-    """The soft limit rises to what it and its worker need, within the hard one; it is never lowered."""
+def test_open_file_limit_is_raised_but_never_lowered() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = server.files_needed(Settings())
     assert wanted == server.files_needed(Settings(worker=False)) + worker_files(Settings())
@@ -99,8 +94,7 @@ def test_a_process_may_open_as_many_files_as_it_needs() -> None:
 
 
 @pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 896, 568), (8192, 4000, 4000)])
-def test_connections_leave_descriptors_to_the_worker(files: int, alone: int, beside_a_worker: int) -> None:
-    """Where there are too few for both, each has its share of them."""
+def test_connection_limit_leaves_descriptors_for_the_worker(files: int, alone: int, beside_a_worker: int) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (files, before[1]))

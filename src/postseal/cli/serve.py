@@ -28,13 +28,11 @@ app = Typer()
 def serve(
     session: Session,
     *,
-    host: Annotated[str | None, Option(metavar="ADDRESS", help="Where to listen.")] = None,
+    host: Annotated[str | None, Option(metavar="ADDRESS", help="Address to listen on.")] = None,
     port: Annotated[int | None, Option(min=0, max=MAX_PORT, help="Port to listen on; 0 takes a free one.")] = None,
-    processes: Annotated[int, Option(min=1, max=MAX_PROCESSES, help="Processes that share the work.")] = 1,
-    no_worker: Annotated[bool, Option("--no-worker", help="Leave delivering to `postseal worker`.")] = False,
-    no_sweep: Annotated[
-        bool, Option("--no-sweep", help="Leave deleting what has expired to `postseal sweep`.")
-    ] = False,
+    processes: Annotated[int, Option(min=1, max=MAX_PROCESSES, help="Number of server processes.")] = 1,
+    no_worker: Annotated[bool, Option("--no-worker", help="Do not deliver; run `postseal worker`.")] = False,
+    no_sweep: Annotated[bool, Option("--no-sweep", help="Do not delete expired data; run `postseal sweep`.")] = False,
 ) -> None:
     """Run the service until it is stopped."""
     settings = session.settings
@@ -76,9 +74,9 @@ def _require_connections(settings: Settings, processes: int) -> None:
 
     An external database is not checked, because it may be behind a connection pooler.
     """
-    most = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
-    if settings.database_url is None and processes > most:
+    limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
+    if settings.database_url is None and processes > limit:
         raise StartupError(
-            f"the embedded database has connections for {most} processes with commit_lanes {settings.commit_lanes}: "
+            f"the embedded database has connections for {limit} processes with commit_lanes {settings.commit_lanes}: "
             "lower --processes or commit_lanes, or use a database of your own"
         )

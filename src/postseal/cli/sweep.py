@@ -16,7 +16,7 @@ from typer import BadParameter, Option, Typer, echo, progressbar
 from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record, print_table, record
-from postseal.ending import ending_asked_by_signals, run_until_asked
+from postseal.ending import run_until_asked, shutdown_on_signal
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
 from postseal.postgres.payloads import Expired
@@ -73,10 +73,10 @@ async def _once(settings: Settings, access: Access) -> Counts:
 
 
 async def _run(settings: Settings, access: Access, ready: Callable[[], None]) -> None:
-    with ending_asked_by_signals(END_S) as ending:
+    with shutdown_on_signal(END_S) as shutdown:
         async with running_sweep(settings, access) as sweeper:
             ready()
-            await ending.asked.wait()
+            await shutdown.requested.wait()
     structlog.get_logger().info("sweep_stopped", **asdict(sweeper.counts))
 
 

@@ -17,7 +17,7 @@ from postseal.cli.command import Session, command
 from postseal.cli.failures import fail
 from postseal.cli.output import print_json, print_record
 from postseal.delivery.worker import BatchReport, Counts
-from postseal.ending import ending_asked_by_signals, run_until_asked
+from postseal.ending import run_until_asked, shutdown_on_signal
 from postseal.garbage import collect_rarely
 from postseal.open_files import allow_open_files
 from postseal.postgres.access import Access
@@ -68,11 +68,11 @@ async def _once(settings: Settings, access: Access) -> BatchReport | None:
 
 async def _run(settings: Settings, access: Access, ready: Callable[[], None]) -> None:
     log = structlog.get_logger()
-    with ending_asked_by_signals(settings.stop_grace_s + END_S) as ending:
+    with shutdown_on_signal(settings.stop_grace_s + END_S) as shutdown:
         async with running_worker(settings, access) as delivery:
             collect_rarely()
             ready()
-            await ending.asked.wait()
+            await shutdown.requested.wait()
             log.info("worker_stops", out=delivery.worker.in_flight)
     worker = delivery.worker
     log.info("worker_stopped", turns=worker.turns, **asdict(worker.totals))

@@ -1,8 +1,7 @@
-"""The two hot calls, as plain ASGI: `POST /v1/envelopes` and `POST /v1/envelopes/batch`.
+"""`POST /v1/envelopes` and `POST /v1/envelopes/batch`, written as plain ASGI for speed.
 
-In this order: room in the database; who is calling, since that decides whose room the body takes; the body; and only
-then what was wrong with the caller, since the protocol puts the body's own faults first. A known caller's refusal is
-audited before it is answered, the adapter's own included.
+The caller is authenticated before the body is read, because the caller determines the memory budget. Authentication
+errors are reported afterwards, because the protocol gives body errors precedence.
 """
 
 from collections.abc import Awaitable, Callable
@@ -27,9 +26,9 @@ from postseal.web.responses import Refusals
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"})
 LINES = Content(
-    "application/x-ndjson", {"type": "string", "description": "1 to 100 envelopes, one a line, at most 1 MiB"}
+    "application/x-ndjson", {"type": "string", "description": "1 to 100 envelopes, one per line, at most 1 MiB"}
 )
-LINE_ANSWERS = Content(
+BATCH_RESULTS = Content(
     "application/x-ndjson",
     {"type": "string", "description": "For each line, in order, an Acknowledgement or a Problem with its status"},
 )
@@ -37,15 +36,15 @@ WHOLE_BATCH_REASONS = (Reason.SYNC_RATE_LIMITED, Reason.ENVELOPE_MALFORMED)
 
 
 @dataclass(frozen=True, slots=True)
-class _Kind:
+class _Endpoint:
     media_type: bytes
     cap_bytes: int
     receive: Callable[[Inbound, str], Awaitable[responses.Response]]
-    """Given the request and its peer."""
+    """Takes the request and the client address."""
 
 
 class EnvelopeCalls:
-    """Takes envelopes in over HTTP."""
+    """The ingest endpoints."""
 
     def __init__(
         self,
@@ -64,11 +63,11 @@ class EnvelopeCalls:
         self._held_for_strangers = held_for_strangers
         self._held_for_known = held_for_known
         self._refusals = refusals
-        self._single = _Kind(ENVELOPE.media_type.encode(), max_envelope_bytes, self._receive_single)
-        self._batch = _Kind(LINES.media_type.encode(), MAX_BATCH_BYTES, self._receive_batch)
+        self._single = _Endpoint(ENVELOPE.media_type.encode(), max_envelope_bytes, self._receive_single)
+        self._batch = _Endpoint(LINES.media_type.encode(), MAX_BATCH_BYTES, self._receive_batch)
 
     def calls(self) -> list[Call]:
-        """Both of them."""
+        """Return the routes."""
         acknowledged = (Content(JSON, responses.Acknowledgement),)
         return [
             Call(
@@ -88,7 +87,7 @@ class EnvelopeCalls:
                 self.post_batch,
                 (Role.DEVICE,),
                 takes=LINES,
-                answers={200: (LINE_ANSWERS,)},
+                answers={200: (BATCH_RESULTS,)},
                 reasons=WHOLE_BATCH_REASONS,
             ),
         ]
@@ -98,14 +97,14 @@ class EnvelopeCalls:
         await self._post(self._single, scope, receive, send)
 
     async def post_batch(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send up to 100 envelopes, one a line."""
+        """Send up to 100 envelopes, one per line."""
         await self._post(self._batch, scope, receive, send)
 
-    async def _post(self, kind: _Kind, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _post(self, endpoint: _Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
         self._inbox.require_room()
         head = read_head(scope, self._proxies)
         caller = await self._identify(head)
-        # Whoever is verified shares no room with strangers, and no tenant's bodies fill that of the others.
+        # Separate budgets keep anonymous clients and other tenants from blocking this caller.
         if isinstance(caller, VerifiedIdentity):
             scope["state"][CALLER] = caller
             held = self._held_for_known.of_caller(caller)
@@ -113,7 +112,7 @@ class EnvelopeCalls:
             held = self._held_for_strangers.of(peer_key(head.peer))
         try:
             body = await receive_body(
-                scope, receive, head, media_type=kind.media_type, cap_bytes=kind.cap_bytes, held=held
+                scope, receive, head, media_type=endpoint.media_type, cap_bytes=endpoint.cap_bytes, held=held
             )
         except BodyRefused as refused:
             await responses.send_response(send, await self._refuse(head, caller, refused))
@@ -121,19 +120,19 @@ class EnvelopeCalls:
         try:
             if not isinstance(caller, VerifiedIdentity):
                 raise caller
-            # The body may have taken longer than callers are remembered, and the credential been revoked meanwhile.
+            # The credential may have been revoked while the body was arriving.
             caller = self._door.peek(head.credential) or await self._door.identify(head.peer, head.credential)
-            answer = await kind.receive(Inbound(caller, body), head.peer)
+            response = await endpoint.receive(Inbound(caller, body), head.peer)
         finally:
             held.release(len(body))
-        await responses.send_response(send, answer)
+        await responses.send_response(send, response)
 
     async def _identify(self, head: Head) -> VerifiedIdentity | Refused | Unavailable:
-        """The caller, or why there is none."""
+        """Return the caller, or the error to raise once the body has been read."""
         try:
             return await self._door.identify(head.peer, head.credential)
-        except (Refused, Unavailable) as fault:
-            return fault
+        except (Refused, Unavailable) as error:
+            return error
 
     async def _receive_single(self, inbound: Inbound, peer: str) -> responses.Response:
         verdict = await self._inbox.receive(inbound)
@@ -143,23 +142,23 @@ class EnvelopeCalls:
 
     async def _receive_batch(self, inbound: Inbound, peer: str) -> responses.Response:
         verdicts = await self._inbox.receive_batch(inbound)
-        if isinstance(verdicts, Refusal):  # of the whole
+        if isinstance(verdicts, Refusal):  # The whole batch was refused.
             self._refusals.note(verdicts, inbound.caller, peer)
             return responses.from_refusal(verdicts)
-        # One commit can end the wait of many batches of a tenant at once.
+        # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
         turn = EventLoopTurn(inbound.caller.tenant)
         await turn.begin()
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, inbound.caller, peer)
-        answer = responses.from_batch(verdicts)
+        response = responses.from_batch(verdicts)
         turn.end_step()
-        return answer
+        return response
 
     async def _refuse(
         self, head: Head, caller: VerifiedIdentity | Refused | Unavailable, refused: BodyRefused
     ) -> responses.Response:
-        """Audited where the caller is known."""
+        """Build the response for a refused body. The audit event of an authenticated caller is committed first."""
         if isinstance(caller, Unavailable):
             raise caller
         if isinstance(caller, VerifiedIdentity):

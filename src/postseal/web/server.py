@@ -25,7 +25,7 @@ import uvicorn
 import uvloop
 
 from postseal import logs, metrics
-from postseal.ending import ENDED_AT_ONCE, answering, ending_asked_by_signals, signals_held
+from postseal.ending import FORCED_EXIT_CODE, handling_signals, shutdown_on_signal, signals_held
 from postseal.errors import StartupError
 from postseal.garbage import collect_rarely
 from postseal.open_files import allow_open_files
@@ -157,18 +157,18 @@ async def _run(
 ) -> None:
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
-        ending = stack.enter_context(ending_asked_by_signals(shutdown_timeout_s(settings), insist=not is_child))
+        shutdown = stack.enter_context(shutdown_on_signal(shutdown_timeout_s(settings), force_on_repeat=not is_child))
 
         def on_pipe_closed() -> None:
             loop.remove_reader(sys.stdin.fileno())
-            ending.ask()
+            shutdown.request()
 
         if is_child:
             loop.add_reader(sys.stdin.fileno(), on_pipe_closed)
         enter = stack.enter_async_context
         sweeper = await enter(running_sweep(settings, access)) if settings.sweep else None
         # The worker shares the stop event, so that pushes and requests drain at the same time.
-        delivery = await enter(running_worker(settings, access, stop=ending.asked)) if settings.worker else None
+        delivery = await enter(running_worker(settings, access, stop=shutdown.requested)) if settings.worker else None
         service = await enter(
             running_service(settings, access, sealed=delivery.worker.wake if delivery else lambda: None)
         )
@@ -177,7 +177,7 @@ async def _run(
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)
         collect_rarely()
-        await serve(service, listener, stop=ending.asked, ready=ready)
+        await serve(service, listener, stop=shutdown.requested, ready=ready)
 
 
 class Supervisor:
@@ -206,10 +206,10 @@ class Supervisor:
         with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
             asyncio.run(self._run(ready))
         if self._was_forced:
-            sys.exit(ENDED_AT_ONCE)
+            sys.exit(FORCED_EXIT_CODE)
 
     async def _run(self, ready: Callable[[], None]) -> None:
-        with answering(self._on_signal):
+        with handling_signals(self._on_signal):
             try:
                 if all(await asyncio.gather(*map(self._start, range(self._count)))):
                     ready()

@@ -14,9 +14,8 @@ from postseal.web.delivery_pages import DeliveryPageCalls
 from postseal.web.device import RenewalCalls
 from postseal.web.enrolments import EnrolmentCalls
 from postseal.web.envelopes import EnvelopeCalls
-from postseal.web.health import HealthCalls
+from postseal.web.health import HealthCalls, MetricsCalls
 from postseal.web.keys import KeyCalls
-from postseal.web.metrics import MetricsCalls
 from postseal.web.operations import operation_calls
 from postseal.web.published import PublishedCalls
 from postseal.web.pulls import PullCalls

@@ -1,4 +1,4 @@
-"""One connection: what is no HTTP, too much of it, or too slow, and what cannot be mistaken for an answer."""
+"""Connection limits: malformed, ambiguous and oversized requests, slow clients and unread responses."""
 
 import collections
 import queue
@@ -29,7 +29,7 @@ def hasty(site: Site) -> Iterator[Site]:
 
 
 def require_refused(client: Client, raw: bytes, status: int) -> None:
-    """`raw` is refused with a problem, and the connection ends."""
+    """Assert that `raw` gets a problem response and that the connection closes."""
     client.send(raw)
     answer = client.answer()
     assert (answer.status, answer.reason) == (status, "request_invalid")
@@ -38,8 +38,7 @@ def require_refused(client: Client, raw: bytes, status: int) -> None:
     assert client.is_closed()
 
 
-def test_a_slow_head_is_cut_off(hasty: Site) -> None:
-    """The deadline is absolute: a byte now and then does not move it."""
+def test_slow_head_times_out(hasty: Site) -> None:
     began_s = time.monotonic()
     with hasty.client() as client:
         client.send(b"GET /healthz HTTP/1.1\r\nx: ")
@@ -47,46 +46,40 @@ def test_a_slow_head_is_cut_off(hasty: Site) -> None:
     assert time.monotonic() - began_s >= DEADLINE_S * 0.9
 
 
-def test_empty_lines_for_ever_are_cut_off(hasty: Site) -> None:
-    """Line feeds before a request, which parsers skip, hold no connection either."""
+def test_leading_empty_lines_time_out(hasty: Site) -> None:
     with hasty.client() as client:
         client.send(b"\r\n")
         assert client.is_closed()
 
 
-def test_a_second_slow_head_is_cut_off(hasty: Site) -> None:
-    """The deadline holds for every request of a connection."""
+def test_deadline_applies_to_every_request(hasty: Site) -> None:
     with hasty.client() as client:
         assert client.ask(get("/healthz")).status == 200
         client.send(b"G")
         assert client.is_closed()
 
 
-def test_a_body_that_nobody_reads_is_cut_off(site: Site) -> None:
-    """A GET with a body is answered at once, and its connection ends with that answer."""
+def test_response_before_end_of_body_closes_connection(site: Site) -> None:
     with site.client() as client:
         answer = client.ask(request("GET", "/healthz", content_length="10"))
         assert (answer.status, answer.headers["connection"]) == (200, "close")
         assert client.is_closed()
 
 
-def test_an_idle_connection_is_closed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A connection over which nothing was ever sent does not stay."""
+def test_idle_connection_is_closed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "IDLE_S", 0.1)
     with site.client() as client:
         assert client.is_closed()
 
 
-def test_a_connection_is_kept_between_requests(site: Site) -> None:
-    """Requests follow one another on one connection."""
+def test_connection_is_kept_alive(site: Site) -> None:
     with site.client() as client:
         for _ in range(3):
             answer = client.ask(get("/healthz"))
             assert (answer.status, "connection" in answer.headers) == (200, False)
 
 
-def test_too_many_connections_are_told_so(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the bound a connection is answered 503 and closed, not reset; the others are served on."""
+def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     sent, from_refusal = threading.Event(), responses.from_refusal
 
     def once_sent(*args: Any, **changes: Any) -> responses.Response:
@@ -107,7 +100,7 @@ def test_too_many_connections_are_told_so(site: Site, monkeypatch: pytest.Monkey
 
 
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
-    """Another server on the same database, which takes only so many connections."""
+    """Run another server on the same database with a connection limit."""
     monkeypatch.setattr("postseal.web.server._max_connections", lambda _settings: connections)
     return running_site(site.access, Settings(), device=site.device)
 
@@ -123,8 +116,7 @@ def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatc
     ],
     ids=["value", "url", "sum", "count", "name"],
 )
-def test_a_head_has_bounds(site: Site, raw: bytes) -> None:
-    """431 for too many bytes or fields, in one piece or in many."""
+def test_oversized_head_gets_431(site: Site, raw: bytes) -> None:
     with site.client() as client:
         require_refused(client, raw, 431)
     with site.client() as client:
@@ -132,15 +124,13 @@ def test_a_head_has_bounds(site: Site, raw: bytes) -> None:
         require_refused(client, raw[100:], 431)
 
 
-def test_a_head_without_end_is_refused_before_its_deadline(site: Site) -> None:
-    """A field's value that goes on and on is not gathered."""
+def test_endless_header_is_rejected_before_the_deadline(site: Site) -> None:
     with site.client() as client:
         client.send(b"GET /healthz HTTP/1.1\r\nx: ")
         require_refused(client, b"a" * (4 * MAX_HEAD_BYTES), 431)
 
 
-def test_as_much_as_is_allowed_is_taken(site: Site) -> None:
-    """The bounds themselves are within."""
+def test_head_within_limits_is_accepted(site: Site) -> None:
     fields = {f"x{number}": "" for number in range(MAX_HEADERS - 2)}
     assert site.ask(get("/healthz", **fields, y="a" * (MAX_HEAD_BYTES - 1024))).status == 200
 
@@ -186,8 +176,7 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         HEAD + b"connection: upgrade\r\nupgrade: h2c\r\ncontent-length: 2\r\n\r\n{}",
     ],
 )
-def test_what_is_no_plain_request_is_refused(site: Site, raw: bytes) -> None:
-    """Both lengths, no Host or two, a bare LF, a folded line, trailers, an upgrade and their like: 400, and the end."""
+def test_malformed_or_ambiguous_request_is_rejected(site: Site, raw: bytes) -> None:
     with site.client() as client:
         client.send(raw)
         answer = client.answer()
@@ -196,8 +185,7 @@ def test_what_is_no_plain_request_is_refused(site: Site, raw: bytes) -> None:
 
 
 @pytest.mark.parametrize("end", [b"0\r\nx: y\r\n\r\n", b"2;" + b"e" * (20 * MAX_HEAD_BYTES)])
-def test_a_known_callers_broken_body_is_never_taken(site: Site, end: bytes) -> None:
-    """An envelope whose chunks end in trailers, or in an endless extension, is not committed."""
+def test_envelope_with_invalid_chunks_is_not_committed(site: Site, end: bytes) -> None:
     device = enrol(site.access, f"broken-{len(end)}")
     body = device.envelope(1)
     with site.client() as client:
@@ -217,15 +205,13 @@ def test_a_known_callers_broken_body_is_never_taken(site: Site, end: bytes) -> N
     assert site.ask(post(device.token.reveal(), body)).document["outcome"] == "accepted"
 
 
-def test_extensions_among_the_data_are_bounded(site: Site) -> None:
-    """A body carries no more beside its data than a head may have, however little of it stands in one chunk."""
+def test_chunk_extensions_count_towards_head_limit(site: Site) -> None:
     extended = b"1;%b\r\nx\r\n" % (b"e" * 2000)
     with site.client() as client:
         require_refused(client, CHUNKED + b"\r\n" + extended * (MAX_HEAD_BYTES // 1000), 431)
 
 
 def test_pipelined_requests_are_answered_in_order(site: Site) -> None:
-    """Several requests in one packet are several requests, one after the other."""
     device = enrol(site.access, "pipelined")
     token = device.token.reveal()
     with site.client() as client:
@@ -259,8 +245,7 @@ def test_request_boundary_does_not_depend_on_read_size(raw: bytes) -> None:
         framing.reset()
 
 
-def test_the_rest_of_a_refused_request_is_no_request(site: Site) -> None:
-    """What follows an early answer is thrown away, even where it looks like a request."""
+def test_body_of_refused_request_is_not_parsed_as_a_request(site: Site) -> None:
     device = enrol(site.access, "hidden")
     hidden = post(device.token.reveal(), device.envelope(1))
     with site.client() as client:
@@ -270,8 +255,7 @@ def test_the_rest_of_a_refused_request_is_no_request(site: Site) -> None:
     assert site.ask(post(device.token.reveal(), device.envelope(1))).document["outcome"] == "accepted"
 
 
-def test_http_1_0_and_head_are_answered(site: Site) -> None:
-    """An old client's connection ends after its answer; a HEAD gets no body."""
+def test_http_1_0_and_head_are_supported(site: Site) -> None:
     with site.client() as client:
         answer = client.ask(b"GET /healthz HTTP/1.0\r\n\r\n")
         assert (answer.status, answer.headers["connection"]) == (200, "close")
@@ -281,15 +265,13 @@ def test_http_1_0_and_head_are_answered(site: Site) -> None:
         assert b"200 OK" in client.head()
 
 
-def test_nothing_is_said_about_the_server(site: Site) -> None:
-    """A date, as RFC 9110 wants; no product, no version."""
+def test_response_has_date_but_no_server_header(site: Site) -> None:
     answer = site.ask(get("/healthz"))
     assert "server" not in answer.headers
     assert answer.headers["date"].endswith("GMT")
 
 
-def test_who_does_not_read_is_cut_off_beyond_a_number(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unread answers fill no memory: the client that waits longest is cut off, and the others get all of theirs."""
+def test_oldest_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "MAX_UNREAD", 2)
     unread, add = queue.Queue[str](), guard.Guard.add_unread
 
@@ -310,8 +292,7 @@ def test_who_does_not_read_is_cut_off_beyond_a_number(site: Site, monkeypatch: p
             collections.deque(iter(first.answer, None), maxlen=0)
 
 
-def test_idle_connections_make_room_for_new_ones(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stranger's idle connections turned away all other clients, and the health check too."""
+def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "EVICTABLE_S", 0.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as oldest, small.client() as other:
         assert other.ask(get("/healthz")).status == 200
@@ -320,15 +301,14 @@ def test_idle_connections_make_room_for_new_ones(site: Site, monkeypatch: pytest
         assert other.ask(get("/healthz")).status == 200
 
 
-def test_a_body_in_thousands_of_chunks_is_refused(site: Site) -> None:
+def test_chunk_count_is_limited(site: Site) -> None:
     """A million chunks of one byte held the event loop for a second."""
     head = request("POST", "/v1/envelopes", content_type=ENVELOPE, transfer_encoding="chunked")
     with site.client() as client:
         require_refused(client, head + b"1\r\nx\r\n" * 3000 + b"0\r\n\r\n", 400)
 
 
-def test_large_bodies_do_not_wait_behind_a_request(site: Site) -> None:
-    """They took memory that no limit counted, and hid the client's departure."""
+def test_large_pipelined_body_is_discarded(site: Site) -> None:
     device = enrol(site.access, "large-behind")
     with site.client() as client, as_owner(site.access) as owner, owner.transaction():
         owner.execute("SELECT FROM streams WHERE producer = 'large-behind' FOR UPDATE")

@@ -1,4 +1,4 @@
-"""Statuses, titles and the fields that say when to come again."""
+"""Response statuses, titles and retry headers."""
 
 import pytest
 
@@ -13,7 +13,6 @@ CORRELATION_ID = bytes(16)
 
 @pytest.mark.parametrize("reason", Reason)
 def test_every_reason_has_a_status_and_a_title(reason: Reason) -> None:
-    """No refusal goes out without them."""
     status, title = responses._STATUS_AND_TITLE_OF_REASON[reason]
     assert 400 <= status < 600
     assert title
@@ -23,15 +22,13 @@ def test_every_reason_has_a_status_and_a_title(reason: Reason) -> None:
 
 
 def test_every_outcome_has_a_status() -> None:
-    """201 for what is new, 200 for what was there."""
     assert {
         outcome: 200 if outcome is Outcome.DUPLICATE else 201 for outcome in Outcome
     } == responses._STATUS_OF_OUTCOME
 
 
 @pytest.mark.parametrize(("retry_after_s", "field"), [(0.0, b"1"), (0.2, b"1"), (1.0, b"1"), (1.01, b"2"), (7.5, b"8")])
-def test_when_to_come_again_is_a_whole_second(retry_after_s: float, field: bytes) -> None:
-    """Rounded up and never nought, so that who comes then is not refused again for coming too early."""
+def test_retry_after_is_rounded_up_to_at_least_one_second(retry_after_s: float, field: bytes) -> None:
     quota = Quota(granted=False, limit=10_000, remaining=0, retry_after_s=retry_after_s, window_s=5.0)
     answer = responses.from_refused(RateLimited(Reason.SYNC_RATE_LIMITED, quota, CORRELATION_ID), CORRELATION_ID)
     headers = dict(answer.headers)
