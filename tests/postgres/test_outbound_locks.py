@@ -1,4 +1,4 @@
-"""Whoever touches outbound rows at once: none waits in a circle, and the books are right afterwards."""
+"""Concurrent work on the same queue rows causes no deadlock and keeps the counters right."""
 
 import asyncio
 import random
@@ -28,7 +28,6 @@ from postseal.rules.delivery import Code, Verdict
 
 @pytest.fixture
 def access(shared_access: Access) -> Access:
-    """A database that the tests of this module share, emptied."""
     empty(shared_access)
     return shared_access
 
@@ -142,7 +141,6 @@ class Crowd:
 
 
 def crowd_together(access: Access, seed: int, rounds: int) -> None:
-    """Let everybody work at once, then count."""
     places = [place(access, f"destination-{n}") for n in range(3)]
     crowd = Crowd(access, places, random.Random(seed))
     try:
@@ -157,13 +155,11 @@ def crowd_together(access: Access, seed: int, rounds: int) -> None:
         assert leased_without_token == 0
 
 
-def test_nobody_waits_in_a_circle(access: Access, seed: int):
-    """Seals, claims, settles, renewals and administrators' acts on the same few rows."""
+def test_no_deadlock(access: Access, seed: int):
     crowd_together(access, seed, rounds=25)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("run", range(5))
-def test_nobody_waits_in_a_circle_for_long(access: Access, seed: int, run: int):
-    """The same for longer."""
+def test_no_deadlock_in_a_long_run(access: Access, seed: int, run: int):
     crowd_together(access, seed + run, rounds=400)

@@ -289,3 +289,18 @@ def test_a_claim_reads_what_it_claims(access: Access):
     rows = rows_read(orders, CLAIM["push"], claim)
     assert 100 in rows
     assert max(rows) <= 101
+
+
+def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
+    disabled, waiting, orders = (place(access, name) for name in ("disabled", "waiting", "orders"))
+    for each in (disabled, waiting):
+        each.as_owner(
+            "INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt_limit) "
+            "SELECT %(tenant)s, %(stream)s, n, 'push', 'retry', now() + interval '1 hour', 8 "
+            "FROM generate_series(1, 5000) AS n"
+        )
+    disabled.make_due()
+    disabled.disable()
+    orders.seal()
+    bounds = {"tenant": "''", "stream": "0", "last_tenant": "'~'", "last_stream": "0", "limit": "1000"}
+    assert max(rows_read(orders, FIND_DUE, bounds)) == 3

@@ -19,7 +19,7 @@ def anyio_backend() -> str:
 
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give a cycle that is cut off all the time that it needs to hand back its deliveries."""
+    """Give an aborted batch enough time to settle on a busy machine."""
     monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", PATIENCE_S)
 
 

@@ -1,8 +1,8 @@
-"""Cancellation at every await of a turn: nothing is lost, nothing stays out but by its lease, all slots come back."""
+"""Cancelling a batch at any await loses no delivery and leaks no permit."""
 
 import asyncio
 import random
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
 import pytest
@@ -22,14 +22,14 @@ MANY = 1_000
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker looks whenever it likes."""
     monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
 class Cancelled:
-    """Runs a coroutine as its task and cancels that where it waits for the time `at`, and for the time `again`."""
+    """Runs a coroutine and cancels it at awaits number `at` and `again`. Awaits count while `is_counting`."""
 
-    def __init__(self, work: Coroutine[Any, Any, object], at: int, again: int = MANY) -> None:
+    def __init__(self, work: Coroutine[Any, Any, object], at: int, again: int, is_counting: Callable[[], bool]) -> None:
+        self._is_counting = is_counting
         self.waits = 0
         self._work = work
         self._at = {at, again}
@@ -44,7 +44,7 @@ class Cancelled:
                 waited_for = self._work.throw(thrown) if thrown else self._work.send(sent)
             except StopIteration as end:
                 return end.value
-            self.waits += 1
+            self.waits += self._is_counting()
             if self.waits in self._at:
                 asyncio.get_running_loop().call_soon(task.cancel)
             sent, thrown = None, None
@@ -55,7 +55,6 @@ class Cancelled:
 
 
 async def driven(driver: Cancelled) -> None:
-    """Run it in a task of its own, to whatever end."""
 
     async def run() -> None:
         await driver
@@ -63,8 +62,9 @@ async def driven(driver: Cancelled) -> None:
     await asyncio.wait({asyncio.create_task(run())})
 
 
-async def a_turn(access: Access, database: Database, at: int, again: int = MANY) -> tuple[int, bool]:
-    """One cancelled turn on fresh mail, and what must hold after it; how often it waited, and whether it was begun."""
+async def run_cancelled_batch(
+    access: Access, database: Database, at: int, again: int = MANY, start: str = "scan"
+) -> tuple[int, bool]:
     box = make_box(access, f"box-{at}-{again}")
     fill(access, box, 6)
 
@@ -75,7 +75,11 @@ async def a_turn(access: Access, database: Database, at: int, again: int = MANY)
 
     sender = FakeSender(answer)
     one = make_worker(database, sender)
-    turn = Cancelled(one.run_once(), at, again)
+
+    def is_counting() -> bool:
+        return start == "scan" or bool(sender.begun) or any(batch.sending for batch in one._batches)
+
+    turn = Cancelled(one.run_once(), at, again, is_counting)
     await driven(turn)
     assert one.in_flight == 0
     assert sender.now.total() == 0
@@ -88,7 +92,6 @@ async def a_turn(access: Access, database: Database, at: int, again: int = MANY)
 
 
 async def finish(access: Access, database: Database) -> None:
-    """Deliver all that is left, whoever had it."""
     sender = at_once()
     one = make_worker(database, sender, destination_concurrency=100)
     for _ in range(200):
@@ -107,36 +110,36 @@ async def finish(access: Access, database: Database) -> None:
     assert sums[0]
 
 
-async def test_cancelled_at_every_await(access: Access, database: Database):
-    """Of a turn from the look to the last settlement."""
+@pytest.mark.parametrize("start", ["scan", "send"])
+async def test_cancelled_at_every_await(access: Access, database: Database, start: str):
+    """The number of awaits before sending depends on the pool, so counting from the scan can skip later awaits."""
     at = reached = 0
     while True:
         at += 1
-        waits, begun = await a_turn(access, database, at)
+        waits, begun = await run_cancelled_batch(access, database, at, start=start)
         reached += begun
         if waits < at:
             break
-    assert at >= 6
-    assert reached >= 3
+    if start == "scan":
+        assert at >= 6
+    else:
+        assert reached >= 3
     await finish(access, database)
 
 
 async def cancelled_again(access: Access, database: Database, chance: random.Random, most: int) -> None:
-    """Cancel turns twice: at one of their waits, and one to three waits later; at most so many of these pairs."""
-    last, _ = await a_turn(access, database, MANY)
+    last, _ = await run_cancelled_batch(access, database, MANY)
     pairs = [(at, at + later) for at in range(1, last + 1) for later in (1, 2, 3)]
     for at, again in chance.sample(pairs, min(most, len(pairs))):
-        await a_turn(access, database, at, again)
+        await run_cancelled_batch(access, database, at, again)
     await finish(access, database)
 
 
-async def test_cancelled_again_while_it_hands_back(access: Access, database: Database, seed: int):
-    """Whoever is impatient does not keep a turn from handing back what it has: ten of the moments for it."""
+async def test_a_second_cancellation_does_not_interrupt_the_abort(access: Access, database: Database, seed: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
     await cancelled_again(access, database, random.Random(seed), 10)
 
 
 @pytest.mark.soak
 async def test_cancelled_again_at_every_await(access: Access, database: Database, seed: int):
-    """All of them."""
     await cancelled_again(access, database, random.Random(seed), MANY)

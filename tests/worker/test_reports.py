@@ -1,4 +1,4 @@
-"""What the log says about destinations and dead letters, and whose fault an unreachable receiver is."""
+"""Log reports about destinations and dead letters, and outage detection."""
 
 import asyncio
 
@@ -19,7 +19,6 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.MonkeyPatch):
-    """With their number, their codes, and some of their destinations."""
     monkeypatch.setattr(worker, "REPORT_EVERY_S", 0.0)
     collected = Reports()
     with capture_logs() as logs:
@@ -39,7 +38,6 @@ async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.Monkey
 
 
 async def test_each_change_of_a_destination_is_logged(access: Access, database: Database):
-    """Once, however many deliveries fail: failing, dead letters, recovered."""
     box = make_box(access)
     fill(access, box, 10, limit=2)
     lines: list[tuple[object, ...]] = []
@@ -57,8 +55,7 @@ async def test_each_change_of_a_destination_is_logged(access: Access, database: 
     ]
 
 
-async def test_dead_letters_without_another_attempt_are_logged(access: Access, database: Database):
-    """Workers have died with these deliveries for days. The next claim gives them up."""
+async def test_dead_letters_found_by_a_claim_are_logged(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 3)
     with as_owner(access) as owner:
@@ -70,8 +67,7 @@ async def test_dead_letters_without_another_attempt_are_logged(access: Access, d
     assert [(entry["event"], entry["codes"]) for entry in logs] == [("deliveries_dead", {"attempts_exhausted": 3})]
 
 
-async def test_a_receiver_that_asks_for_fewer_requests_loses_nothing(access: Access, database: Database):
-    """It refuses more requests than a delivery has attempts, and each refusal pauses the destination."""
+async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 10, limit=1)
     throttled = answering(Attempted(Code.RATE_LIMITED, 3600.0))
@@ -93,7 +89,6 @@ async def test_a_receiver_that_asks_for_fewer_requests_loses_nothing(access: Acc
 async def test_a_destination_that_recovers_gets_its_waiting_retries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """They would have waited for an hour, and are spread over the next moments."""
     monkeypatch.setattr(worker, "SPREAD_S", 0.2)
     box = make_box(access)
     fill(access, box, 50, stage="retry", due_in_s=3600)
@@ -104,8 +99,7 @@ async def test_a_destination_that_recovers_gets_its_waiting_retries(
         await until_async(lambda: stages(access, box) == {"delivered": 51})
 
 
-async def test_while_nobody_can_be_reached_no_attempt_counts(access: Access, database: Database):
-    """The first hosts that fail may have a fault of their own. With the third one it is our network."""
+async def test_attempts_are_free_from_the_third_unreachable_host(access: Access, database: Database):
     boxes = [make_box(access, f"box-{n}", url=f"https://receiver-{n}.example/") for n in range(5)]
     for box in boxes:
         fill(access, box, 1, limit=10)
@@ -119,8 +113,7 @@ async def test_while_nobody_can_be_reached_no_attempt_counts(access: Access, dat
     assert (report.counts.retried, report.counts.released) == (2, 3)
 
 
-def test_an_answer_shows_that_our_network_works():
-    """Whatever it says. Receivers that cannot be reached then have a fault of their own."""
+def test_any_response_ends_an_outage():
     outage, refused = OutageDetector(), Attempted(Code.CONNECT_FAILED)
     for answer in (Attempted(), Attempted(Code.STATUS_5XX)):
         assert [outage.classify(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [

@@ -1,4 +1,4 @@
-"""Where deliveries are pushed to and what signs them, as a worker remembers it."""
+"""The worker's cache of URLs and secrets."""
 
 from pathlib import Path
 
@@ -18,8 +18,7 @@ pytestmark = pytest.mark.anyio
 ELSEWHERE = "https://elsewhere.example/hook"
 
 
-async def test_a_new_url_counts_within_seconds(access: Access):
-    """A worker that pushed to the old one asks again once what it knows is too old to be believed."""
+async def test_a_new_url_takes_effect_when_the_cache_expires(access: Access):
     box, now_s = make_box(access), 0.0
     async with delivering(access) as database:
         targets = Targets(database, KEY, lambda: now_s)
@@ -36,8 +35,7 @@ async def test_a_new_url_counts_within_seconds(access: Access):
         assert await url() == ELSEWHERE
 
 
-async def test_a_secret_from_before_the_key_was_lost(access: Access):
-    """It signs nothing; one that was made since goes on alone, though the old one was to sign beside it."""
+async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):
     box, lost = make_box(access), DeploymentKey(bytes(32))
 
     async def target_of(box: Box) -> Target:
@@ -57,7 +55,6 @@ async def test_a_secret_from_before_the_key_was_lost(access: Access):
 
 
 async def test_a_restored_key_file_needs_no_restart(access: Access, tmp_path: Path):
-    """Until the file is restored, the log names the file and the remedy."""
     box, now_s, file = make_box(access), 0.0, tmp_path / "deployment.key"
     async with delivering(access) as database:
         targets = Targets(database, DeploymentKey(bytes(32)), lambda: now_s, file)

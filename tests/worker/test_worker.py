@@ -1,4 +1,4 @@
-"""The worker: who is served when, what wakes it, and how it ends."""
+"""The running worker: fairness, wake-ups, shutdown and recovery."""
 
 import asyncio
 import time
@@ -36,14 +36,13 @@ pytestmark = pytest.mark.anyio
 
 
 class Watched(RoundRobin):
-    """Keeps count of its looks and turns, and tells when it had nothing to give."""
+    """Records scans and turns, and signals when nothing is due."""
 
     def __init__(self, database: Database, clock: Callable[[], float]) -> None:
         super().__init__(database, clock)
-        self.looks = 0
-        """How many were begun."""
+        self.scans = 0
         self.turns: list[tuple[str, int]] = []
-        """Whose, and after how many looks."""
+        """The tenant, and the number of scans before its turn."""
         self.idle = asyncio.Event()
 
     async def next_turn(self, has_room: HasRoom) -> Turn | None:
@@ -52,16 +51,15 @@ class Watched(RoundRobin):
         if turn is None:
             self.idle.set()
         else:
-            self.turns.append((turn.tenant, self.looks))
+            self.turns.append((turn.tenant, self.scans))
         return turn
 
     async def _scan(self) -> None:
-        self.looks += 1
+        self.scans += 1
         await super()._scan()
 
 
-async def test_what_is_due_is_delivered_once(access: Access, database: Database):
-    """Mail of several tenants and destinations, each delivery exactly once."""
+async def test_each_delivery_is_sent_once(access: Access, database: Database):
     boxes = [make_box(access, name, tenant=tenant) for tenant in ("acme", "globex") for name in ("erp", "crm")]
     for box in boxes:
         fill(access, box, 150)
@@ -74,8 +72,7 @@ async def test_what_is_due_is_delivered_once(access: Access, database: Database)
     assert one.in_flight == 0
 
 
-async def test_workers_beside_each_other_share_the_work(access: Access, database: Database):
-    """Each delivery is one worker's; the other passes over it."""
+async def test_two_workers_never_send_the_same_delivery(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 400)
     senders = [at_once(), at_once()]
@@ -86,8 +83,7 @@ async def test_workers_beside_each_other_share_the_work(access: Access, database
     assert sum(len(sender.begun) for sender in senders) == 400
 
 
-async def leaves_with_the_next_look(access: Access, rows: int) -> None:
-    """One tenant has `rows` due for endpoints that hang, another one delivery, and three more one by one."""
+async def assert_other_tenant_is_served(access: Access, rows: int) -> None:
     dead = [make_box(access, f"dead-{n}", tenant="acme") for n in range(10)]
     for box in dead:
         fill(access, box, rows // len(dead))
@@ -105,35 +101,32 @@ async def leaves_with_the_next_look(access: Access, rows: int) -> None:
         async with make_worker(database, sender, scheduler=watched, stop_grace_s=0.0) as one:
             await until_async(lambda: len(sender.ended) == 1)
             assert "globex" in [tenant for tenant, _ in watched.turns[:2]]
-            # Now everything that the first one may have out hangs; a newcomer is seen with the next look.
+            # Now everything that the first one may have out hangs; a newcomer is seen with the next scan.
             await until_async(lambda: one.in_flight >= 160)
             for count in range(2, 5):
-                looks, turns = watched.looks, len(watched.turns)
+                scans, turns = watched.scans, len(watched.turns)
                 fill(access, alive, 1)
                 await until_async(lambda count=count: len(sender.ended) == count)
-                # Another look may have met it before it was claimed.
+                # Another scan may have met it before it was claimed.
                 seen_after = next(after for tenant, after in watched.turns[turns:] if tenant == "globex")
-                assert seen_after <= looks + 1
+                assert seen_after <= scans + 1
             await until_async(lambda: one.in_flight == 160)
     assert stages(access, alive) == {"delivered": 4}
     assert stages(access, *dead)["leased"] == 0
 
 
-async def test_a_dead_endpoint_with_a_backlog_starves_nobody(access: Access):
-    """10,000 due deliveries of one tenant to endpoints that hang: another tenant's mail leaves within two turns."""
-    await leaves_with_the_next_look(access, 10_000)
+async def test_a_hanging_backlog_does_not_delay_another_tenant(access: Access):
+    await assert_other_tenant_is_served(access, 10_000)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rows", [100_000, 1_000_000])
-async def test_a_dead_endpoint_with_a_mountain_starves_nobody(access: Access, rows: int):
-    """The same with up to a million."""
-    await leaves_with_the_next_look(access, rows)
+async def test_a_huge_hanging_backlog_does_not_delay_another_tenant(access: Access, rows: int):
+    await assert_other_tenant_is_served(access, rows)
 
 
-async def test_hanging_receivers_do_not_keep_the_tenants_others_waiting(access: Access, database: Database):
-    """They want more slots than there are, and the tenant's healthy receiver still gets its deliveries at once."""
+async def test_hanging_receivers_do_not_block_a_healthy_receiver_of_the_same_tenant(access: Access, database: Database):
     for n in range(60):
         fill(access, make_box(access, f"dead-{n}"), 20)
     alive = make_box(access, "alive")
@@ -149,14 +142,12 @@ async def test_hanging_receivers_do_not_keep_the_tenants_others_waiting(access: 
         await until_async(lambda: stages(access, alive) == {"delivered": 20})
 
 
-async def test_endpoints_that_refuse_at_once_starve_nobody(access: Access, database: Database):
-    """A tenant whose every attempt fails at once is always ready for its next turn; the other has every second one."""
+async def test_a_tenant_that_fails_fast_gets_only_every_second_turn(access: Access, database: Database):
     busy, other = make_box(access, tenant="acme"), make_box(access, tenant="globex")
     fill(access, busy, 2_000)
     fill(access, other, 160)
 
     turns: list[int] = []
-    """At each of the other's: by the time that somebody looks there are more."""
 
     async def answer(mail: Mail) -> Attempted:
         if mail.tenant == "acme":
@@ -170,8 +161,7 @@ async def test_endpoints_that_refuse_at_once_starve_nobody(access: Access, datab
     assert turns[159] <= 2 * 160 / 16 + 2
 
 
-async def test_many_dead_endpoints_of_many_tenants_leave_room_for_one_more(access: Access, database: Database):
-    """However many tenants hang: one that has nothing out gets a place and a slot."""
+async def test_many_hanging_tenants_leave_room_for_another(access: Access, database: Database):
     for n in range(40):
         fill(access, make_box(access, tenant=f"tenant-{n}"), 40)
     alive = make_box(access, tenant="zzz")
@@ -191,7 +181,6 @@ async def test_many_dead_endpoints_of_many_tenants_leave_room_for_one_more(acces
 
 
 async def test_a_tenant_whose_rows_are_locked_leaves_connections_to_the_others(access: Access, database: Database):
-    """Its settlements wait on half of the pool at most, and another tenant's mail leaves meanwhile."""
     for n in range(30):
         fill(access, make_box(access, f"box-{n}", tenant="acme"), 100)
     alive = make_box(access, tenant="globex")
@@ -215,7 +204,6 @@ async def test_a_tenant_whose_rows_are_locked_leaves_connections_to_the_others(a
 
 
 async def test_an_idle_worker_is_woken(access: Access, database: Database):
-    """A hint spares the wait for the next poll, however soon it comes after the last look."""
     box = make_box(access)
     sender, watched = at_once(), Watched(database, asyncio.get_running_loop().time)
     async with make_worker(database, sender, scheduler=watched, poll_s=60.0) as one:
@@ -227,24 +215,22 @@ async def test_an_idle_worker_is_woken(access: Access, database: Database):
             await until_async(lambda count=count: len(sender.ended) == count)
 
 
-async def test_a_hint_right_after_a_look_is_not_lost(
+async def test_a_wake_up_right_after_a_scan_is_not_lost(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """The scheduler looks again as soon as it may."""
     monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 1.0)
     monkeypatch.setattr(worker, "MIN_SCAN_GAP_S", 1.0)
     box = make_box(access)
     sender, watched = at_once(), Watched(database, asyncio.get_running_loop().time)
     async with make_worker(database, sender, scheduler=watched, poll_s=60.0) as one:
         await watched.idle.wait()
-        assert watched.looks == 1
+        assert watched.scans == 1
         fill(access, box, 1)
         one.wake()
         await until_async(lambda: len(sender.ended) == 1)
 
 
 async def test_an_idle_worker_polls(access: Access, database: Database):
-    """Nobody has to wake it."""
     box = make_box(access)
     sender, watched = at_once(), Watched(database, asyncio.get_running_loop().time)
     async with make_worker(database, sender, scheduler=watched, poll_s=0.1):
@@ -253,8 +239,7 @@ async def test_an_idle_worker_polls(access: Access, database: Database):
         await until_async(lambda: len(sender.ended) == 1)
 
 
-async def test_what_is_limited_comes_back_by_itself(access: Access, database: Database):
-    """Five claims a second and no more; nothing is left in `delivering` meanwhile."""
+async def test_a_rate_limited_tenant_resumes_by_itself(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 16 * 4)
     sender = at_once()
@@ -266,8 +251,7 @@ async def test_what_is_limited_comes_back_by_itself(access: Access, database: Da
     assert stages(access, box) == {"delivered": 64}
 
 
-async def test_stopping_lets_what_is_on_its_way_end(access: Access, database: Database):
-    """Within the grace: nothing is cut, delivered is settled as delivered, and nothing more is begun."""
+async def test_stop_lets_pushes_finish_within_the_grace_period(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 100)
     gate, stop = asyncio.Event(), asyncio.Event()
@@ -283,8 +267,7 @@ async def test_stopping_lets_what_is_on_its_way_end(access: Access, database: Da
     assert stages(access, box) == {"delivered": 16, "fresh": 84}
 
 
-async def test_stopping_cuts_off_what_does_not_end(access: Access, database: Database):
-    """After the grace it is given back. The end of a worker costs no attempt, and nothing stays leased."""
+async def test_pushes_cancelled_by_a_stop_cost_no_attempt(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 100)
     sender = while_closed(asyncio.Event())
@@ -298,8 +281,7 @@ async def test_stopping_cuts_off_what_does_not_end(access: Access, database: Dat
         assert owner.execute("SELECT DISTINCT attempt_limit - attempt FROM queue").fetchall() == [(8,)]
 
 
-async def test_the_grace_begins_with_the_stop(access: Access, database: Database):
-    """Though the rest of the process ends later: everything is handed back by then."""
+async def test_the_grace_period_starts_at_stop(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 100)
     sender = while_closed(asyncio.Event())
@@ -309,8 +291,7 @@ async def test_the_grace_begins_with_the_stop(access: Access, database: Database
         await until_async(lambda: stages(access, box) == {"fresh": 100})
 
 
-async def test_who_cancels_the_worker_does_not_wait_for_receivers(access: Access, database: Database):
-    """What it has is handed back all the same."""
+async def test_cancelling_the_worker_skips_the_grace_period(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 100)
     sender = while_closed(asyncio.Event())
@@ -323,8 +304,7 @@ async def test_who_cancels_the_worker_does_not_wait_for_receivers(access: Access
     assert stages(access, box) == {"fresh": 100}
 
 
-async def test_a_fault_in_one_turn_is_not_the_next_ones(access: Access, database: Database):
-    """The worker goes on; the log names the place and quotes no row."""
+async def test_a_failed_batch_affects_no_other_batch_and_logs_no_row(access: Access, database: Database):
     bad, good = make_box(access, tenant="acme"), make_box(access, tenant="globex")
     fill(access, bad, 3)
     fill(access, good, 3)
@@ -353,8 +333,7 @@ async def test_a_fault_in_one_turn_is_not_the_next_ones(access: Access, database
         await until_async(lambda: stages(access, bad) == {"delivered": 3})
 
 
-async def test_a_database_that_goes_away_and_comes_back(monkeypatch: pytest.MonkeyPatch):
-    """The worker waits, and goes on by itself; what it had out is settled."""
+async def test_the_worker_survives_a_database_restart(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(pools, "POOL_WAIT_S", 0.5)
     monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.2)
     with own_server() as server, capture_logs() as logs:
@@ -375,11 +354,7 @@ async def test_a_database_that_goes_away_and_comes_back(monkeypatch: pytest.Monk
         assert len(sender.begun) == 40
 
 
-async def test_an_hour_between_the_clocks_changes_nothing(access: Access, database: Database):
-    """Neither the machine's time of day nor its monotonic clock decides what is due, leased or expired.
-
-    That one may begin anywhere: on a machine that was just started an hour behind is below zero.
-    """
+async def test_the_workers_clock_does_not_decide_what_is_due(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 20)
     fill(access, box, 1, due_in_s=1800)

@@ -1,4 +1,4 @@
-"""Claims: who gets what, for how long, and what is settled on the way."""
+"""Finding and claiming due deliveries."""
 
 import asyncio
 import hashlib
@@ -21,17 +21,19 @@ from orders import (
 from fleet import as_owner
 from postseal.delivery.enqueue import insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
+from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
 from postseal.envelope import dsse
 from postseal.errors import Unavailable
 from postseal.postgres.access import Access
+from postseal.postgres.backlog import read_outbound_backlog
 from postseal.postgres.database import Database, Part
+from postseal.postgres.destinations import Mode
 from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 
 
 @pytest.fixture
 def access(shared_access: Access) -> Access:
-    """A database that the tests of this module share, emptied."""
     empty(shared_access)
     return shared_access
 
@@ -40,7 +42,6 @@ LATE = timedelta(seconds=2)
 
 
 def claim_from(access: Access, *wanted: ClaimLimit, tenant: str = "acme") -> Claimed:
-    """Claim from several streams at once."""
 
     async def work(connection: Connection) -> Claimed:
         return await claim(connection, tenant, wanted, lane="push", lease_s=60)
@@ -49,12 +50,10 @@ def claim_from(access: Access, *wanted: ClaimLimit, tenant: str = "acme") -> Cla
 
 
 def sequences(claimed: Claimed) -> list[int]:
-    """Of the leases, in order."""
     return sorted(lease.sequence for lease in claimed.leases)
 
 
 def test_a_lease_carries_the_envelope(access: Access):
-    """All that a sender needs, and how long it may take, by the database's clock."""
     orders = place(access)
     row = sealed_row(orders, 1)
 
@@ -88,8 +87,7 @@ def test_a_lease_carries_the_envelope(access: Access):
     assert lease.event_identity == hashlib.sha256(dsse.pae(dsse.PAYLOAD_TYPE, row.payload)).digest()
 
 
-def test_what_is_out_is_not_claimed_again(access: Access):
-    """Nor is what is not due yet."""
+def test_leased_and_future_deliveries_are_not_claimed(access: Access):
     orders = place(access)
     orders.seal(3)
     assert sequences(orders.claim(fresh=2)) == [1, 2]
@@ -99,7 +97,6 @@ def test_what_is_out_is_not_claimed_again(access: Access):
 
 
 def test_at_most_a_hundred_are_claimed_in_all(access: Access):
-    """Of a tenant by one call, however many streams are wanted; the longest due of each first."""
     first, second = place(access, "first"), place(access, "second")
     first.seal(70)
     second.seal(70)
@@ -109,8 +106,7 @@ def test_at_most_a_hundred_are_claimed_in_all(access: Access):
     assert sorted(lease.sequence for lease in claimed.leases if lease.stream == second.stream) == list(range(1, 31))
 
 
-def test_first_attempts_and_retries_have_slots_of_their_own(access: Access):
-    """A mountain of retries does not keep new mail waiting, nor the other way round."""
+def test_first_attempts_and_retries_have_separate_limits(access: Access):
     orders = place(access)
     orders.seal(5)
     leases = orders.claim().leases
@@ -121,8 +117,7 @@ def test_first_attempts_and_retries_have_slots_of_their_own(access: Access):
     assert sequences(orders.claim(fresh=1, retries=1)) == [3, 8]
 
 
-def test_expired_leases_and_retries_share_their_slots(access: Access):
-    """An expired lease goes first: it is a delivery whose worker is gone."""
+def test_expired_leases_come_first_within_the_retry_limit(access: Access):
     orders = place(access)
     orders.seal(6)
     leases = orders.claim(fresh=3).leases
@@ -132,15 +127,13 @@ def test_expired_leases_and_retries_share_their_slots(access: Access):
     assert sequences(orders.claim(fresh=0, retries=4)) == [1, 2, 4, 5]
 
 
-def test_a_tenant_gets_nothing_of_another(access: Access):
-    """Whatever stream it names."""
+def test_a_tenant_cannot_claim_another_tenants_stream(access: Access):
     orders = place(access)
     orders.seal()
     assert claim_from(access, ClaimLimit(orders.stream, 10, 10), tenant="other").leases == []
 
 
-def test_lanes_are_apart(access: Access):
-    """Workers never get what a device pulls, nor the other way round."""
+def test_push_and_pull_claims_are_separate(access: Access):
     orders, device = place(access), place(access, "device-01", mode="pull")
     orders.seal()
     device.seal()
@@ -148,8 +141,7 @@ def test_lanes_are_apart(access: Access):
     assert len(orders.claim(lane="push").leases) == len(device.claim(lane="pull").leases) == 1
 
 
-def test_a_disabled_destination_gives_nothing(access: Access):
-    """From the commit on that disables it, while its mail still stands in the lane."""
+def test_a_disabled_destination_is_skipped_until_it_is_enabled(access: Access):
     orders = place(access)
     orders.seal()
     orders.disable()
@@ -159,8 +151,7 @@ def test_a_disabled_destination_gives_nothing(access: Access):
     assert len(orders.claim().leases) == 1
 
 
-def test_an_ended_lease_is_claimed_by_another(access: Access):
-    """The attempt counts, and history says why it ended."""
+def test_an_expired_lease_is_reclaimed_and_recorded(access: Access):
     orders = place(access)
     orders.seal()
     first = orders.lease()
@@ -173,7 +164,6 @@ def test_an_ended_lease_is_claimed_by_another(access: Access):
 
 
 def test_a_worker_that_dies_costs_no_attempt(access: Access):
-    """However often: the fault is on our side, and the receiver gets as many attempts as before."""
     orders = place(access)
     orders.seal(attempt_limit=1)
     for attempt in range(1, 5):
@@ -183,8 +173,7 @@ def test_a_worker_that_dies_costs_no_attempt(access: Access):
     require_whole(access)
 
 
-def test_used_up_attempts_go_to_the_dead_letters(access: Access):
-    """Where a device's last lease ended without a word; the claim says how many it settled so."""
+def test_a_devices_last_expired_lease_makes_a_dead_letter(access: Access):
     orders = place(access, mode="pull")
     orders.seal(2, attempt_limit=1)
     orders.claim(lane="pull")
@@ -199,8 +188,7 @@ def test_used_up_attempts_go_to_the_dead_letters(access: Access):
     require_whole(access)
 
 
-def test_what_has_expired_is_never_sent(access: Access):
-    """Whether it is fresh, waits for a retry or is out: it is settled by whoever would have claimed it."""
+def test_a_claim_settles_expired_deliveries_in_every_stage(access: Access):
     orders = place(access)
     orders.seal(3, attempt_limit=2)
     [_, retried, _] = orders.claim(fresh=3).leases
@@ -219,8 +207,7 @@ def test_what_has_expired_is_never_sent(access: Access):
     require_whole(access)
 
 
-def test_what_expires_is_not_a_dead_letter_though_its_attempts_are_used_up(access: Access):
-    """A redrive could not bring it to its receiver any more."""
+def test_expiry_takes_precedence_over_exhausted_attempts(access: Access):
     orders = place(access)
     orders.seal(1, attempt_limit=1)
     orders.claim()
@@ -230,8 +217,7 @@ def test_what_expires_is_not_a_dead_letter_though_its_attempts_are_used_up(acces
     assert orders.rows("state", "settlements") == [("expired",)]
 
 
-def test_an_expiry_makes_due(access: Access):
-    """However far ahead a retry was put: whoever claims at that time finds it."""
+def test_a_retry_is_due_no_later_than_its_expiry(access: Access):
     orders = place(access)
     expires_at = moment(access, 100)
     orders.seal(1, expires_at_ms=int(expires_at.timestamp() * 1000))
@@ -239,8 +225,7 @@ def test_an_expiry_makes_due(access: Access):
     assert orders.rows("due_at = expires_at", "queue") == [(True,)]
 
 
-def test_two_at_once_get_different_deliveries(access: Access):
-    """Neither waits for the other."""
+def test_concurrent_claims_get_different_deliveries(access: Access):
     orders = place(access)
     orders.seal(4)
 
@@ -255,8 +240,7 @@ def test_two_at_once_get_different_deliveries(access: Access):
     assert sorted(lease.sequence for lease in transact(access, outer)) == [1, 2, 3, 4]
 
 
-def test_what_is_being_settled_is_passed_over(access: Access):
-    """A claim waits for no row of the queue."""
+def test_a_claim_skips_locked_rows(access: Access):
     orders = place(access)
     orders.seal(2)
 
@@ -271,8 +255,7 @@ def test_what_is_being_settled_is_passed_over(access: Access):
     assert sequences(transact(access, outer)) == [2]
 
 
-def test_a_claim_that_rolls_back_leaves_everything(access: Access):
-    """Nothing is out, no attempt counts."""
+def test_a_rolled_back_claim_costs_no_attempt(access: Access):
     orders = place(access)
     orders.seal()
 
@@ -289,7 +272,6 @@ def test_a_claim_that_rolls_back_leaves_everything(access: Access):
 
 
 def exchange(access: Access, orders: Place) -> Claimed:
-    """Claim by one exchange through a pool."""
 
     async def main() -> Claimed:
         async def work(connection: Connection) -> Claimed:
@@ -304,7 +286,6 @@ def exchange(access: Access, orders: Place) -> Claimed:
 
 
 def test_one_exchange_claims_and_commits(access: Access):
-    """What it returns is leased for everyone else."""
     orders = place(access)
     orders.seal(2)
     claimed = exchange(access, orders)
@@ -314,7 +295,6 @@ def test_one_exchange_claims_and_commits(access: Access):
 
 
 def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
-    """A COMMIT that came back with a warning may hold on one machine alone: nothing may be sent."""
     orders = place(access)
     orders.seal()
     with as_owner(access) as owner:
@@ -330,3 +310,94 @@ def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
                 exchange(access, orders)
         finally:
             owner.execute("DROP FUNCTION warn CASCADE")
+
+
+@pytest.mark.parametrize("mode", ["push", "pull"])
+def test_enabling_a_destination_shortens_the_wait_of_its_retries(access: Access, mode: Mode):
+    orders = place(access, mode=mode)
+    orders.seal()
+    orders.settle(settled(orders.lease(lane=mode), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
+    orders.disable()
+    orders.enable()
+    assert orders.rows("due_at <= now() + interval '20 seconds'", "queue") == [(True,)]
+
+
+def test_a_lease_can_be_settled_after_its_destination_is_disabled(access: Access):
+    orders = place(access)
+    orders.seal(2)
+    first, second = orders.claim().leases
+    orders.disable()
+    assert orders.settle(settled(first, Verdict.DELIVERED), settled(second, Verdict.RETRY, Code.GONE)) == set()
+    assert orders.rows("lane, stage", "queue") == [("push", "retry")]
+
+
+def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
+    orders, paused, others = place(access), place(access, "paused"), place(access, "others")
+    for each in (orders, paused, others):
+        each.seal()
+        each.as_owner("UPDATE queue SET due_at = now() - interval '1 hour' WHERE stream = %(stream)s")
+    orders.disable()
+    paused.as_owner("UPDATE destination_health SET paused_until = now() + interval '1 hour' WHERE stream = %(stream)s")
+    others.as_owner("UPDATE queue SET due_at = now() - interval '1 minute' WHERE stream = %(stream)s")
+    backlog = transact(access, read_outbound_backlog)
+    assert 60 <= backlog.overdue_s < 3000
+
+
+def walked(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
+
+    async def work(connection: Connection) -> list[Due]:
+        return await find_due(connection, after=after, through=through, limit=limit)
+
+    return transact(access, work)
+
+
+def due(access: Access) -> list[Due]:
+    return [each for each in walked(access) if each.fresh_due or each.retries_due]
+
+
+def test_streams_with_something_due_are_found(access: Access):
+    names = ["fresh", "retried", "ended", "both", "later", "out", "disabled", "empty"]
+    places = {name: place(access, name) for name in names}
+    device = place(access, "device-01", mode="pull")
+    device.seal()
+    for name in names[:-1]:
+        places[name].seal()
+    for name in ("retried", "both"):
+        places[name].settle(settled(places[name].lease(), Verdict.RETRY, Code.STATUS_5XX))
+    places["both"].seal()
+    places["later"].settle(settled(places["later"].lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
+    for name in ("ended", "out"):
+        places[name].lease()
+    places["ended"].end_leases()
+    places["disabled"].disable()
+    assert due(access) == [
+        Due("acme", places["fresh"].stream, fresh_due=True, retries_due=False),
+        Due("acme", places["retried"].stream, fresh_due=False, retries_due=True),
+        Due("acme", places["ended"].stream, fresh_due=False, retries_due=True),
+        Due("acme", places["both"].stream, fresh_due=True, retries_due=True),
+    ]
+
+
+def test_streams_are_found_in_pages(access: Access):
+    places = [place(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(5)]
+    for each in places:
+        each.seal(2)
+    expected = sorted((each.tenant, each.stream) for each in places)
+    pages: list[tuple[str, int]] = []
+    after = START
+    while page := walked(access, after, limit=2):
+        pages += [(each.tenant, each.stream) for each in page]
+        after = pages[-1]
+    assert pages == expected
+
+
+def test_streams_are_found_within_bounds(access: Access):
+    places = [place(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(6)]
+    for each in places:
+        each.seal()
+    mine = sorted(each.stream for each in places if each.tenant == "tenant-0")
+    bounds = ("tenant-0", mine[0]), ("tenant-0", LAST_STREAM)
+    assert [each.stream for each in walked(access, *bounds)] == mine[1:]
+    for each in places[:4]:
+        each.disable()
+    assert [(each.fresh_due, each.retries_due) for each in walked(access, limit=1)] == [(False, False)]

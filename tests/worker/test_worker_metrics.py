@@ -1,4 +1,4 @@
-"""What is known of a worker from outside: its numbers in the metrics, those of its database, its totals at the end."""
+"""Metrics of the worker and the queue."""
 
 import asyncio
 import json
@@ -25,7 +25,6 @@ pytestmark = pytest.mark.anyio
 
 @asynccontextmanager
 async def serving(access: Access, folder: Path, sender: Sender) -> AsyncGenerator[tuple[Service, Worker]]:
-    """A service with a worker beside it, whose numbers it shows."""
     settings = Settings(
         database_url=access.owner,
         roles_file=str(access.passfile),
@@ -42,13 +41,11 @@ async def serving(access: Access, folder: Path, sender: Sender) -> AsyncGenerato
 
 
 def shown(service: Service, name: str, **labels: str) -> float | None:
-    """One series, as a scrape has it now."""
     service.sampler.sample()
     return service.metrics.exposed().get_sample_value(f"postseal_{name}", labels)
 
 
-async def test_what_a_worker_does_is_counted(access: Access, tmp_path: Path):
-    """Each delivery by what came of it, each turn, and how many are out: once each, however often it is sampled."""
+async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: Access, tmp_path: Path):
     gate = asyncio.Event()
     box, failing = make_box(access), make_box(access, "failing")
     fill(access, failing, 2, stage="retry", limit=2)
@@ -81,8 +78,7 @@ async def test_what_a_worker_does_is_counted(access: Access, tmp_path: Path):
         assert shown(service, "deliveries_out") == 0
 
 
-async def test_what_is_to_be_sent_is_told(access: Access, tmp_path: Path):
-    """Pending and held, what failed and was given up, what is due longest, and what was not sealed yet."""
+async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
     box, held, dead = make_box(access), make_box(access, "held"), make_box(access, "dead", tenant="globex")
     later = make_box(access, "later", tenant="globex")
     pulled = make_box(access, "device-01", mode="pull")
@@ -118,8 +114,7 @@ async def test_what_is_to_be_sent_is_told(access: Access, tmp_path: Path):
         assert 30 <= (shown(service, "intent_age_seconds") or 0) < 60
 
 
-async def test_nothing_to_be_sent(access: Access, tmp_path: Path):
-    """An empty database is all zeroes, and so is one whose mail is due later."""
+async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Path):
     fill(access, make_box(access), 3, due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
@@ -127,8 +122,7 @@ async def test_nothing_to_be_sent(access: Access, tmp_path: Path):
         assert [shown(service, name) for name in ("overdue_seconds", "dead_letters", "intents")] == [0, 0, 0]
 
 
-async def test_its_totals_at_the_end(access: Access, tmp_path: Path):
-    """A worker has no port: its last lines tell what it did."""
+async def test_a_worker_logs_its_totals_when_it_stops(access: Access, tmp_path: Path):
     setting = Setting(access, tmp_path)
     make_key(tmp_path)
     async with receiving() as receiver:

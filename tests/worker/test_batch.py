@@ -1,4 +1,4 @@
-"""One turn: its checks in their order, its bounds, and what it leaves behind however it ends."""
+"""One batch: its limits, its leases, and the state it leaves after each kind of failure."""
 
 import asyncio
 from collections import Counter
@@ -44,12 +44,16 @@ T = TypeVar("T")
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is known is settled soon."""
     monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.02)
 
 
+async def run_batch(one: worker.Worker) -> Counts:
+    report = await one.run_once()
+    assert report is not None
+    return report.counts
+
+
 def row_of(access: Access, sequence: int) -> dict[str, Any]:
-    """A queued delivery."""
     with as_owner(access) as owner:
         cursor = owner.execute(
             "SELECT stage, attempt, attempt_limit, code, due_at > clock_timestamp() AS waits FROM queue "
@@ -62,20 +66,16 @@ def row_of(access: Access, sequence: int) -> dict[str, Any]:
         return {column.name: value for column, value in zip(cursor.description, row, strict=True)}
 
 
-async def test_nothing_is_begun_once_the_worker_stops(access: Access, database: Database):
-    """Cancellation comes first: no permit is taken, and nothing is claimed."""
+async def test_a_stopped_worker_claims_nothing(access: Access, database: Database):
     fill(access, make_box(access), 3)
     one = make_worker(database, at_once())
     one.stop()
-    report = await one.run_once()
-    assert report is not None
-    assert report.counts == Counts()
+    assert await run_batch(one) == Counts()
     assert one._limiter.granted.requests == 0
     assert row_of(access, 1)["attempt"] == 0
 
 
-async def test_a_limited_tenant_claims_nothing_and_the_next_has_its_turn(access: Access, database: Database):
-    """The rate comes before the claim; the tenant comes back when the limiter lets it."""
+async def test_a_rate_limited_tenant_does_not_delay_the_next_tenant(access: Access, database: Database):
     acme, globex = make_box(access, tenant="acme"), make_box(access, tenant="globex")
     fill(access, acme, 40)
     fill(access, globex, 5)
@@ -93,8 +93,7 @@ async def test_a_limited_tenant_claims_nothing_and_the_next_has_its_turn(access:
     assert stages(access, acme, globex) == {"delivered": 21, "fresh": 24}
 
 
-async def test_a_permit_is_for_a_claim_of_whatever_size(access: Access, database: Database):
-    """One permit a claim call, which never has more than 100 deliveries."""
+async def test_a_claim_costs_one_rate_permit_and_returns_at_most_100(access: Access, database: Database):
     fill(access, make_box(access), 250)
     one = make_worker(database, at_once(), destination_concurrency=1000)
     reports = [await one.run_once() for _ in range(3)]
@@ -102,8 +101,7 @@ async def test_a_permit_is_for_a_claim_of_whatever_size(access: Access, database
     assert one._limiter.granted.permits == 3
 
 
-async def test_a_destination_has_no_more_on_their_way_than_its_cap(access: Access, database: Database):
-    """All cycles of a worker share it."""
+async def test_all_batches_share_the_concurrency_limit_of_a_destination(access: Access, database: Database):
     boxes = [make_box(access, name) for name in ("erp", "crm")]
     for box in boxes:
         fill(access, box, 120)
@@ -119,8 +117,7 @@ async def test_a_destination_has_no_more_on_their_way_than_its_cap(access: Acces
     assert stages(access, *boxes) == {"delivered": 240}
 
 
-async def test_destinations_take_turns(access: Access, database: Database):
-    """What a claim had no room for any more comes first in the next one; each is full while anything is due."""
+async def test_destinations_share_each_batch(access: Access, database: Database):
     boxes = [make_box(access, f"box-{n}") for n in range(10)]
     for box in boxes:
         fill(access, box, 32)
@@ -136,8 +133,7 @@ async def test_destinations_take_turns(access: Access, database: Database):
     assert len(begun[0] + begun[1]) == len(boxes)
 
 
-async def test_half_of_the_slots_are_for_first_attempts(access: Access, database: Database):
-    """New mail under a mountain of retries leaves at once; what either kind leaves, the other may have."""
+async def test_first_attempts_get_half_of_a_batch_despite_a_retry_backlog(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 3_000, stage="retry")
     fill(access, box, 130)
@@ -153,7 +149,6 @@ async def test_half_of_the_slots_are_for_first_attempts(access: Access, database
 
 
 async def test_retries_are_not_starved_by_first_attempts(access: Access, database: Database):
-    """Where only one can be claimed at a time, it is now of one kind and now of the other."""
     box = make_box(access)
     fill(access, box, 40, stage="retry")
     fill(access, box, 40)
@@ -167,7 +162,6 @@ async def test_retries_are_not_starved_by_first_attempts(access: Access, databas
 
 
 async def test_one_slow_receiver_does_not_hold_up_the_settlement_of_others(access: Access, database: Database):
-    """What is known is settled within moments, while the slow one is still out."""
     slow, quick = make_box(access, "slow"), make_box(access, "quick")
     fill(access, slow, 1)
     fill(access, quick, 9)
@@ -187,8 +181,7 @@ async def test_one_slow_receiver_does_not_hold_up_the_settlement_of_others(acces
     assert report.counts.delivered == 10
 
 
-async def test_a_long_sending_keeps_its_lease(access: Access, database: Database):
-    """At each third of its lease that is renewed in the database, so that nobody else has it meanwhile."""
+async def test_a_slow_push_renews_its_lease(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2)
     gate, clock = asyncio.Event(), Clock()
@@ -211,8 +204,7 @@ async def test_a_long_sending_keeps_its_lease(access: Access, database: Database
     assert {mail.attempt for mail in sender.begun} == {1}
 
 
-async def test_a_sending_that_lost_its_lease_is_cut_off(access: Access, database: Database):
-    """A renewal tells that the delivery is another's: what is on its way is ended, and nothing is changed."""
+async def test_a_push_that_lost_its_lease_is_cancelled(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2)
     sender, clock = while_closed(asyncio.Event()), Clock()
@@ -224,13 +216,12 @@ async def test_a_sending_that_lost_its_lease_is_cut_off(access: Access, database
     report = await turn
     assert report is not None
     assert (report.counts.claimed, report.counts.fenced) == (2, 2)
-    assert len(sender.cut) == 2
+    await until_async(lambda: len(sender.cut) == 2)
     assert [row_of(access, n)["attempt"] for n in (1, 2)] == [2, 2]
     assert stages(access, box) == {"leased": 2}
 
 
-async def test_a_settle_after_the_lease_counts_while_nobody_else_has_the_delivery(access: Access, database: Database):
-    """A pair that still matches is accepted; one that does not changes nothing."""
+async def test_an_expired_lease_can_be_settled_until_it_is_reclaimed(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2)
     gate = asyncio.Event()
@@ -248,8 +239,7 @@ async def test_a_settle_after_the_lease_counts_while_nobody_else_has_the_deliver
     assert stages(access, box) == {"delivered": 1, "leased": 1}
 
 
-async def test_the_token_fences_where_the_attempt_alone_would_not(access: Access, database: Database):
-    """A failover lost the commit that counted the attempt up; the next claim counts it up again, to the same number."""
+async def test_the_token_fences_when_a_failover_repeats_an_attempt_number(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 1)
     gates = [asyncio.Event(), asyncio.Event()]
@@ -272,7 +262,7 @@ async def test_the_token_fences_where_the_attempt_alone_would_not(access: Access
 
 
 class Faulty(Database):
-    """A database that fails `before` or after exchanges, as often as it is told."""
+    """Fails the exchanges numbered in `fails`, and loses the responses of those in `forgets`."""
 
     def __init__(self, access: Access) -> None:
         super().__init__(access.of(Part.DELIVERY), prepare=True, size=6)
@@ -297,42 +287,34 @@ class Faulty(Database):
 
 @pytest.fixture
 async def faulty(access: Access) -> AsyncIterator[Faulty]:
-    """Such a one, open."""
     async with Faulty(access) as database:
         yield database
 
 
-LOOK, CLAIM, TARGETS, SETTLE = range(4)
+SCAN, CLAIM, TARGETS, SETTLE = range(4)
 """The exchanges of one turn."""
 
 
-async def test_a_settlement_is_tried_until_the_database_is_back(access: Access, faulty: Faulty):
-    """Nothing is sent again because the database was away for a moment."""
+async def test_a_settlement_is_retried_without_sending_again(access: Access, faulty: Faulty):
     box = make_box(access)
     fill(access, box, 5)
     sender = at_once()
     faulty.fails = {SETTLE, SETTLE + 1, SETTLE + 2}
-    report = await make_worker(faulty, sender).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=5, delivered=5)
+    assert await run_batch(make_worker(faulty, sender)) == Counts(claimed=5, delivered=5)
     assert faulty.exchanges == SETTLE + 4
     assert stages(access, box) == {"delivered": 5}
     assert len(sender.begun) == 5
 
 
-async def test_a_settlement_whose_answer_was_lost_is_not_made_twice(access: Access, faulty: Faulty):
-    """It was committed; tried again it is fenced, and changes nothing."""
+async def test_a_settlement_with_a_lost_response_takes_effect_once(access: Access, faulty: Faulty):
     box = make_box(access)
     fill(access, box, 5)
     faulty.forgets = {SETTLE}
-    report = await make_worker(faulty, at_once()).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=5, fenced=5)
+    assert await run_batch(make_worker(faulty, at_once())) == Counts(claimed=5, fenced=5)
     assert stages(access, box) == {"delivered": 5}
 
 
-async def test_a_settlement_is_given_up_when_the_lease_has_ended(access: Access, faulty: Faulty):
-    """Then the lease brings the deliveries back."""
+async def test_a_settlement_is_abandoned_when_the_lease_expires(access: Access, faulty: Faulty):
     box = make_box(access)
     fill(access, box, 5)
     faulty.fails = set(range(SETTLE, 1000))
@@ -352,8 +334,7 @@ async def test_a_settlement_is_given_up_when_the_lease_has_ended(access: Access,
     assert stages(access, box) == {"delivered": 5}
 
 
-async def test_a_claim_whose_answer_was_lost_sends_nothing(access: Access, faulty: Faulty):
-    """What it may have leased comes back when the lease ends, and all slots are free again."""
+async def test_a_claim_with_a_lost_response_sends_nothing(access: Access, faulty: Faulty):
     box = make_box(access)
     fill(access, box, 5)
     faulty.forgets = {CLAIM}
@@ -369,8 +350,7 @@ async def test_a_claim_whose_answer_was_lost_sends_nothing(access: Access, fault
     assert {mail.attempt for mail in sender.begun} == {2}
 
 
-async def test_what_cannot_be_addressed_is_released(access: Access, faulty: Faulty):
-    """The look-up fails after the claim: nothing was sent, so no attempt is lost."""
+async def test_a_failed_target_lookup_releases_the_batch(access: Access, faulty: Faulty):
     box = make_box(access)
     fill(access, box, 3)
     faulty.fails = {TARGETS}
@@ -386,8 +366,7 @@ async def test_what_cannot_be_addressed_is_released(access: Access, faulty: Faul
     assert report.counts.delivered == 3
 
 
-async def test_what_was_claimed_when_the_worker_stops_is_released(access: Access, database: Database):
-    """It was not begun: nothing is sent, and no attempt is lost."""
+async def test_a_stop_after_the_claim_releases_the_batch(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 3)
 
@@ -398,15 +377,12 @@ async def test_what_was_claimed_when_the_worker_stops_is_released(access: Access
 
     sender = at_once()
     one = make_worker(database, sender, targets=Stopping(database, KEY, asyncio.get_running_loop().time))
-    report = await one.run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=3, released=3)
+    assert await run_batch(one) == Counts(claimed=3, released=3)
     assert (sender.begun, one.in_flight) == ([], 0)
     assert stages(access, box) == {"fresh": 3}
 
 
-async def test_nothing_is_begun_whose_lease_may_be_over(access: Access, database: Database):
-    """The process froze between its claim and its sending: what it has may be another's by now."""
+async def test_a_worker_that_froze_past_its_lease_sends_nothing(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 3)
     clock = Clock()
@@ -424,10 +400,9 @@ async def test_nothing_is_begun_whose_lease_may_be_over(access: Access, database
     assert (report.counts, sender.begun) == (Counts(claimed=3, released=3), [])
 
 
-async def test_what_only_expired_does_not_hide_what_is_due(
+async def test_expired_deliveries_do_not_hide_due_deliveries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """A claim that ended a hundred expired ones asks again, without another look."""
     monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 60.0)
     monkeypatch.setattr(schedule, "SCAN_EVERY_S", 60.0)
     box = make_box(access)
@@ -439,8 +414,7 @@ async def test_what_only_expired_does_not_hide_what_is_due(
     assert [(r.counts.ended, r.counts.delivered) for r in reports if r] == [(100, 0), (0, 50)]
 
 
-async def test_mail_of_a_destination_that_was_just_disabled_is_released(access: Access, database: Database):
-    """Disabled between the claim and the sending: nothing is sent, and no attempt is lost."""
+async def test_disabling_a_destination_after_the_claim_releases_its_deliveries(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 3)
 
@@ -452,27 +426,19 @@ async def test_mail_of_a_destination_that_was_just_disabled_is_released(access: 
 
     sender = at_once()
     one = make_worker(database, sender, targets=Late(database, KEY, asyncio.get_running_loop().time))
-    report = await one.run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=3, released=3)
+    assert await run_batch(one) == Counts(claimed=3, released=3)
     assert sender.begun == []
     assert row_of(access, 1)["attempt_limit"] == 9
 
 
-async def test_a_secret_that_does_not_open_costs_no_attempt(access: Access, database: Database):
-    """One machine has another deployment key: its claims are given back with a code and a wait, however many it makes.
-
-    The log says whose they were. A machine with the right key then delivers, as if nothing had been tried before.
-    """
+async def test_a_wrong_deployment_key_costs_no_attempt(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2, limit=1)
     sender = at_once()
     other = Targets(database, DeploymentKey(bytes(32)), lambda: 0.0)
     with capture_logs() as logs:
         for attempt in (1, 2, 3):
-            report = await make_worker(database, sender, targets=other).run_once()
-            assert report is not None
-            assert report.counts == Counts(claimed=2, released=2)
+            assert await run_batch(make_worker(database, sender, targets=other)) == Counts(claimed=2, released=2)
             row = row_of(access, 1)
             assert (row["attempt"], row["attempt_limit"]) == (attempt, attempt + 1)
             assert (row["code"], row["waits"]) == (Code.SECRET_UNUSABLE, True)
@@ -481,38 +447,31 @@ async def test_a_secret_that_does_not_open_costs_no_attempt(access: Access, data
     assert [entry["event"] for entry in logs] == ["secrets_not_opened", "destinations_failing"]
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM attempts").fetchall() == []
-    report = await make_worker(database, answering(Attempted(Code.STATUS_5XX))).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=2, dead=2)  # the one attempt that there was to be
+    assert await run_batch(make_worker(database, answering(Attempted(Code.STATUS_5XX)))) == Counts(
+        claimed=2, dead=2
+    )  # the one attempt that there was to be
 
 
-async def test_what_a_sender_lacks_costs_no_attempt(access: Access, database: Database):
-    """No descriptor, no thread: the delivery is given back with its code, and later than at once."""
+async def test_a_fault_on_our_side_costs_no_attempt(access: Access, database: Database):
     fill(access, make_box(access), 1, limit=1)
     short = answering(Attempted(Code.SENDER_FAILED, ours=True))
-    report = await make_worker(database, short).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=1, released=1)
+    assert await run_batch(make_worker(database, short)) == Counts(claimed=1, released=1)
     row = row_of(access, 1)
     assert (row["attempt_limit"], row["code"], row["waits"]) == (2, Code.SENDER_FAILED, True)
 
 
-async def test_a_destination_that_fails_for_days_uses_up_attempts(access: Access, database: Database):
-    """Also by faults of the network, so that its deliveries become dead letters; not by faults that are surely ours."""
+async def test_network_faults_cost_attempts_after_three_days(access: Access, database: Database):
     fill(access, make_box(access), 1, limit=1)
     unreachable = answering(Attempted(Code.DNS_FAILED, ours=True))
     short = answering(Attempted(Code.SENDER_FAILED, ours=True))
     for days, sender, expected in ((2, unreachable, "released"), (4, short, "released"), (4, unreachable, "dead")):
         with as_owner(access) as owner:
             owner.execute("UPDATE destination_health SET failing_since = now() - make_interval(days => %s)", [days])
-        report = await make_worker(database, sender).run_once()
-        assert report is not None
-        assert report.counts == Counts(claimed=1, **{expected: 1})
+        assert await run_batch(make_worker(database, sender)) == Counts(claimed=1, **{expected: 1})
         make_all_due(access)
 
 
-async def test_an_operator_ends_the_pause_that_a_receiver_asked_for(access: Access, database: Database):
-    """It asked for an hour. Until then no worker sends anything, also one that was not told so."""
+async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: Access, database: Database):
     box, clock = make_box(access), Clock()
     fill(access, box, 1)
     answers = [Attempted(), Attempted(Code.RATE_LIMITED, 3600.0)]
@@ -521,28 +480,21 @@ async def test_an_operator_ends_the_pause_that_a_receiver_asked_for(access: Acce
         return answers.pop()
 
     told, other = make_worker(database, FakeSender(answer), clock=clock), make_worker(database, at_once())
-    report = await told.run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=1, released=1)
+    assert await run_batch(told) == Counts(claimed=1, released=1)
     make_all_due(access)
     clock.ahead_s = 60.0
     assert (await told.run_once(), await other.run_once()) == (None, None)
     await database.transact(lambda connection: resume(connection, box.tenant, box.stream), tenant=None)
     clock.ahead_s = 62.0
-    report = await told.run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=1, delivered=1)
+    assert await run_batch(told) == Counts(claimed=1, delivered=1)
 
 
-async def test_each_failure_waits_longer_until_the_delivery_is_dead(access: Access, database: Database):
-    """Attempts are bounded; each leaves its code."""
+async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 1, limit=3)
     sender = answering(Attempted(Code.STATUS_5XX))
     for attempt in (1, 2):
-        report = await make_worker(database, sender).run_once()
-        assert report is not None
-        assert report.counts == Counts(claimed=1, retried=1)
+        assert await run_batch(make_worker(database, sender)) == Counts(claimed=1, retried=1)
         assert row_of(access, 1) == {
             "stage": "retry",
             "attempt": attempt,
@@ -551,9 +503,7 @@ async def test_each_failure_waits_longer_until_the_delivery_is_dead(access: Acce
             "waits": True,
         }
         make_all_due(access)
-    report = await make_worker(database, sender).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=1, dead=1)
+    assert await run_batch(make_worker(database, sender)) == Counts(claimed=1, dead=1)
     assert stages(access, box) == {"dead": 1}
     with as_owner(access) as owner:
         assert owner.execute("SELECT attempt, code FROM attempts ORDER BY attempt").fetchall() == [
@@ -561,8 +511,7 @@ async def test_each_failure_waits_longer_until_the_delivery_is_dead(access: Acce
         ]
 
 
-async def test_a_destination_that_is_gone_for_days_is_disabled_and_its_mail_held(access: Access, database: Database):
-    """After a 410 nothing more is sent there, and nothing of it is in the workers' way."""
+async def test_three_days_of_410_disable_a_destination(access: Access, database: Database):
     box, other = make_box(access), make_box(access, "crm")
     fill(access, box, 50)
     fill(access, other, 4)
@@ -580,8 +529,7 @@ async def test_a_destination_that_is_gone_for_days_is_disabled_and_its_mail_held
         assert owner.execute("SELECT DISTINCT disabled_reason FROM destinations").fetchall() == [("gone",)]
 
 
-async def test_one_answer_that_it_is_gone_disables_no_destination(access: Access, database: Database):
-    """A gateway before the receiver may say so for a while."""
+async def test_a_single_410_does_not_disable_a_destination(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2)
     await make_worker(database, answering(Attempted(Code.GONE))).run_once()
@@ -591,7 +539,6 @@ async def test_one_answer_that_it_is_gone_disables_no_destination(access: Access
 
 
 def fail_for_days(access: Access) -> None:
-    """Let all destinations have been failing for three days."""
     with as_owner(access) as owner:
         owner.execute(
             "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
@@ -599,11 +546,9 @@ def fail_for_days(access: Access) -> None:
 
 
 @pytest.mark.parametrize("raises", [True, False])
-async def test_a_sender_that_fails_is_our_fault(access: Access, database: Database, raises: bool):
-    """It is logged without what it said, which may quote a URL or a secret; the delivery is tried again.
-
-    The same of one that does not say how it went.
-    """
+async def test_a_faulty_sender_is_logged_without_its_message_and_retried(
+    access: Access, database: Database, raises: bool
+):
     box = make_box(access)
     fill(access, box, 2)
 
@@ -612,18 +557,15 @@ async def test_a_sender_that_fails_is_our_fault(access: Access, database: Databa
             raise ValueError("canary-secret")
 
     with capture_logs() as logs:
-        report = await make_worker(database, FakeSender(fail)).run_once()
-    assert report is not None
-    assert report.counts == Counts(claimed=2, retried=2)
+        assert await run_batch(make_worker(database, FakeSender(fail))) == Counts(claimed=2, retried=2)
     assert row_of(access, 1)["code"] == Code.SENDER_FAILED
     assert [entry["event"] for entry in logs] == ["sender_failed"] * 2 + ["destinations_failing"]
     assert "canary" not in str(logs)
 
 
-async def test_a_turn_that_takes_too_long_is_cut_off_and_handed_back(
+async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """What was on its way counts as an attempt and is due again; what is known is settled; nothing stays leased."""
     monkeypatch.setattr(worker, "SETTLE_EVERY_S", 60.0)  # No settlement is under way when the turn is cut off.
     slow, quick = make_box(access, "slow"), make_box(access, "quick")
     fill(access, slow, 3)
@@ -647,8 +589,7 @@ async def test_a_turn_that_takes_too_long_is_cut_off_and_handed_back(
     assert one.in_flight == 0
 
 
-async def test_a_turn_has_no_more_time_than_it_may_take(access: Access, database: Database):
-    """Wherever it is by then: nothing is claimed in a moment that is too short for it."""
+async def test_the_batch_timeout_also_covers_the_claim(access: Access, database: Database):
     fill(access, make_box(access), 3)
     one = make_worker(database, while_closed(asyncio.Event()), cycle_timeout_s=0.001)
     with pytest.raises(TimeoutError):
@@ -656,10 +597,9 @@ async def test_a_turn_has_no_more_time_than_it_may_take(access: Access, database
     assert one.in_flight == 0
 
 
-async def test_a_sender_that_does_not_hear_is_left_behind(
+async def test_a_sender_that_ignores_cancellation_does_not_block_the_batch(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """A turn ends in bounded time whatever a sender does; its lease brings the delivery back."""
     monkeypatch.setattr(worker, "CANCEL_TIMEOUT_S", 0.05)
     box = make_box(access)
     fill(access, box, 1)
@@ -687,10 +627,9 @@ async def test_a_sender_that_does_not_hear_is_left_behind(
     await until_async(lambda: one.in_flight == 0)
 
 
-async def test_what_is_cut_off_while_the_database_is_away_ends_in_bounded_time(
+async def test_an_abort_ends_in_bounded_time_without_the_database(
     access: Access, faulty: Faulty, monkeypatch: pytest.MonkeyPatch
 ):
-    """It is left to its leases."""
     monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 0.1)
     box = make_box(access)
     fill(access, box, 4)
@@ -736,8 +675,6 @@ async def test_a_refused_address_is_our_fault_for_three_days(access: Access, dat
     fill(access, make_box(access), 1, limit=1)
     async with Redirected() as sender:
         for expected in (Counts(claimed=1, released=1), Counts(claimed=1, dead=1)):
-            report = await make_worker(database, sender).run_once()
-            assert report is not None
-            assert report.counts == expected
+            assert await run_batch(make_worker(database, sender)) == expected
             fail_for_days(access)
             make_all_due(access)

@@ -1,4 +1,4 @@
-"""Settlements: what each verdict does, and what a stale worker cannot do."""
+"""Settlements, renewals and fences."""
 
 import asyncio
 from datetime import timedelta
@@ -29,7 +29,6 @@ from until import until_async, waits_for_lock
 
 @pytest.fixture
 def access(shared_access: Access) -> Access:
-    """A database that the tests of this module share, emptied."""
     empty(shared_access)
     return shared_access
 
@@ -38,8 +37,7 @@ LATE = timedelta(seconds=2)
 NOTHING: set[tuple[int, int]] = set()
 
 
-def test_delivered_mail_leaves_the_queue(access: Access):
-    """With how many attempts it took; its envelope stays."""
+def test_a_success_leaves_the_queue_and_keeps_its_payload(access: Access):
     orders = place(access)
     orders.seal()
     assert orders.settle(*delivered([orders.lease()])) == NOTHING
@@ -52,7 +50,6 @@ def test_delivered_mail_leaves_the_queue(access: Access):
 
 
 def test_a_dead_letter_keeps_its_code_and_history(access: Access):
-    """It is listed by its project."""
     orders = place(access)
     orders.seal()
     assert orders.settle(settled(orders.lease(), Verdict.DEAD, Code.REJECTED)) == NOTHING
@@ -63,8 +60,7 @@ def test_a_dead_letter_keeps_its_code_and_history(access: Access):
     require_whole(access)
 
 
-def test_a_retry_waits_as_long_as_it_is_told(access: Access):
-    """By the database's clock, with its code and its history, and for a claim of retries."""
+def test_a_retry_waits_for_its_delay(access: Access):
     orders = place(access)
     orders.seal()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT, delay_s=7.25))
@@ -78,7 +74,6 @@ def test_a_retry_waits_as_long_as_it_is_told(access: Access):
 
 
 def test_a_release_gives_the_attempt_back(access: Access):
-    """By raising the limit: the counter never goes down. What never failed is fresh again, and due now."""
     orders = place(access)
     orders.seal()
     for attempt in (1, 2, 3, 4):
@@ -89,8 +84,7 @@ def test_a_release_gives_the_attempt_back(access: Access):
     assert orders.rows("*", "attempts") == []
 
 
-def test_what_failed_before_is_a_retry_after_its_release(access: Access):
-    """It keeps to the slots of what was tried."""
+def test_a_released_retry_stays_a_retry(access: Access):
     orders = place(access)
     orders.seal()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX))
@@ -107,14 +101,12 @@ VERDICTS = [
 
 
 def everything(orders: Place) -> list[object]:
-    """All that a settlement could change."""
     tables = ["queue", "settlements", "attempts", "destination_health", "destinations"]
     return [orders.rows("*", table, "stream") for table in tables]
 
 
 @pytest.mark.parametrize(("verdict", "code"), VERDICTS)
 def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code | None):
-    """Another attempt, another token, another delivery or tenant: it changes nothing, whatever it says."""
     orders = place(access)
     orders.seal()
     old = orders.lease()
@@ -140,7 +132,6 @@ def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code |
 
 @pytest.mark.parametrize(("verdict", "code"), VERDICTS)
 def test_nothing_is_settled_twice(access: Access, verdict: Verdict, code: Code | None):
-    """An answer that was lost may be asked for again: the second time it is fenced."""
     orders = place(access)
     orders.seal()
     settle = settled(orders.lease(), verdict, code)
@@ -150,8 +141,7 @@ def test_nothing_is_settled_twice(access: Access, verdict: Verdict, code: Code |
     assert everything(orders) == after
 
 
-def test_of_two_for_the_same_lease_the_first_counts(access: Access):
-    """A device may well send its verdict twice."""
+def test_the_first_of_two_settlements_for_a_lease_counts(access: Access):
     orders = place(access)
     orders.seal(2)
     first, second = orders.claim().leases
@@ -167,8 +157,7 @@ def test_of_two_for_the_same_lease_the_first_counts(access: Access):
     require_whole(access)
 
 
-def test_only_the_fenced_ones_are_named(access: Access):
-    """The others of the same call count, all kinds beside each other."""
+def test_a_fenced_settlement_does_not_affect_the_rest_of_the_call(access: Access):
     orders, others = place(access), place(access, "others")
     orders.seal(5)
     others.seal(1)
@@ -192,8 +181,7 @@ def test_only_the_fenced_ones_are_named(access: Access):
 
 
 @pytest.mark.parametrize(("verdict", "code"), VERDICTS)
-def test_a_settlement_counts_after_the_leases_end(access: Access, verdict: Verdict, code: Code | None):
-    """As long as nobody claimed it since."""
+def test_an_expired_lease_can_be_settled(access: Access, verdict: Verdict, code: Code | None):
     orders = place(access)
     orders.seal()
     lease = orders.lease()
@@ -203,7 +191,6 @@ def test_a_settlement_counts_after_the_leases_end(access: Access, verdict: Verdi
 
 
 def renewed(orders: Place, *leases: Lease, lease_s: float = 600) -> set[tuple[int, int]]:
-    """Renew leases; returns the lost ones."""
 
     async def work(connection: Connection) -> set[tuple[int, int]]:
         return await renew(connection, orders.tenant, leases, lease_s=lease_s)
@@ -212,7 +199,6 @@ def renewed(orders: Place, *leases: Lease, lease_s: float = 600) -> set[tuple[in
 
 
 def test_a_renewed_lease_ends_later(access: Access):
-    """The one who has it goes on under the same attempt and token; a stale one is told that it lost."""
     orders = place(access)
     orders.seal(2)
     old, lost = sorted(orders.claim().leases, key=lambda lease: lease.sequence)
@@ -226,8 +212,7 @@ def test_a_renewed_lease_ends_later(access: Access):
 HEALTH = "settled, failing_since IS NOT NULL, last_failure_at IS NOT NULL, last_code, last_success_at IS NOT NULL"
 
 
-def test_health_tells_how_a_destination_fares(access: Access):
-    """Since when it fails, with what, and when it last took something; a success ends the failing."""
+def test_health_records_failures_and_successes(access: Access):
     orders = place(access)
     orders.seal(5)
     leases = orders.claim().leases
@@ -252,7 +237,6 @@ def test_health_tells_how_a_destination_fares(access: Access):
 
 
 def test_failing_lasts_from_the_first_failure(access: Access):
-    """Further ones do not move it."""
     orders = place(access)
     orders.seal(2)
     times: list[object] = []
@@ -263,7 +247,6 @@ def test_failing_lasts_from_the_first_failure(access: Access):
 
 
 def fail_for_days(access: Access) -> None:
-    """Let all destinations have been failing for three days."""
     with as_owner(access) as owner:
         owner.execute(
             "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
@@ -272,7 +255,6 @@ def fail_for_days(access: Access) -> None:
 
 @pytest.mark.parametrize(("verdict", "code"), [(Verdict.RETRY, Code.GONE), (Verdict.DEAD, Code.GONE)])
 def test_a_destination_that_is_gone_is_disabled(access: Access, verdict: Verdict, code: Code):
-    """With the settlement that says so; one that an operator disabled keeps its reason."""
     orders, others = place(access), place(access, "others")
     for each in (orders, others):
         each.seal()
@@ -287,15 +269,13 @@ def test_a_destination_that_is_gone_is_disabled(access: Access, verdict: Verdict
 
 
 def disabled_acts(access: Access) -> list[tuple[object, ...]]:
-    """What the trail tells of destinations that were disabled."""
     with as_owner(access) as owner:
         return owner.execute(
             "SELECT tenant, project, account, outcome, detail FROM audit_events WHERE action = 'destination.disable'"
         ).fetchall()
 
 
-def test_a_destination_that_is_gone_is_in_the_trail(access: Access):
-    """Once, with the settlement that says so; not where it was disabled before, and not where that is fenced."""
+def test_disabling_a_gone_destination_is_audited_once(access: Access):
     orders, others = place(access), place(access, "others")
     for each in (orders, others):
         each.seal(2)
@@ -311,8 +291,7 @@ def test_a_destination_that_is_gone_is_in_the_trail(access: Access):
     assert len(disabled_acts(access)) == 1
 
 
-def test_a_lease_that_is_lost_in_the_same_moment_disables_nothing(access: Access):
-    """Its settlement waits for whoever claims the delivery just then, and is fenced."""
+def test_a_settlement_that_races_with_a_claim_is_fenced_and_disables_nothing(access: Access):
     orders = place(access)
     orders.seal()
     said = settled(orders.lease(), Verdict.RETRY, Code.GONE, gone=True)
@@ -336,8 +315,7 @@ def test_a_lease_that_is_lost_in_the_same_moment_disables_nothing(access: Access
     assert disabled_acts(access) == []
 
 
-def test_fences_are_those_of_what_is_out(access: Access):
-    """With the limit that a release has raised; what waits or has ended has none."""
+def test_only_leased_deliveries_have_fences(access: Access):
     orders = place(access)
     orders.seal(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE))
@@ -351,19 +329,7 @@ def test_fences_are_those_of_what_is_out(access: Access):
     assert lease.token.hex not in repr(fences)
 
 
-def test_one_exchange_settles_and_commits(access: Access):
-    """With the same fences."""
-    orders = place(access)
-    orders.seal(2)
-    settles = delivered(orders.claim().leases)
-    settles[1] = msgspec.structs.replace(settles[1], token=uuid4())
-
-    assert settled_for_certain(orders, *settles) == {(settles[1].stream, settles[1].sequence)}
-    require_whole(access)
-
-
 def settled_for_certain(orders: Place, *settles: Settlement) -> set[tuple[int, int]]:
-    """Settle as a worker does; returns the fenced ones."""
 
     async def main() -> set[tuple[int, int]]:
         async def work(connection: Connection) -> set[tuple[int, int]]:
@@ -376,7 +342,6 @@ def settled_for_certain(orders: Place, *settles: Settlement) -> set[tuple[int, i
 
 
 def test_a_stale_worker_is_fenced_in_one_exchange_too(access: Access):
-    """Who shows another attempt, token or tenant changes nothing."""
     orders = place(access)
     orders.seal()
     old = orders.lease()
@@ -396,7 +361,6 @@ def test_a_stale_worker_is_fenced_in_one_exchange_too(access: Access):
 
 
 def test_the_schema_refuses_half_a_lease(access: Access):
-    """A row is leased exactly when it has a token, and only a dead letter has a code."""
     orders = place(access)
     orders.seal()
     with as_owner(access) as owner:
@@ -411,6 +375,5 @@ def test_the_schema_refuses_half_a_lease(access: Access):
                 owner.execute(statement)
 
 
-def test_a_settle_shows_no_token(access: Access):
-    """It may get into a log."""
+def test_the_repr_of_a_settlement_hides_the_token(access: Access):
     assert "token" not in repr(Settlement(1, 2, 3, uuid4(), Verdict.DELIVERED))

@@ -1,13 +1,23 @@
-"""Whose turn it is: fair among tenants, and among the destinations of one."""
+"""Fair turns and concurrency limits."""
 
 import random
+from collections import Counter
 from typing import Any
 
 import pytest
 from mailing import Box, StillClock, fill, make_box
 
 from postseal.delivery import schedule
-from postseal.delivery.schedule import Due, FixedTenants, Position, RoundRobin, TenantScheduler, Turn, find_due
+from postseal.delivery.schedule import (
+    Concurrency,
+    Due,
+    FixedTenants,
+    Position,
+    RoundRobin,
+    TenantScheduler,
+    Turn,
+    find_due,
+)
 from postseal.postgres.access import Access
 from postseal.postgres.database import Connection, Database
 
@@ -15,12 +25,10 @@ pytestmark = pytest.mark.anyio
 
 
 def always(_due: Due) -> bool:
-    """There is room."""
     return True
 
 
-def with_mail(access: Access, tenant: str, *names: str) -> list[Box]:
-    """Destinations with one delivery each."""
+def with_deliveries(access: Access, tenant: str, *names: str) -> list[Box]:
     boxes = [make_box(access, name, tenant=tenant) for name in names]
     for box in boxes:
         fill(access, box, 1)
@@ -28,7 +36,6 @@ def with_mail(access: Access, tenant: str, *names: str) -> list[Box]:
 
 
 async def turns(of: TenantScheduler, count: int) -> list[Turn]:
-    """So many turns, after each of which everything may have more."""
     taken: list[Turn] = []
     for _ in range(count):
         turn = await of.next_turn(always)
@@ -38,11 +45,12 @@ async def turns(of: TenantScheduler, count: int) -> list[Turn]:
     return taken
 
 
-async def test_each_tenant_has_one_turn_then_the_next(access: Access, database: Database, clock: StillClock):
-    """However many destinations one of them has."""
-    with_mail(access, "acme", "a", "b", "c", "d")
-    with_mail(access, "globex", "a")
-    with_mail(access, "initech", "a", "b")
+async def test_tenants_alternate_regardless_of_their_number_of_destinations(
+    access: Access, database: Database, clock: StillClock
+):
+    with_deliveries(access, "acme", "a", "b", "c", "d")
+    with_deliveries(access, "globex", "a")
+    with_deliveries(access, "initech", "a", "b")
     make_box(access, "silent", tenant="umbrella")
     taken = await turns(RoundRobin(database, clock), 6)
     assert [turn.tenant for turn in taken] == ["acme", "globex", "initech"] * 2
@@ -52,17 +60,17 @@ async def test_each_tenant_has_one_turn_then_the_next(access: Access, database: 
 async def test_destinations_of_a_tenant_take_turns(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    """Where a turn is for fewer than are due, the others come first next time."""
     monkeypatch.setattr(schedule, "STREAMS_PER_TURN", 2)
-    streams = [box.stream for box in with_mail(access, "acme", "a", "b", "c", "d", "e")]
+    streams = [box.stream for box in with_deliveries(access, "acme", "a", "b", "c", "d", "e")]
     taken = await turns(RoundRobin(database, clock), 5)
     served = [due.stream for turn in taken for due in turn.due]
     assert served == streams * 2
 
 
-async def test_who_has_no_room_is_passed_over(access: Access, database: Database, clock: StillClock):
-    """A tenant without room does not keep the next one waiting, and keeps its place."""
-    acme, globex = with_mail(access, "acme", "a", "b"), with_mail(access, "globex", "a")
+async def test_a_destination_without_room_is_skipped_but_not_forgotten(
+    access: Access, database: Database, clock: StillClock
+):
+    acme, globex = with_deliveries(access, "acme", "a", "b"), with_deliveries(access, "globex", "a")
     of = RoundRobin(database, clock)
     turn = await of.next_turn(lambda due: due.stream != acme[0].stream)
     assert turn is not None
@@ -77,26 +85,26 @@ async def test_who_has_no_room_is_passed_over(access: Access, database: Database
     assert await of.next_turn(always) is None
 
 
-async def test_new_mail_is_seen_when_nothing_else_is_due_and_within_a_second(
+async def test_new_deliveries_are_found_by_idle_and_periodic_scans(
     access: Access, database: Database, clock: StillClock
 ):
-    """Between two looks nobody asks the database: idle looks have a gap, and busy ones LOOK_EVERY_S."""
     of = RoundRobin(database, clock)
     assert await of.next_turn(always) is None
-    with_mail(access, "globex", "a")
+    with_deliveries(access, "globex", "a")
     assert await of.next_turn(always) is None
     clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
     [first] = await turns(of, 1)
     assert first.tenant == "globex"
-    with_mail(access, "acme", "a")
+    with_deliveries(access, "acme", "a")
     assert {turn.tenant for turn in await turns(of, 3)} == {"globex"}
     clock.now_s += schedule.SCAN_EVERY_S
     assert {turn.tenant for turn in await turns(of, 2)} == {"globex", "acme"}
 
 
-async def test_what_is_used_up_is_gone_until_it_is_seen_again(access: Access, database: Database, clock: StillClock):
-    """A turn that found nothing does not come back by itself."""
-    with_mail(access, "acme", "a")
+async def test_a_drained_destination_returns_only_with_the_next_scan(
+    access: Access, database: Database, clock: StillClock
+):
+    with_deliveries(access, "acme", "a")
     of = RoundRobin(database, clock)
     turn = await of.next_turn(always)
     assert turn is not None
@@ -106,15 +114,14 @@ async def test_what_is_used_up_is_gone_until_it_is_seen_again(access: Access, da
     assert await of.next_turn(always) is not None
 
 
-async def test_a_tenant_with_very_many_destinations_hides_nobody(
+async def test_a_tenant_with_many_destinations_hides_no_other_tenant(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    """In one look all tenants are seen; in some more all of its destinations, though no look reads them all."""
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 4)
-    many = with_mail(access, "acme", *(f"box-{n:02}" for n in range(17)))
-    with_mail(access, "aaa", "a")
-    with_mail(access, "zzz", "a")
+    many = with_deliveries(access, "acme", *(f"box-{n:02}" for n in range(17)))
+    with_deliveries(access, "aaa", "a")
+    with_deliveries(access, "zzz", "a")
     of = RoundRobin(database, clock)
     assert [turn.tenant for turn in await turns(of, 3)] == ["aaa", "acme", "zzz"]
     seen: set[int] = set()
@@ -125,15 +132,14 @@ async def test_a_tenant_with_very_many_destinations_hides_nobody(
     assert seen == {box.stream for box in many}
 
 
-async def test_what_is_known_to_be_due_is_bounded(
+async def test_the_rotation_has_a_bounded_size(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    """A worker that cannot keep up does not remember more and more."""
     monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", 5)
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 5)
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 1)
     for n in range(20):
-        with_mail(access, f"tenant-{n:02}", "a")
+        with_deliveries(access, f"tenant-{n:02}", "a")
     of = RoundRobin(database, clock)
     for _ in range(8):
         clock.now_s += schedule.SCAN_EVERY_S
@@ -149,15 +155,14 @@ async def test_what_is_known_to_be_due_is_bounded(
     assert len(served) == 20
 
 
-async def test_a_tenant_whose_destinations_fill_the_line_hides_nobody(
+async def test_a_tenant_that_fills_the_rotation_hides_no_other_tenant(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    """However many of them wait for room: another tenant's new mail is seen with the next look."""
     monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", 8)
-    with_mail(access, "acme", *(f"box-{n:02}" for n in range(12)))
+    with_deliveries(access, "acme", *(f"box-{n:02}" for n in range(12)))
     of = RoundRobin(database, clock)
     assert await of.next_turn(lambda _due: False) is None
-    with_mail(access, "globex", "a")
+    with_deliveries(access, "globex", "a")
     clock.now_s += schedule.SCAN_EVERY_S
     turn = await of.next_turn(lambda due: due.tenant != "acme")
     assert turn is not None
@@ -165,10 +170,9 @@ async def test_a_tenant_whose_destinations_fill_the_line_hides_nobody(
 
 
 @pytest.mark.parametrize("hanging", [None, "tenant-0"])
-async def test_everybody_has_a_turn_however_short_the_line(
+async def test_every_destination_is_served_despite_endless_backlogs(
     database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, seed: int, hanging: str | None
 ):
-    """Each destination of each tenant that has room, though all of them have a backlog without end."""
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     for _ in range(20):
@@ -195,21 +199,19 @@ async def test_everybody_has_a_turn_however_short_the_line(
         assert not waiting
 
 
-async def test_fixed_tenants_alone_have_turns(access: Access, database: Database, clock: StillClock):
-    """A worker of some tenants serves them in turn, and nobody else."""
+async def test_fixed_tenants_serves_only_its_list(access: Access, database: Database, clock: StillClock):
     for tenant in ("acme", "globex", "initech"):
-        with_mail(access, tenant, "a", "b")
+        with_deliveries(access, tenant, "a", "b")
     taken = await turns(FixedTenants(database, ["initech", "acme", "nobody"], clock), 4)
     assert [turn.tenant for turn in taken] == ["initech", "acme"] * 2
     assert [len(turn.due) for turn in taken] == [2] * 4
 
 
-async def test_a_fixed_tenant_with_very_many_destinations_shows_them_all(
+async def test_fixed_tenants_pages_through_all_destinations(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    """Page after page, look after look."""
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
-    many = with_mail(access, "acme", *(f"box-{n}" for n in range(8)))
+    many = with_deliveries(access, "acme", *(f"box-{n}" for n in range(8)))
     of = FixedTenants(database, ["acme"], clock)
     seen: list[int] = []
     for _ in range(3):
@@ -222,7 +224,6 @@ async def test_a_fixed_tenant_with_very_many_destinations_shows_them_all(
 
 @pytest.fixture
 def walked(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
-    """The streams of each page that is read from the queue."""
     pages: list[list[Due]] = []
 
     async def read(connection: Connection, **options: Any) -> list[Due]:
@@ -233,15 +234,14 @@ def walked(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
     return pages
 
 
-async def test_streams_in_backoff_cost_no_look_more_than_its_pages(
+async def test_a_scan_reads_a_bounded_number_of_pages(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, walked: list[list[Due]]
 ):
-    """However many wait for a retry; who has something due behind them is served some looks later."""
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 2)
     for n in range(20):
         fill(access, make_box(access, f"box-{n:02}", tenant=f"tenant-{n % 5}"), 1, stage="retry", due_in_s=3600)
-    with_mail(access, "zzz", "a")
+    with_deliveries(access, "zzz", "a")
     of = RoundRobin(database, clock)
     turn = None
     for looks in range(1, 6):
@@ -255,12 +255,11 @@ async def test_streams_in_backoff_cost_no_look_more_than_its_pages(
     assert max(len(page) for page in walked) == 3
 
 
-async def test_fixed_tenants_walk_over_nobody_elses_streams(
+async def test_fixed_tenants_scans_no_other_tenant(
     access: Access, database: Database, clock: StillClock, walked: list[list[Due]]
 ):
-    """Also where their own have nothing."""
     for tenant in ("acme", "globex", "initech"):
-        with_mail(access, tenant, "a", "b")
+        with_deliveries(access, tenant, "a", "b")
     of = FixedTenants(database, ["globex", "nobody"], clock)
     await turns(of, 1)
     assert {due.tenant for page in walked for due in page} == {"globex"}
@@ -273,3 +272,87 @@ async def test_the_end_of_a_turn_keeps_retries_found_meanwhile(database: Databas
     of._add([both])
     of.done(Turn("acme", [fresh]), [fresh])
     assert await of.next_turn(always) == Turn("acme", [both])
+
+
+def due(stream: int, tenant: str = "acme") -> Due:
+    return Due(tenant, stream, fresh_due=True, retries_due=False)
+
+
+def test_destinations_get_equal_shares():
+    concurrency = Concurrency(total=1000, per_destination=10, clock=StillClock())
+    assert concurrency.acquire("acme", [1, 2, 3], 24) == {1: 8, 2: 8, 3: 8}
+    assert concurrency.in_flight == 24
+    assert not any(concurrency.has_room(due(stream)) for stream in (1, 2, 3))
+    concurrency.release("acme", {1: 6, 2: 8})
+    assert concurrency.in_flight == 10
+    assert concurrency.acquire("acme", [1, 2, 3, 4], 100) == {2: 10, 4: 10, 1: 8, 3: 2}
+
+
+def test_scarce_permits_go_to_the_destinations_with_the_fewest_in_flight():
+    concurrency = Concurrency(total=64, per_destination=16, clock=StillClock())
+    concurrency.acquire("acme", [1, 2], 32)
+    concurrency.release("acme", {1: 6})
+    assert concurrency.acquire("acme", [1, 2, 3, 4, 5], 2) == {3: 1, 4: 1}
+    assert concurrency.acquire("acme", [1, 2, 3, 4, 5], 1) == {5: 1}
+
+
+def test_an_idle_destination_gets_one_permit_from_the_reserve():
+    concurrency = Concurrency(total=64, per_destination=16, clock=StillClock())
+    concurrency.acquire("acme", [1, 2], 32)
+    assert not concurrency.has_room(due(1))
+    for stream in range(3, 30):
+        assert concurrency.has_room(due(stream))
+        assert concurrency.acquire("acme", [1, 2, stream], 100) == {stream: 1}
+        assert not concurrency.has_room(due(stream))
+    assert concurrency.has_room(due(1, "globex"))
+
+
+def test_a_tenant_gets_no_more_than_it_leaves_free():
+    concurrency = Concurrency(total=1024, per_destination=1000, clock=StillClock())
+    taken = [sum(concurrency.acquire(f"tenant-{n}", [n], 1000).values()) for n in range(5)]
+    assert taken == [512, 256, 128, 64, 32]
+    for n in range(5, 30):
+        assert concurrency.acquire(f"tenant-{n}", [n], 1000)
+    assert concurrency.in_flight == 1024 - 1 + 20
+
+
+def test_tenants_that_all_hang_get_no_more_than_twice_the_permits():
+    concurrency = Concurrency(total=8, per_destination=4, clock=StillClock())
+    for n in range(100):
+        concurrency.acquire(f"tenant-{n}", [n], 1)
+    assert concurrency.in_flight == 16
+    assert not concurrency.has_room(due(100, "tenant-100"))
+    concurrency.release("tenant-0", {0: 1})
+    assert concurrency.has_room(due(100, "tenant-100"))
+
+
+def test_a_busy_destination_has_room_once_a_quarter_is_free():
+    concurrency = Concurrency(total=1000, per_destination=16, clock=StillClock())
+    concurrency.acquire("acme", [1], 100)
+    for free in range(1, 16):
+        concurrency.release("acme", {1: 1})
+        assert concurrency.has_room(due(1)) == (free >= 4)
+
+
+def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
+    print(f"POSTSEAL_TEST_SEED={seed}")
+    chance = random.Random(seed)
+    concurrency = Concurrency(total=64, per_destination=8, clock=StillClock())
+    in_flight: Counter[tuple[str, int]] = Counter()
+    for _ in range(2_000):
+        tenant = f"tenant-{chance.randrange(3)}"
+        if chance.random() < 0.4:
+            taken = concurrency.acquire(tenant, chance.sample(range(6), chance.randrange(1, 6)), chance.randrange(20))
+            unneeded = {stream: chance.randint(0, count) for stream, count in taken.items()}
+            concurrency.release(tenant, unneeded)
+            in_flight += Counter({(tenant, stream): count - unneeded[stream] for stream, count in taken.items()})
+            assert max(in_flight.values(), default=0) <= 8
+        elif in_flight:
+            tenant, stream = chance.choice(list(in_flight))
+            concurrency.release(tenant, {stream: 1})
+            in_flight -= Counter({(tenant, stream): 1})
+        assert concurrency.in_flight == in_flight.total() <= 128
+    for (tenant, stream), count in in_flight.items():
+        concurrency.release(tenant, {stream: count})
+    assert concurrency.in_flight == 0
+    assert concurrency.acquire("acme", [1, 2, 3, 4], 32) == {1: 8, 2: 8, 3: 8, 4: 8}
