@@ -21,10 +21,9 @@ from typing import Any
 
 from bench.rig import Site, peak_rss_mib, publish, site, workplace
 from postseal.device import Device, Event
-from postseal.device.calls import Answer, Calls
-from postseal.device.enrolling import enrol
+from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.keys import key_place
+from postseal.device.http import HttpClient, Response
 from postseal.postgres.database import Database, Part
 from postseal.registry.devices import (
     NewInvitation,
@@ -80,9 +79,9 @@ def syncing(measured_site: Site, home: Path, events: int) -> dict[str, Any]:
     with enrolled(measured_site, home) as device:
         keep(device, events)
         waited_s = 0.0
-        send = Calls.send
+        send = HttpClient.send
 
-        def timed(calls: Calls, path: str, body: bytes, media_type: str) -> Answer:
+        def timed(calls: HttpClient, path: str, body: bytes, media_type: str) -> Response:
             nonlocal waited_s
             began = time.perf_counter()
             try:
@@ -90,14 +89,14 @@ def syncing(measured_site: Site, home: Path, events: int) -> dict[str, Any]:
             finally:
                 waited_s += time.perf_counter() - began
 
-        Calls.send = timed
+        HttpClient.send = timed
         try:
             began = time.perf_counter()
             report = device.sync()
             took_s = time.perf_counter() - began
         finally:
-            Calls.send = send
-        if report.acknowledged != events or report.pending or report.parked or report.blocked:
+            HttpClient.send = send
+        if report.acknowledged != events or report.pending or report.rejected or report.blocked:
             raise RuntimeError(f"not all of {events} events went up: {report}")
     return {"events": events, "rate": round(events / took_s), "waited_for_the_service": round(waited_s / took_s, 2)}
 
@@ -114,7 +113,7 @@ def enrolled(measured_site: Site, folder: Path) -> Device:
             return invitation.code
 
     home, url = Home(folder), f"http://127.0.0.1:{measured_site.server.port}"
-    enrol(home, key_place(home), url=url, tenant="bench", device=name, code=asyncio.run(invite()))
+    enrol(home, url=url, tenant="bench", device=name, code=asyncio.run(invite()))
     return Device(folder, max_pending=MOST)
 
 

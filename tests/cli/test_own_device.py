@@ -24,11 +24,11 @@ from running import DEADLINE_S, POSTSEAL, on, started
 
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
-from postseal.cli.own_device import ACTS, standing
-from postseal.device import Status, advice
-from postseal.device.enrolled import Enrolled
+from postseal.cli.own_device import COMMANDS
+from postseal.device import Status, client
+from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
-from postseal.device.syncing import SyncReport
+from postseal.device.sync import SyncReport
 from postseal.postgres.access import Access
 
 Decide = Callable[..., dict[str, Any]]
@@ -121,7 +121,7 @@ def decide(operator: Cli, tenant: str) -> Decide:
 def test_from_events_to_decisions(device: Machine, decide: Decide):
     """What is sent waits, arrives by a sync, and mail for the device is printed once. The status tells all of it."""
     for sequence in (1, 2):
-        assert device("send", "heartbeat", HEARTBEAT).text.endswith(f"waits as sequence {sequence} of apollo\n")
+        assert device("send", "heartbeat", HEARTBEAT).text.endswith(f"queued as sequence {sequence} of apollo\n")
     first, second = device("status").text.splitlines()[1:]
     assert (first.split(), second.split()) == (
         ["project", "pending", "last", "here", "last", "there"],
@@ -145,7 +145,7 @@ def test_every_command_has_json(device: Machine, decide: Decide, service: Servic
     assert [event["sequence"] for event in device("outbox", "list", "--state", "pending", "--json").document["events"]]
     assert device("sync", "--json").document == {
         "acknowledged": 1,
-        "parked": 0,
+        "rejected": 0,
         "lost": 0,
         "filled": 0,
         "pending": 0,
@@ -172,7 +172,7 @@ def test_what_is_refused_for_good(device: Machine, operator: Cli, tenant: str):
     device("send", "heartbeat", HEARTBEAT)
     synced = device("sync")
     assert (synced.code, synced.out) == (1, "sent 2; pending 0\n")
-    assert synced.err == "postseal: refused for good: 1. See `postseal device outbox list`.\n"
+    assert synced.err == "postseal: rejected events: 1. See `postseal device outbox list`.\n"
     assert synced.err.removeprefix("postseal: ") in device("status").text
     [_, line] = device("outbox", "list").text.splitlines()
     assert re.split(" {2,}", line) == [
@@ -181,9 +181,9 @@ def test_what_is_refused_for_good(device: Machine, operator: Cli, tenant: str):
     ]
     assert device("outbox", "retry", 1, "--json").document["sequence"] == 3
     assert device("sync").code == 1
-    assert device("outbox", "drop", 1).text == "event 1 is gone\n"
+    assert device("outbox", "drop", 1).text == "event 1 deleted\n"
     assert device("outbox", "list", "--json").document == {"events": [], "next": None}
-    assert device("outbox", "drop", 1).why == "postseal: there is no parked event 1\n"
+    assert device("outbox", "drop", 1).why == "postseal: there is no rejected event 1\n"
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
@@ -205,8 +205,8 @@ def test_events_for_a_program(device: Machine, decide: Decide, tmp_path: Path):
     assert (ran.code, ran.out) == (1, "")
     refused, failed, summary = ran.err.splitlines()
     assert refused.startswith("postseal: delivery apollo/2 is rejected: ")
-    assert failed.startswith("postseal: delivery apollo/3 was not handled, and comes again: ")
-    assert summary == "postseal: not taken, and offered again later: 1"
+    assert failed.startswith("postseal: delivery apollo/3 failed and will be retried: ")
+    assert summary == "postseal: deliveries to be retried later: 1"
     assert device("receive", "--exec", "no-such-program").why == "postseal: there is no program 'no-such-program'\n"
 
 
@@ -251,15 +251,15 @@ def test_an_offline_device_says_so_in_one_line(device: Machine):
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--patience", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
-        " Sync again. If this lasts, check this machine's network.\n"
+        " Sync again. If this persists, check this machine's network.\n"
     )
 
 
 @pytest.mark.parametrize(
     ("report", "told"),
     [
-        (SyncReport(acknowledged=3, lost=2), "sent 3, of them 2 again: the service had lost them; pending 0\n"),
-        (SyncReport(acknowledged=3, filled=2), "sent 3; pending 0\npostseal: 2 events are gone: "),
+        (SyncReport(acknowledged=3, lost=2), "sent 3, including 2 that the service had lost; pending 0\n"),
+        (SyncReport(acknowledged=3, filled=2), "sent 3; pending 0\npostseal: 2 events are lost: "),
     ],
     ids=["again", "gone"],
 )
@@ -269,7 +269,7 @@ def test_a_sync_tells_what_came_back_from_what_is_gone(
     """After a restore of the service both happen."""
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))
     with redirect_stdout(StringIO()) as said, redirect_stderr(said):
-        ACTS["sync"](Namespace(home=machine.home, follow=False, patience=0, as_json=False))
+        COMMANDS["sync"](Namespace(home=machine.home, follow=False, patience=0, as_json=False))
     assert said.getvalue().startswith(told)
 
 
@@ -277,7 +277,8 @@ WRONG = {
     "no device": (["status"], "there is no device here yet"),
     "no object": (["send", "heartbeat", "[1]"], "one JSON object"),
     "no JSON": (["send", "heartbeat", "{"], "one JSON object"),
-    "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code still holds"),
+    "open quote": (["receive", "--exec", "cat '"], "not a valid command line"),
+    "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),
     "no TLS": (["init", "acme", "d1", "--url", "http://example.net", "--code", "c"], "must be https://"),
 }
 
@@ -291,7 +292,15 @@ def test_what_is_wrong_is_one_line(machine: Machine, case: str):
 
 @pytest.mark.parametrize(
     "words",
-    [["init"], ["init", "--code", "c"], ["outbox"], ["outbox", "drop"], ["receive", "--wait", "31"], ["send", "x"]],
+    [
+        ["init"],
+        ["init", "--code", "c"],
+        ["outbox"],
+        ["outbox", "drop"],
+        ["receive", "--wait", "31"],
+        ["send", "x"],
+        ["outbox", "list", "--limit", "0"],
+    ],
     ids=" ".join,
 )
 def test_wrong_usage(machine: Machine, words: list[str]):
@@ -315,13 +324,13 @@ def test_a_home_becomes_another_device(device: Machine, operator: Cli, tenant: s
     assert "are in files" in device("init", "--code", "c", "--keyring").why
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
     ran = device("init", tenant, "d2", "--code", code)
-    assert ran.err == f"postseal: this home was d1 of {tenant}: what waited here goes out in the new name\n"
+    assert ran.err == f"postseal: this home was d1 of {tenant}: pending events are sent under the new name\n"
     assert ran.out.startswith(f"d2 of {tenant}, at ")
 
 
 def test_every_command_is_listed():
     """What `postseal device` lists is what there is."""
-    assert {act.split()[0] for act in ACTS} == ON_DEVICE.keys()
+    assert {act.split()[0] for act in COMMANDS} == ON_DEVICE.keys()
 
 
 ALONE = """
@@ -349,7 +358,7 @@ def test_without_the_servers_half(words: list[str]):
 def stand(**changes: Any) -> str:
     """What is said of a device that is well but for `changes`."""
     now_ms = time.time_ns() // 1_000_000
-    me = Enrolled(
+    me = Identity(
         url="https://postseal.example.net",
         tenant="acme",
         device="d1",
@@ -363,25 +372,25 @@ def stand(**changes: Any) -> str:
         contact_ms=now_ms,
         skew_ms=900,
     )
-    stream = Stream(project="apollo", next=5, pending=0, parked=0, contiguous=4, highest=4, blocked=None)
+    stream = Stream(project="apollo", next=5, pending=0, rejected=0, contiguous=4, highest=4, blocked=None)
     mine = {name: value for name, value in changes.items() if hasattr(me, name)}
     its = {name: value for name, value in changes.items() if hasattr(stream, name)}
-    me, parked = replace(me, **mine), changes.get("parked", 0)
-    status = Status(me, [replace(stream, **its)], parked, list(advice.conditions(me, parked)))
+    me, rejected = replace(me, **mine), changes.get("rejected", 0)
+    status = Status(me, [replace(stream, **its)], rejected, list(client._derived_conditions(me, rejected)))
     with redirect_stdout(StringIO()) as told:
-        standing.tell(status)
+        own_device._print_status(status)
     return told.getvalue()
 
 
 DAY_MS = 86_400_000
 YEAR_MS = 365 * DAY_MS
 TROUBLES = {
-    "parked": ({"parked": 3}, "! refused for good: 3. .*postseal device outbox list"),
+    "rejected": ({"rejected": 3}, "! rejected events: 3. .*postseal device outbox list"),
     "ended": (
         {"credential_expires_ms": 0},
-        "! by this machine's clock, the credential has ended. Sync. .*postseal device init",
+        "! by this machine's clock, the credential has expired. Sync. .*postseal device init",
     ),
-    "ends": ({"credential_renews_ms": 1}, "! by this machine's clock, the credential ends in 9 days. Sync before"),
+    "ends": ({"credential_renews_ms": 1}, "! by this machine's clock, the credential expires in 9 days. Sync before"),
     "fast": ({"skew_ms": 120_000}, "! at the last contact, this machine's clock was 120 s ahead of the service's"),
     "far": ({"skew_ms": -YEAR_MS}, "! at the last contact, this machine's clock was 365 days behind the service's"),
     "slow": ({"skew_ms": -120_000}, "! at the last contact, this machine's clock was 120 s behind the service's"),

@@ -8,7 +8,7 @@ import pytest
 from plane import Opened, Plane, running_plane
 
 from postseal import renewal
-from postseal.device import Device, backoff
+from postseal.device import Device, http
 from postseal.limits import Rate
 from postseal.postgres.access import Access
 from postseal.web import device as web_device
@@ -33,7 +33,7 @@ def plane(service: Plane) -> Plane:
 @pytest.fixture(autouse=True)
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failure devices try again at once."""
-    monkeypatch.setattr(backoff, "FIRST_PAUSE_S", 0.002)
+    monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
 
 
 @pytest.fixture

@@ -75,7 +75,7 @@ def answer(status: str, body: bytes = b"", *fields: str) -> bytes:
 
 
 def saying(*answers: bytes) -> Talk:
-    """Answer request after request with these, the last one for ever."""
+    """Response request after request with these, the last one for ever."""
 
     def talk(connection: socket.socket) -> None:
         left = list(answers)

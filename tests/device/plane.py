@@ -18,9 +18,8 @@ from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.device import Device
-from postseal.device.enrolling import enrol
+from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.keys import key_place
 from postseal.envelope.kinds import NO_KINDS
 from postseal.postgres.access import Access
 from postseal.postgres.database import Database, Part
@@ -103,9 +102,9 @@ class Plane:
 
     def enrol(self, home: Path, name: str, *projects: str, adds_key: bool = False, url: str | None = None) -> None:
         """Make a home that device's."""
-        place = Home.of(home)
+        place = Home(home)
         code = self.invite(name, *projects, adds_key=adds_key)
-        enrol(place, key_place(place), url=url or self.url, tenant=self.tenant, device=name, code=code)
+        enrol(place, url=url or self.url, tenant=self.tenant, device=name, code=code)
 
     def retire(self, name: str) -> None:
         """Retire a device."""
@@ -180,16 +179,16 @@ async def _serving(access: Access, settings: Settings, listener: socket.socket) 
 
 
 def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) -> None:
-    """Each event of `sent` (its number by its id) is retained once or parked; nothing else is but what fills places.
+    """Each event of `sent` (its number by its id) is retained once or rejected; nothing else is but what fills places.
 
-    Numbers grow in the order of sequences, which have no hole.
+    Numbers grow in the order of sequences, which have no gap.
     """
-    parked = {entry.number for entry in device.outbox.entries("parked", most=1000)}
+    rejected = {entry.number for entry in device.outbox.entries("rejected", limit=1000)}
     kept = plane.retained(name)
     assert list(kept) == list(range(1, len(kept) + 1))
     assert plane.cursor(name) == (len(kept), len(kept))
     said = [payload for payload in kept.values() if payload["data"]["uptimeMs"]]
-    assert len(said) + len(parked) == len(sent)
+    assert len(said) + len(rejected) == len(sent)
     assert len(kept) == len(sent)
     numbers = [payload["data"]["uptimeMs"] for payload in said]
     assert numbers == sorted(numbers)

@@ -10,7 +10,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, beat
 
-from postseal.device import Device, Event, Received, Unreachable, calls, connecting
+from postseal.device import Device, Event, Received, Unreachable, client, http
 from postseal.envelope import dsse
 from until import until
 
@@ -76,7 +76,7 @@ def test_a_batch_that_is_not_carried_goes_in_parts(plane: Plane, device: Device,
 
 def test_a_slow_link_carries_what_it_can(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that takes too long is repeated with less, and batches grow no more once they take long."""
-    monkeypatch.setattr(calls, "ANSWER_S", 0.3)
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
 
     def crawl(body: bytes) -> None:
         time.sleep(len(body) / 30_000)
@@ -101,9 +101,9 @@ def test_an_event_that_does_not_pass_stops_no_other(plane: Plane, device: Device
     """It is shown with what to do, and goes by itself once it can."""
     for number in range(1, 30):
         device.send("heartbeat", beat(number), idempotency_key=LONG_KEY if number == 3 else None)
-    small, large = (len(device.outbox.due("apollo", 3)[index].envelope) for index in (0, 2))
+    small, large = (len(device.outbox.pending("apollo", 3)[index].envelope) for index in (0, 2))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
-        with pytest.raises(Unreachable, match="event 3 of apollo: a proxy on the way refuses"):
+        with pytest.raises(Unreachable, match="event 3 of apollo: a proxy refuses"):
             device.sync(patience_s=0)
         assert plane.cursor("sensor") == (2, 29)
         [condition] = device.status().conditions
@@ -113,7 +113,7 @@ def test_an_event_that_does_not_pass_stops_no_other(plane: Plane, device: Device
             for number in range(30, 33):
                 device.send("heartbeat", beat(number))
                 until(lambda: plane.cursor("sensor") == (2, number), within_s=5)  # noqa: B023 - it is called at once
-    until(device._syncer.batches.has_due)
+    until(device._syncer.batcher.has_due)
     device.sync()
     assert plane.cursor("sensor") == (32, 32)
     assert device.status().conditions == []
@@ -126,9 +126,9 @@ def test_an_event_that_does_not_pass_ends_as_rejected(plane: Plane, device: Devi
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None):
         device.sync(patience_s=5)
     assert plane.cursor("sensor") == (1_059, 1_059)
-    [parked] = device.outbox.entries("parked")
-    assert (parked.reason, parked.data["uptimeMs"]) == ("body_too_large", 1)
-    device.outbox.retry(parked.number)
+    [rejected] = device.outbox.entries("rejected")
+    assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
+    device.outbox.retry(rejected.number)
     assert device.sync().acknowledged == 1
 
 
@@ -150,7 +150,7 @@ def test_a_project_that_does_not_pass_stops_no_other(plane: Plane, tmp_path: Pat
             for project in ("apollo", "zeus"):
                 until(lambda: plane.cursor("sensor", project)[0] == number, within_s=5)  # noqa: B023 - called at once
         [condition] = device.status().conditions
-        assert "hermes: what answers is not the service (status 502)" in condition.text
+        assert "hermes: the response is not from the service (status 502)" in condition.text
         stuck = b"nothing"
         until(lambda: plane.cursor("sensor", "hermes") == (3, 3))
 
@@ -159,7 +159,7 @@ def test_a_claim_waits_as_long_as_a_proxy_lets_it(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some end a request that has no answer for long."""
-    monkeypatch.setattr(connecting, "MAX_WAIT_S", 8)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 8)
     waits, kept = list[int](), list[Received]()
 
     def judge(body: bytes) -> bytes | None:
@@ -183,7 +183,7 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
         device.send("heartbeat", beat(1), project=project)
     lead(device, "http://127.0.0.1:1")
     with pytest.raises(Unreachable):
-        connecting.sending(device._syncer, device._sent)(connecting.Ending())
+        client._Background(device._wakeup).send(device._syncer)
 
 
 def test_json_of_a_gateway_is_no_verdict(plane: Plane, device: Device) -> None:

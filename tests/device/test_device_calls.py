@@ -1,4 +1,4 @@
-"""Calls end in time and in one way, whatever it is that answers; and the credential goes to the service alone."""
+"""HttpClient end in time and in one way, whatever it is that answers; and the credential goes to the service alone."""
 
 import socket
 import threading
@@ -13,8 +13,8 @@ import pytest
 from hostile import Talk, answer, listening, problem, read_request, saying
 
 from certificates import make_authority
-from postseal.device import NotEnrolled, Unreachable, calls
-from postseal.device.calls import Calls
+from postseal.device import NotEnrolled, Unreachable, http
+from postseal.device.http import HttpClient
 
 SECRET = "ps_secret"
 
@@ -27,15 +27,15 @@ class Caller:
     credentials: list[str] = field(default_factory=lambda: [SECRET])
     heard_ms: list[int] = field(default_factory=list[int])
 
-    def way(self) -> tuple[str, str | None]:
+    def endpoint(self) -> tuple[str, str | None]:
         """The newest."""
         return self.url, self.credentials[-1]
 
-    def heard(self, now_ms: int) -> None:
+    def on_contact(self, now_ms: int) -> None:
         """Note it."""
         self.heard_ms.append(now_ms)
 
-    def has_another(self, credential: str) -> bool:
+    def switch_credential(self, credential: str) -> bool:
         """The one before."""
         self.credentials.remove(credential)
         return bool(self.credentials)
@@ -87,10 +87,10 @@ def never_read(connection: socket.socket) -> None:
 )
 def test_a_slow_answer_ends(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     """A byte now and then does not keep a device for ever: the time is one for the whole answer."""
-    monkeypatch.setattr(calls, "ANSWER_S", 0.3)
-    with listening(talk) as port, closing(Calls(Caller(f"http://127.0.0.1:{port}"))) as ways:
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
+    with listening(talk) as port, closing(HttpClient(Caller(f"http://127.0.0.1:{port}"))) as ways:
         began_s = time.monotonic()
-        with pytest.raises(Unreachable, match="no answer in time"):
+        with pytest.raises(Unreachable, match="timed out"):
             ways.send("/", bytes(8 << 20), "application/x-ndjson")
         assert time.monotonic() - began_s < 2
 
@@ -98,7 +98,7 @@ def test_a_slow_answer_ends(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize("proxy", [True, False])
 def test_a_slow_handshake_ends(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) -> None:
     """Of a proxy as of TLS: each byte that comes is no reason to wait for longer."""
-    monkeypatch.setattr(calls, "CONNECT_S", 0.3)
+    monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.3)
     monkeypatch.delenv("no_proxy", raising=False)
 
     def talk(connection: socket.socket) -> None:
@@ -113,7 +113,7 @@ def test_a_slow_handshake_ends(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) 
         if proxy:
             monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{port}")
         began_s = time.monotonic()
-        with closing(Calls(Caller(f"https://127.0.0.1:{port}"))) as ways, pytest.raises(Unreachable):
+        with closing(HttpClient(Caller(f"https://127.0.0.1:{port}"))) as ways, pytest.raises(Unreachable):
             ways.get("/")
         assert time.monotonic() - began_s < 2
 
@@ -135,10 +135,10 @@ def test_a_slow_handshake_ends(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) 
 )
 def test_what_is_no_answer(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is too long, cut off or no HTTP is a service that cannot be reached, whoever it was."""
-    monkeypatch.setattr(calls, "ANSWER_S", 0.5)
+    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.5)
     with (
         listening(talk) as port,
-        closing(Calls(Caller(f"http://127.0.0.1:{port}"))) as ways,
+        closing(HttpClient(Caller(f"http://127.0.0.1:{port}"))) as ways,
         pytest.raises(Unreachable, match="cannot be reached"),
     ):
         ways.get("/").read(dict[str, int])
@@ -154,19 +154,23 @@ FOREIGN = "Content-Type: application/json"
         (answer("503 X", problem("unavailable", retryable=True), "Retry-After: 7"), "retry later: unavailable", 7),
         (answer("429 X", problem("sync_rate_limited", retryable=True)), "retry later: sync_rate_limited", None),
         (answer("403 X", problem("stream_retired")), "refused the request: stream_retired", None),
-        (answer("403 X", problem("all\nis well")), r"not the service \(status 403\)", None),
-        (answer("413 X", problem("body_too_large")), "does not take a request of this size", None),
-        (answer("413 X", LOGIN), "a proxy on the way refuses a request of this size", None),
-        (answer("503 X", b'{"type":"about:blank"}', "Retry-After: 3600"), r"not the service \(status 503\)", None),
-        (answer("503 X", b'{"reason":"unavailable"}', "Retry-After: 3600"), "not the service", None),
-        (answer("503 X", problem("unavailable"), "Retry-After: 3600", FOREIGN), "not the service", None),
-        (answer("502 Bad Gateway", LOGIN, "Retry-After: soon"), r"not the service \(status 502\)", None),
-        (answer("401 X", LOGIN), r"not the service \(status 401\)", None),
-        (answer("401 X", b'{"reason":"unauthenticated"}'), r"not the service \(status 401\)", None),
-        (answer("200 OK", LOGIN), r"not the service \(status 200\)", None),
-        (answer("200 OK", b'{"a":'), r"not the service \(status 200\)", None),
-        (answer("200 OK", b"[" * 100_000), r"not the service \(status 200\)", None),
-        (answer("302 Found", b"", "Location: http://127.0.0.1:{port}/other"), r"not the service \(status 302\)", None),
+        (answer("403 X", problem("all\nis well")), r"not from the service \(status 403\)", None),
+        (answer("413 X", problem("body_too_large")), "does not accept a request of this size", None),
+        (answer("413 X", LOGIN), "a proxy refuses a request of this size", None),
+        (answer("503 X", b'{"type":"about:blank"}', "Retry-After: 3600"), r"not from the service \(status 503\)", None),
+        (answer("503 X", b'{"reason":"unavailable"}', "Retry-After: 3600"), "not from the service", None),
+        (answer("503 X", problem("unavailable"), "Retry-After: 3600", FOREIGN), "not from the service", None),
+        (answer("502 Bad Gateway", LOGIN, "Retry-After: soon"), r"not from the service \(status 502\)", None),
+        (answer("401 X", LOGIN), r"not from the service \(status 401\)", None),
+        (answer("401 X", b'{"reason":"unauthenticated"}'), r"not from the service \(status 401\)", None),
+        (answer("200 OK", LOGIN), r"not from the service \(status 200\)", None),
+        (answer("200 OK", b'{"a":'), r"not from the service \(status 200\)", None),
+        (answer("200 OK", b"[" * 100_000), r"not from the service \(status 200\)", None),
+        (
+            answer("302 Found", b"", "Location: http://127.0.0.1:{port}/other"),
+            r"not from the service \(status 302\)",
+            None,
+        ),
     ],
 )
 def test_what_is_no_document(said: bytes, told: str, after_s: float | None) -> None:
@@ -180,7 +184,7 @@ def test_what_is_no_document(said: bytes, told: str, after_s: float | None) -> N
 
     with (
         listening(talk) as port,
-        closing(Calls(caller := Caller(f"http://127.0.0.1:{port}"))) as ways,
+        closing(HttpClient(caller := Caller(f"http://127.0.0.1:{port}"))) as ways,
         pytest.raises(Unreachable, match=told) as caught,
     ):
         ways.get("/").read(dict[str, int])
@@ -198,7 +202,7 @@ def test_a_wrong_date_is_none(date: str) -> None:
     """Nothing depends on a date that cannot be read."""
     with listening(saying(answer("200 OK", b"{}", f"Date: {date}"))) as port:
         caller = Caller(f"http://127.0.0.1:{port}")
-        with closing(Calls(caller)) as ways:
+        with closing(HttpClient(caller)) as ways:
             assert ways.get("/").read(dict[str, int]) == {}
 
 
@@ -212,7 +216,7 @@ def test_an_ended_connection_is_replaced() -> None:
         connection.sendall(answer("200 OK", b"{}"))
         connection.shutdown(socket.SHUT_RDWR)
 
-    with listening(talk) as port, closing(Calls(Caller(f"http://127.0.0.1:{port}"))) as ways:
+    with listening(talk) as port, closing(HttpClient(Caller(f"http://127.0.0.1:{port}"))) as ways:
         for _ in range(5):
             assert ways.get("/").read(dict[str, int]) == {}
             time.sleep(0.01)
@@ -230,7 +234,7 @@ def test_the_credential_before_is_tried() -> None:
 
     with (
         listening(talk) as port,
-        closing(Calls(Caller(f"http://127.0.0.1:{port}", ["ps_old", "ps_new"]))) as ways,
+        closing(HttpClient(Caller(f"http://127.0.0.1:{port}", ["ps_old", "ps_new"]))) as ways,
         pytest.raises(NotEnrolled, match="Ask an operator for a code") as caught,
     ):
         ways.get("/")
@@ -250,9 +254,9 @@ def test_tls_is_verified(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     with (
         listening(talk, authority.serving(name)) as port,
-        closing(Calls(Caller(f"https://127.0.0.1:{port}"))) as ways,
+        closing(HttpClient(Caller(f"https://127.0.0.1:{port}"))) as ways,
     ):
-        with pytest.raises(Unreachable, match="certificate does not hold"):
+        with pytest.raises(Unreachable, match="certificate is not valid"):
             ways.get("/")
         assert heard == []
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
@@ -260,7 +264,7 @@ def test_tls_is_verified(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
             assert ways.get("/").read(dict[str, int]) == {}
             assert SECRET.encode() in heard[0]
         else:
-            with pytest.raises(Unreachable, match="certificate does not hold"):
+            with pytest.raises(Unreachable, match="certificate is not valid"):
                 ways.get("/")
             assert heard == []
 
@@ -304,16 +308,16 @@ def test_a_proxy_hears_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
     monkeypatch.delenv("no_proxy", raising=False)
     with listening(saying(answer("200 OK", b"{}")), authority.serving("IP:127.0.0.1")) as port:
-        with listening(forwarding(heard)) as proxy, closing(Calls(Caller(f"https://127.0.0.1:{port}"))) as ways:
+        with listening(forwarding(heard)) as proxy, closing(HttpClient(Caller(f"https://127.0.0.1:{port}"))) as ways:
             monkeypatch.setenv("https_proxy", f"http://user:pa%3Ass@127.0.0.1:{proxy}")
             assert ways.get("/").read(dict[str, int]) == {}
-        with listening(forwarding(heard)) as proxy, closing(Calls(Caller(f"https://127.0.0.1:{port}"))) as ways:
+        with listening(forwarding(heard)) as proxy, closing(HttpClient(Caller(f"https://127.0.0.1:{port}"))) as ways:
             monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
             with pytest.raises(Unreachable, match=r"proxy 127.0.0.1 cannot be used: .* \(status 407\)"):
                 ways.get("/")
             for wrong in ("http://127.0.0.1:abc", "http://", "http://127.0.0.1:0"):
                 monkeypatch.setenv("https_proxy", wrong)
-                with pytest.raises(Unreachable, match="HTTPS_PROXY is no address of a proxy"):
+                with pytest.raises(Unreachable, match="HTTPS_PROXY is not a proxy URL"):
                     ways.get("/")
             monkeypatch.setenv("no_proxy", "127.0.0.1")
             assert ways.get("/").read(dict[str, int]) == {}

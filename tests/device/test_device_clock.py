@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from plane import BOOT_ID, Opened, Plane, beat
 
-from postseal.device import Device, calls, enrolled
+from postseal.device import Device, http, identity
 
 YEAR_S = 365 * 86_400
 YEAR_MS = YEAR_S * 1_000
@@ -45,12 +45,12 @@ def test_a_wrong_clock(plane: Plane, home: Path, opened: Opened, shift_s: float)
     device = opened(home)
     device.send("heartbeat", beat(1))
     device.sync()
-    credential = device.status().me.credential
+    credential = device.status().identity.credential
     plane.deliver("sensor", 2)
     subprocess.run([sys.executable, "-c", WORKS, home, BOOT_ID, str(shift_s)], check=True, timeout=60)
     assert [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()] == [1, 2]
     assert plane.states("sensor") == ["delivered"] * 2
-    assert device.status().me.credential == credential
+    assert device.status().identity.credential == credential
     assert len(device.outbox.entries("acknowledged")) == 2
 
 
@@ -59,19 +59,21 @@ def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch:
     now_ns = time.time_ns
 
     def shift(seconds: float) -> set[str]:
-        monkeypatch.setattr(enrolled, "time", SimpleNamespace(time_ns=lambda: now_ns() + int(seconds * 10**9)))
+        monkeypatch.setattr(
+            identity, "time", SimpleNamespace(monotonic=time.monotonic, time_ns=lambda: now_ns() + int(seconds * 10**9))
+        )
         return {condition.code for condition in device.status().conditions}
 
     assert shift(300 - time.time()) == set()
     device.sync()
     assert shift(300 - time.time()) == {"clock_off"}
-    assert device.status().me.since_contact_ms() is not None
+    assert device.status().identity.since_contact_ms() is not None
     assert shift(0) == {"clock_off"}
     device.send("heartbeat", beat(1))
     device.sync()
     assert shift(0) == set()
     assert shift(60 - time.time()) == set()
-    assert device.status().me.since_contact_ms() is None
+    assert device.status().identity.since_contact_ms() is None
     assert shift(YEAR_S) == {"credential_may_have_ended"}
 
 
@@ -80,8 +82,8 @@ def test_a_host_whose_clock_is_not_the_databases(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shift_s: int
 ) -> None:
     """What is claimed is handled. It was put back each time, until it had no attempt left and was given up."""
-    said = calls._date_ms
-    monkeypatch.setattr(calls, "_date_ms", lambda text: (said(text) or 0) + shift_s * 1_000)
+    said = http._date_ms
+    monkeypatch.setattr(http, "_date_ms", lambda text: (said(text) or 0) + shift_s * 1_000)
     device = opened(home)
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
@@ -92,20 +94,20 @@ def test_one_answer_with_a_wrong_date_changes_nothing_for_long(
     device: Device, monkeypatch: pytest.MonkeyPatch, year: int
 ) -> None:
     """A gateway may set it. Events that a restored service needs stay here, and the credential is renewed in time."""
-    said = calls._date_ms
+    said = http._date_ms
 
     def sync_in(year: int | None) -> None:
-        monkeypatch.setattr(calls, "_date_ms", lambda text: said(text) if year is None else (year - 1970) * YEAR_MS)
+        monkeypatch.setattr(http, "_date_ms", lambda text: said(text) if year is None else (year - 1970) * YEAR_MS)
         device.send("heartbeat", beat(1))
         device.sync()
 
     sync_in(None)
-    due_ms = device.status().me.credential_renews_ms
+    due_ms = device.status().identity.credential_renews_ms
     with device._store.transaction() as database:
         database.execute("UPDATE device SET credential_renews_ms = 1")
     sync_in(year)  # renews the credential
     sync_in(None)
-    device._renewing._again_s = 0.0
+    device._renewer._retry_at_s = 0.0
     sync_in(None)
-    assert abs(device.status().me.credential_renews_ms - due_ms) < 600_000
+    assert abs(device.status().identity.credential_renews_ms - due_ms) < 600_000
     assert len(device.outbox.entries("acknowledged")) == 4

@@ -14,7 +14,7 @@ from plane import Opened, Plane, beat
 
 from postseal.device import Device, HomeUnusable, OutboxFull, Received, Unreachable
 from postseal.device import home as home_module
-from postseal.device.conditions import Conditions
+from postseal.device.home import Conditions
 from postseal.errors import Busy
 from until import until
 
@@ -118,7 +118,9 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     assert problems(device) == {}
     device.send("heartbeat", beat(1))
     assert problems(device) == {}, "the event is new"
-    monkeypatch.setattr("postseal.device.outbox.time", SimpleNamespace(time=lambda: time.time() + 7_300))
+    monkeypatch.setattr(
+        "postseal.device.outbox.time", SimpleNamespace(time_ns=time.time_ns, time=lambda: time.time() + 7_300)
+    )
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
     device.sync()
@@ -128,7 +130,7 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
 HOLDS = """
 import pathlib, sys
 from postseal.device.home import Home
-with Home(pathlib.Path(sys.argv[1])).alone("syncing"):
+with Home(pathlib.Path(sys.argv[1])).lock("syncing"):
     print(flush=True)
     sys.stdin.read()
 """
@@ -136,7 +138,7 @@ with Home(pathlib.Path(sys.argv[1])).alone("syncing"):
 
 def test_a_process_that_hangs_is_a_condition(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that is at work is none."""
-    monkeypatch.setattr(home_module, "TURN_S", 0.01)
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.01)
     command = [sys.executable, "-c", HOLDS, home]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
@@ -166,13 +168,13 @@ def test_a_condition_is_logged_once_and_keeps_its_beginning(tmp_path: Path, capl
     for _ in range(3):
         ours.report("sending", "unreachable", "no route")
     [first] = ours.current()
-    theirs.report("sending", "unreachable", "no answer in time", "Wait.")
+    theirs.report("sending", "unreachable", "timed out", "Wait.")
     [second] = ours.current()
-    assert (second.text, second.since_ms) == ("no answer in time", first.since_ms)
+    assert (second.text, second.since_ms) == ("timed out", first.since_ms)
     ours.clear("sending")
     theirs.clear("sending")
     assert ours.current() == []
-    assert caplog.messages == ["no route", "no answer in time. Wait.", "sending works again"]
+    assert caplog.messages == ["no route", "timed out. Wait.", "sending works again"]
 
 
 def test_an_error_is_the_condition_of_what_it_ended(tmp_path: Path) -> None:
@@ -239,7 +241,7 @@ def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, devi
 
 def test_an_empty_sync_does_not_hide_a_revoked_key(plane: Plane, device: Device) -> None:
     """The sync succeeds without using the key."""
-    plane.revoke_key(device.status().me.keyid)
+    plane.revoke_key(device.status().identity.keyid)
     failing = "import sys; from postseal.device import Device; Device(sys.argv[1]).receive(print)"
     subprocess.run([sys.executable, "-c", failing, device._home.root], check=False, stderr=subprocess.DEVNULL)
     device.sync()
@@ -260,8 +262,8 @@ def test_another_project_does_not_hide_a_full_one(plane: Plane, tmp_path: Path, 
 def test_the_end_of_a_block_makes_a_last_attempt(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """The network came back during a long pause."""
     paused = threading.Event()
-    monkeypatch.setattr("postseal.device.connecting._trouble", lambda *_: paused.set() or 600.0)
-    monkeypatch.setattr("postseal.device.connecting.END_S", 60.0)
+    monkeypatch.setattr("postseal.device.client._pause_after", lambda *_: paused.set() or 600.0)
+    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 60.0)
     lead(device, "http://127.0.0.1:1")
     device.send("heartbeat", beat(1))
     with device.connected():

@@ -15,8 +15,8 @@ import pytest
 from hostile import Talk, answer, listening, problem, read_request
 from plane import BOOT_ID, Opened, Plane, beat, require_once
 
-from postseal.device import Device, Event, Received, backoff, batches, connecting
-from postseal.device.backoff import Backoff
+from postseal.device import Device, Event, Received, client, http, sync
+from postseal.device.http import Backoff
 from until import until
 
 
@@ -83,8 +83,8 @@ def test_what_needs_a_person_is_told(plane: Plane, device: Device, caplog: pytes
     """An application whose events are refused for good hears of it, without asking."""
     with device.connected():
         device.send("acme.thing", {"x": 1})
-        until(lambda: "refused for good: 1" in caplog.text, within_s=20)
-    assert {record.levelname for record in caplog.records if "refused" in record.message} == {"WARNING"}
+        until(lambda: "rejected events: 1" in caplog.text, within_s=20)
+    assert {record.levelname for record in caplog.records if "rejected" in record.message} == {"WARNING"}
     assert plane.cursor("sensor") == (1, 1)
 
 
@@ -148,7 +148,7 @@ def test_it_ends_while_the_service_is_dead(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, talk: Talk
 ) -> None:
     """Neither an answer that does not come is waited for, nor the time that the service asked for."""
-    monkeypatch.setattr(connecting, "END_S", 0.3)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.3)
     with listening(talk) as port:
         with device._store.transaction() as database:
             database.execute("UPDATE device SET url = ?", [f"http://127.0.0.1:{port}"])
@@ -162,23 +162,23 @@ def test_it_ends_while_the_service_is_dead(
 
 def test_it_ends_while_much_waits(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is left when the time is over stays in the outbox, also where no call is under way that can be cut off."""
-    monkeypatch.setattr(connecting, "END_S", 0.0)
-    monkeypatch.setattr(batches, "BATCH_EVENTS", 1)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
+    monkeypatch.setattr(sync, "BATCH_EVENTS", 1)
     settles, is_over = threading.Event(), threading.Event()
-    settle, cut = device.outbox.settle, device._up.cut
+    settle, cut = device.outbox.settle, device._up.abort
 
     def settle_late(*answers: Any) -> Any:
         settles.set()
         assert is_over.wait(20)
         return settle(*answers)
 
-    def tell(*, only_waiting: bool = False) -> None:
-        cut(only_waiting=only_waiting)
-        if not only_waiting:
+    def tell(*, only_long_poll: bool = False) -> None:
+        cut(only_long_poll=only_long_poll)
+        if not only_long_poll:
             is_over.set()
 
     monkeypatch.setattr(device.outbox, "settle", settle_late)
-    monkeypatch.setattr(device._up, "cut", tell)
+    monkeypatch.setattr(device._up, "abort", tell)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 4)])
     with device.connected():
         assert settles.wait(20)
@@ -188,7 +188,7 @@ def test_it_ends_while_much_waits(plane: Plane, device: Device, monkeypatch: pyt
 
 def test_it_ends_while_a_name_is_looked_up(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """What cannot be cut off is left behind; it ends by itself, and does nothing to the closed device."""
-    monkeypatch.setattr(connecting, "END_S", 0.1)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
     looks, may_end = threading.Event(), threading.Event()
 
     def look(*_arguments: object, **_options: object) -> None:
@@ -211,7 +211,7 @@ def test_it_ends_while_a_name_is_looked_up(device: Device, monkeypatch: pytest.M
 
 def test_a_fault_stops_nothing(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever goes wrong in a round is logged, and the next one comes."""
-    monkeypatch.setattr(connecting, "TROUBLE_S", 0.01)
+    monkeypatch.setattr(client, "ERROR_PAUSE_S", 0.01)
     sync, faults = device._syncer.sync, [ZeroDivisionError(), OSError()]
 
     def fail_first(**options: object) -> object:
@@ -228,10 +228,10 @@ def test_a_fault_stops_nothing(plane: Plane, device: Device, monkeypatch: pytest
 def test_pauses_grow_within_bounds() -> None:
     """A fleet comes back spread over time, never before it was asked to, and is not silent for longer than an hour."""
     first = [Backoff().pause_s(None) for _ in range(40)]
-    assert 0 < min(first) < max(first) <= backoff.FIRST_PAUSE_S
-    assert max(first) - min(first) > backoff.FIRST_PAUSE_S / 4
-    assert 7 < Backoff().pause_s(7.0) <= 7 + backoff.FIRST_PAUSE_S
-    assert Backoff().pause_s(float("inf")) <= 3600 + backoff.FIRST_PAUSE_S
+    assert 0 < min(first) < max(first) <= http.FIRST_PAUSE_S
+    assert max(first) - min(first) > http.FIRST_PAUSE_S / 4
+    assert 7 < Backoff().pause_s(7.0) <= 7 + http.FIRST_PAUSE_S
+    assert Backoff().pause_s(float("inf")) <= 3600 + http.FIRST_PAUSE_S
 
 
 @pytest.mark.parametrize(("outage_s", "late_s"), [(5, 2), (30, 6), (120, 24), (86_400, 30)])
@@ -240,7 +240,7 @@ def test_a_device_is_back_soon_after_a_short_outage(
 ) -> None:
     """And asks more and more rarely during a long one."""
     now_s, attempts = 0.0, 0
-    monkeypatch.setattr(backoff.time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(http.time, "monotonic", lambda: now_s)
     pauses = Backoff()
     while now_s < outage_s:
         now_s += pauses.pause_s(None)

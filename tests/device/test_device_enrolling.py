@@ -8,19 +8,18 @@ import pytest
 from plane import Opened, Plane, beat, require_once, running_plane
 
 from fleet import as_owner
-from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolling
+from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment
 from postseal.device import home as place
-from postseal.device.calls import Answer, Calls
-from postseal.device.enrolling import enrol
+from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.keys import key_place
+from postseal.device.http import HttpClient, Response
 from postseal.postgres.access import Access
 
-SEND = Calls.send
+SEND = HttpClient.send
 
 
-def lose(ways: Calls, path: str, body: bytes, media_type: str) -> Answer:
-    """Send in place of `Calls.send`, and hear nothing."""
+def lose(ways: HttpClient, path: str, body: bytes, media_type: str) -> Response:
+    """Send in place of `HttpClient.send`, and hear nothing."""
     SEND(ways, path, body, media_type)
     raise Unreachable("the answer is lost")
 
@@ -31,8 +30,8 @@ class Lost(Exception):
 
 def enrol_with(plane: Plane, home: Path, code: str, name: str = "sensor", tenant: str | None = None) -> None:
     """Use a code, whatever it is for."""
-    place = Home.of(home)
-    enrol(place, key_place(place), url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
+    place = Home(home)
+    enrol(place, url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
 
 
 @pytest.mark.parametrize("nth", range(1, 4))
@@ -41,9 +40,9 @@ def test_the_same_code_again(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, nth: int, *, arrives: bool
 ) -> None:
     """Cut off at any of its calls, an enrolment is made again with the same code, and the home has one device."""
-    code, call, calls = plane.invite("sensor"), Calls._call, 0
+    code, call, calls = plane.invite("sensor"), HttpClient._request, 0
 
-    def lose(ways: Calls, *arguments: object) -> Answer:
+    def lose(ways: HttpClient, *arguments: object) -> Response:
         nonlocal calls
         calls += 1
         if calls != nth:
@@ -52,7 +51,7 @@ def test_the_same_code_again(
             call(ways, *arguments)  # pyright: ignore[reportArgumentType]
         raise Lost
 
-    monkeypatch.setattr(Calls, "_call", lose)
+    monkeypatch.setattr(HttpClient, "_request", lose)
     with pytest.raises(Lost):
         enrol_with(plane, tmp_path / "home", code)
     with Device(tmp_path / "home") as early, pytest.raises(NotEnrolled, match="postseal device init"):
@@ -70,26 +69,26 @@ def test_the_same_code_again(
 
 def test_a_code_that_is_not_taken(plane: Plane, home: Path, device: Device) -> None:
     """Wrong, spent, or for another device: the home stays whose it was."""
-    before = device.status().me
+    before = device.status().identity
     for code, name in (("pse_" + "0" * 43, "sensor"), (plane.invite("other"), "sensor"), ("garbage", "../sensor")):
         with pytest.raises(NotEnrolled, match="ask an operator for a new one"):
             enrol_with(plane, home, code, name)
-    assert device.status().me.credential == before.credential
+    assert device.status().identity.credential == before.credential
 
 
 def test_an_address_with_a_path(plane: Plane, home: Path) -> None:
     """Where the service answers that there is nothing, its address is what a person has to look at."""
-    place, url = Home.of(home), f"{plane.url}/wrong"
+    place, url = Home(home), f"{plane.url}/wrong"
     with pytest.raises(DeviceError, match=f"the service is not at {url}"):
-        enrol(place, key_place(place), url=url, tenant=plane.tenant, device="sensor", code="x")
+        enrol(place, url=url, tenant=plane.tenant, device="sensor", code="x")
 
 
 @pytest.mark.parametrize("url", ["http://example.net", "ftp://127.0.0.1", "https://", "https://a:b", "example.net"])
 def test_an_unsafe_address(home: Path, url: str) -> None:
     """No credential is asked for where others could read it."""
-    place = Home.of(home)
+    place = Home(home)
     with pytest.raises(DeviceError, match="must be https"):
-        enrol(place, key_place(place), url=url, tenant="acme", device="sensor", code="x")
+        enrol(place, url=url, tenant="acme", device="sensor", code="x")
 
 
 def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: Opened) -> None:
@@ -126,18 +125,18 @@ def test_nothing_goes_out_in_both_names(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a home gets its new name nobody sends in the old one: where the answer got lost it would go out again."""
-    old, ask = opened(home), enrolling._ask
-    monkeypatch.setattr(place, "TURN_S", 0.0)
+    old, ask = opened(home), enrolment._redeem
+    monkeypatch.setattr(place, "LOCK_TIMEOUT_S", 0.0)
 
     def ask_late(*arguments: object, **options: object) -> object:
         old.send("heartbeat", beat(1))
         with monkeypatch.context() as patched:
-            patched.setattr(Calls, "send", lose)
+            patched.setattr(HttpClient, "send", lose)
             with pytest.raises(Unreachable):
                 old.sync(patience_s=0)
         return ask(*arguments, **options)  # pyright: ignore[reportArgumentType]
 
-    monkeypatch.setattr(enrolling, "_ask", ask_late)
+    monkeypatch.setattr(enrolment, "_redeem", ask_late)
     plane.enrol(home, "second")
     old.sync()
     assert [len(plane.retained(name)) for name in ("sensor", "second")] == [0, 1]
@@ -148,10 +147,10 @@ def test_a_lost_answer_keeps_the_old_name(
 ) -> None:
     """While nobody knows whether the service has what waits, it gets no other name; the same code serves later."""
     sent, code = {device.send("heartbeat", beat(1)).event_id: 1}, plane.invite("second")
-    monkeypatch.setattr(Calls, "send", lose)
+    monkeypatch.setattr(HttpClient, "send", lose)
     with pytest.raises(Unreachable, match="the answer is lost"):
         enrol_with(plane, home, code, "second")
-    assert device.status().me.device == "sensor"
+    assert device.status().identity.device == "sensor"
     monkeypatch.undo()
     enrol_with(plane, home, code, "second")
     device.sync()
@@ -164,7 +163,7 @@ def test_a_home_in_which_nothing_waits(plane: Plane, home: Path, device: Device)
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
     plane.enrol(home, "second")
-    assert device.status().me.device == "second"
+    assert device.status().identity.device == "second"
 
 
 def forget_acknowledgements(device: Device, *, above: int) -> None:
@@ -177,7 +176,7 @@ def forget_acknowledgements(device: Device, *, above: int) -> None:
 def test_a_key_that_came_back(plane: Plane, home: Path, device: Device) -> None:
     """With a revoked key nothing goes out; a code for another key lets all of it, signed again, in the same places."""
     sent = {device.send("heartbeat", beat(n)).event_id: n for n in range(1, 6)}
-    plane.revoke_key(device.status().me.keyid)
+    plane.revoke_key(device.status().identity.keyid)
     assert device.sync().blocked == {"apollo": "key_revoked"}
     plane.enrol(home, "sensor", adds_key=True)
     assert device.sync().acknowledged == 5
@@ -191,8 +190,8 @@ def test_a_home_that_was_lost(plane: Plane, tmp_path: Path, opened: Opened) -> N
         for number in range(1, 6):
             old.send("heartbeat", beat(number))
         with old._store.transaction() as database:  # 2 and 4 are held up, the others arrive
-            database.execute("UPDATE events SET state = 'parked' WHERE sequence IN (2, 4)")
-        old._syncer._looked_s["apollo"] = time.monotonic()
+            database.execute("UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)")
+        old._syncer._reconciled_s["apollo"] = time.monotonic()
         old.sync()
     assert plane.cursor("sensor") == (1, 5)
     plane.enrol(tmp_path / "new", "sensor", adds_key=True)
@@ -231,18 +230,18 @@ def test_nothing_goes_to_another_tenant(
     [waiting] = device.outbox.entries("pending")
     forget_all(device)
 
-    ask = enrolling._ask
+    ask = enrolment._redeem
 
     def ask_late(*arguments: object, **options: object) -> object:
         found = ask(*arguments, **options)  # pyright: ignore[reportArgumentType]
         device.send("heartbeat", beat(2))
         return found
 
-    monkeypatch.setattr(enrolling, "_ask", ask_late)
+    monkeypatch.setattr(enrolment, "_redeem", ask_late)
     with pytest.raises(DeviceError, match="1 events of tenant"):
         other.enrol(home, "sensor")
     monkeypatch.undo()
-    assert device.status().me.tenant == plane.tenant
+    assert device.status().identity.tenant == plane.tenant
     forget_all(device)
     other.enrol(home, "third")
     device.send("heartbeat", beat(3))
@@ -280,14 +279,14 @@ def test_a_home_that_cannot_be_made(plane: Plane, tmp_path: Path) -> None:
     """A file in its place is told, before a code is spent."""
     (tmp_path / "home").write_text("x")
     code = plane.invite("sensor")
-    with pytest.raises(HomeUnusable, match="cannot be made"):
+    with pytest.raises(HomeUnusable, match="cannot be created"):
         enrol_with(plane, tmp_path / "home", code)
     enrol_with(plane, tmp_path / "other", code)
 
 
 def test_a_service_that_is_away(plane: Plane, tmp_path: Path) -> None:
     """An enrolment without a network is no enrolment, and costs nothing."""
-    place, code = Home.of(tmp_path / "home"), plane.invite("sensor")
+    place, code = Home(tmp_path / "home"), plane.invite("sensor")
     with pytest.raises(Unreachable, match="Connection refused"):
-        enrol(place, key_place(place), url="http://127.0.0.1:1", tenant=plane.tenant, device="sensor", code=code)
+        enrol(place, url="http://127.0.0.1:1", tenant=plane.tenant, device="sensor", code=code)
     enrol_with(plane, tmp_path / "home", code)

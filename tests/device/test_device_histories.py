@@ -16,7 +16,7 @@ from loops import in_thread
 from lossy import Lossy, by_chance, lossy
 from plane import Plane, beat
 
-from postseal.device import Device, Sent, Unreachable, renewing
+from postseal.device import Device, Sent, Unreachable, identity
 
 HISTORIES, PARTS = 50, 5
 SOAKED = 1_000
@@ -131,9 +131,9 @@ def require_places(plane: Plane, device: Device, name: str, sent: list[Sent]) ->
     retained = {sequence: event["eventId"] for sequence, event in plane.retained(name).items()}
     assert retained.keys() == places.keys()
     filled = [sequence for sequence, event_id in places.items() if retained[sequence] != event_id]
-    parked = device.outbox.entries("parked")
-    assert len(filled) == len(parked)
-    assert all(entry.data["kind"] == OWN_KIND for entry in parked)
+    rejected = device.outbox.entries("rejected")
+    assert len(filled) == len(rejected)
+    assert all(entry.data["kind"] == OWN_KIND for entry in rejected)
     assert not {places[sequence] for sequence in filled} & set(retained.values())
 
 
@@ -150,7 +150,7 @@ def live_through_all(plane: Plane, network: Lossy, folder: Path, seeds: Iterator
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rotation that was cut off is ended by the next sync."""
-    monkeypatch.setattr(renewing, "AGAIN_S", 0.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
 
 
 @pytest.mark.parametrize("part", range(PARTS))

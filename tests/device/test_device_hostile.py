@@ -14,9 +14,8 @@ from hostile import answer, listening, problem, read_request, saying
 from plane import Plane, beat
 
 from postseal.device import Device, DeviceError, NotEnrolled, Unreachable
-from postseal.device.enrolling import enrol
+from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.device.keys import key_place
 from postseal.envelope import dsse
 
 LARGEST = 2**53 - 1
@@ -40,7 +39,7 @@ class Impostor:
         self._stream = stream or standing()
 
     def talk(self, connection: socket.socket) -> None:
-        """Answer request after request."""
+        """Response request after request."""
         while request := read_request(connection):
             path = request.split(b" ")[1].decode()
             self.asked[path] += 1
@@ -127,11 +126,11 @@ def test_a_stream_that_cannot_be(device: Device, stream: dict[str, Any]) -> None
     """It costs neither an event nor the disk."""
     device.send("heartbeat", beat(1))
     against(device, Impostor(lambda _sequence, _count: refused("unavailable", retryable=True), stream))
-    assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", most=1000)] == [1]
+    assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", limit=1000)] == [1]
 
 
 def test_a_service_that_refuses_everything(plane: Plane, device: Device) -> None:
-    """Events that it calls wrong are parked until it refuses a heartbeat too: then nothing more is tried.
+    """Events that it calls wrong are rejected until it refuses a heartbeat too: then nothing more is tried.
 
     What it says to that is kept for a person, but neither without end nor with what plays with a terminal.
     """
@@ -139,12 +138,12 @@ def test_a_service_that_refuses_everything(plane: Plane, device: Device) -> None
         device.send("heartbeat", beat(number))
     against(device, Impostor(lambda _sequence, _count: refused("payload_invalid", detail="\x1b[2J" + "x" * 999)))
     status = device.status()
-    assert {entry.detail for entry in device.outbox.entries("parked")} == {"[2J" + "x" * 196}
-    assert 0 < status.parked <= 100
+    assert {entry.detail for entry in device.outbox.entries("rejected")} == {"[2J" + "x" * 196}
+    assert 0 < status.rejected <= 100
     assert status.streams[0].blocked == "payload_invalid"
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = ?", [plane.url])
-    for entry in device.outbox.entries("parked"):
+    for entry in device.outbox.entries("rejected"):
         device.outbox.retry(entry.number)
     device.sync()
     numbers = [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()]
@@ -158,10 +157,10 @@ def test_no_secret_is_told(plane: Plane, tmp_path: Path, caplog: pytest.LogCaptu
     code = plane.invite("sensor")
     plane.enrol(home, "other")
     with Device(home) as device:
-        me = device.status().me
+        me = device.status().identity
         secrets = [code, me.credential, *(file.read_text().splitlines()[1] for file in (home / "keys").iterdir())]
         sent = device.send("heartbeat", beat(1_234_567_891))
-        told += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.due("apollo", 1))]
+        told += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.pending("apollo", 1))]
         with device._store.transaction() as database:
             database.execute("UPDATE device SET credential = credential || 'x', url = 'http://127.0.0.1:1'")
         for fail in (lambda: device.sync(patience_s=0), device.rotate_key, lambda: device.receive(print)):
@@ -196,7 +195,7 @@ def test_only_the_service_is_believed(plane: Plane, device: Device, stranger: st
     """Nothing that answers in its place changes keys, credential or clock, acknowledges an event, or asks for time."""
     device.send("heartbeat", beat(1))
     device.receive(print)
-    me = device.status().me
+    me = device.status().identity
     with listening(saying(STRANGERS[stranger], answer("200 OK", LOGIN, "Date: Mon, 01 Jan 2040 00:00:00 GMT"))) as port:
         with device._store.transaction() as database:
             database.execute("UPDATE device SET url = ?, credential_renews_ms = 0", [f"http://127.0.0.1:{port}"])
@@ -207,7 +206,7 @@ def test_only_the_service_is_believed(plane: Plane, device: Device, stranger: st
         assert {condition.subject for condition in device.status().conditions} >= {"sending", "receiving"}
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = ?, rotating = NULL", [plane.url])
-    now = device.status().me
+    now = device.status().identity
     assert (now.credential, now.keyid, now.trusted, now.contact_ms) == (
         me.credential,
         me.keyid,
@@ -220,11 +219,11 @@ def test_only_the_service_is_believed(plane: Plane, device: Device, stranger: st
 @pytest.mark.parametrize("stranger", STRANGERS)
 def test_only_the_service_enrols(plane: Plane, tmp_path: Path, stranger: str) -> None:
     """Nothing that answers in its place uses up a code."""
-    home = Home.of(tmp_path / "home")
+    home = Home(tmp_path / "home")
     code = plane.invite("sensor")
 
     def enrol_at(url: str) -> None:
-        enrol(home, key_place(home), url=url, tenant=plane.tenant, device="sensor", code=code)
+        enrol(home, url=url, tenant=plane.tenant, device="sensor", code=code)
 
     with listening(saying(STRANGERS[stranger])) as port, pytest.raises(Unreachable):
         enrol_at(f"http://127.0.0.1:{port}")

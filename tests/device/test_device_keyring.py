@@ -12,7 +12,7 @@ from plane import Plane, beat, require_once
 
 from postseal.device import Device, HomeUnusable
 from postseal.device.home import Home
-from postseal.device.keys import KEYRING_SERVICE
+from postseal.device.identity import KEYRING_SERVICE
 
 
 @pytest.fixture
@@ -28,8 +28,8 @@ def ring(tmp_path: Path) -> Iterator[PlaintextKeyring]:
 @pytest.fixture
 def kept_home(plane: Plane, ring: PlaintextKeyring, tmp_path: Path) -> Path:
     """The home of `sensor`, whose keys are in the keyring."""
-    home = Home.of(tmp_path / "home")
-    home.make()
+    home = Home(tmp_path / "home")
+    home.create()
     home.keyring.touch()
     plane.enrol(home.root, "sensor")
     return home.root
@@ -44,7 +44,7 @@ def test_keys_in_the_keyring(plane: Plane, kept_home: Path, ring: PlaintextKeyri
         sent[device.send("heartbeat", beat(2)).event_id] = 2
         device.sync()
         require_once(plane, device, "sensor", sent)
-        assert ring.get_password(KEYRING_SERVICE, device.status().me.keyid)
+        assert ring.get_password(KEYRING_SERVICE, device.status().identity.keyid)
     assert not (kept_home / "keys").exists()
 
 
@@ -53,10 +53,10 @@ def test_a_keyring_that_cannot_be_used(
 ) -> None:
     """Without the key, the keyring or its library the device says which of them it lacks, and keeps nothing."""
     with Device(kept_home) as device:
-        ring.set_password(KEYRING_SERVICE, device.status().me.keyid, "AAAA")
-        with pytest.raises(HomeUnusable, match="not that private key"):
+        ring.set_password(KEYRING_SERVICE, device.status().identity.keyid, "AAAA")
+        with pytest.raises(HomeUnusable, match="damaged or was replaced"):
             device.send("heartbeat", beat(1))
-        ring.delete_password(KEYRING_SERVICE, device.status().me.keyid)
+        ring.delete_password(KEYRING_SERVICE, device.status().identity.keyid)
         with pytest.raises(HomeUnusable, match="has no key"):
             device.send("heartbeat", beat(1))
         keyring.set_keyring(NoKeyring())

@@ -37,8 +37,8 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
     assert len(numbers) > 10
     retained = list(plane.retained("sensor").values())
     assert [event["idempotencyKey"] for event in retained if event["data"]["uptimeMs"]] == [key(n) for n in numbers]
-    parked = device.outbox.entries("parked", most=1000)
-    assert len(retained) == len(numbers) + len(parked)
+    rejected = device.outbox.entries("rejected", limit=1000)
+    assert len(retained) == len(numbers) + len(rejected)
     assert plane.cursor("sensor") == (len(retained), len(retained))
 
 

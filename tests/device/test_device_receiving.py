@@ -20,10 +20,9 @@ from postseal.device import (
     Received,
     Reject,
     Unreachable,
-    receiving,
-    trust,
+    receive,
 )
-from postseal.device.calls import Answer, Calls
+from postseal.device.http import HttpClient, Response
 from postseal.envelope import ed25519
 from postseal.settings import Settings
 from postseal.signing.pem_folder import write_key
@@ -92,14 +91,14 @@ def test_what_was_handled_and_not_settled(
     """Where the settlement was lost, the event comes again, and the handler does not see it."""
     plane.deliver("sensor", 2)
     kept: list[Received] = []
-    post = Calls.post
+    post = HttpClient.post
 
-    def lose(calls: Calls, path: str, *arguments: Any, **options: Any) -> Answer:
+    def lose(calls: HttpClient, path: str, *arguments: Any, **options: Any) -> Response:
         if path == SETTLE:
             raise Unreachable("lost")
         return post(calls, path, *arguments, **options)
 
-    monkeypatch.setattr(Calls, "post", lose)
+    monkeypatch.setattr(HttpClient, "post", lose)
     with Device(home) as device, pytest.raises(Unreachable):
         device.receive(kept.append)
     monkeypatch.undo()
@@ -157,7 +156,7 @@ def test_nothing_is_begun_near_the_end_of_its_lease(
     """What could not be done in time is left for later: somebody else may have it before it is done."""
     plane.deliver("sensor", 2)
     much_later = SimpleNamespace(monotonic=lambda: time.monotonic() + Settings().lease_s - 4)
-    report = device.receive(lambda _event: monkeypatch.setattr(receiving, "time", much_later))
+    report = device.receive(lambda _event: monkeypatch.setattr(receive, "time", much_later))
     assert (report.handled, report.deferred) == (1, 1)
 
 
@@ -169,7 +168,7 @@ def test_a_wrong_clock_keeps_no_mail(
     for now_ms in (clock_ms, time.time_ns() // 1_000_000):
         clock = SimpleNamespace(monotonic=time.monotonic, time_ns=lambda now_ms=now_ms: now_ms * 1_000_000)
         for each in (device, opened(home)):
-            monkeypatch.setattr(receiving, "time", clock)
+            monkeypatch.setattr(receive, "time", clock)
             plane.deliver("sensor", 1)
             assert each.receive(lambda _event: None).handled == 1
 
@@ -183,7 +182,7 @@ def test_a_slow_handler_loses_no_mail(plane: Plane, device: Device, monkeypatch:
         handling_s += Settings().lease_s
 
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + handling_s, time_ns=time.time_ns)
-    monkeypatch.setattr(receiving, "time", clock)
+    monkeypatch.setattr(receive, "time", clock)
     plane.deliver("sensor", 10)
     for _ in range(10):
         make_due(plane)
@@ -205,9 +204,9 @@ def test_a_new_signing_key_is_followed(plane: Plane, device: Device, monkeypatch
         )
     )
     plane.deliver("sensor")
-    monkeypatch.setattr(trust, "UNKNOWN_S", 0.0)
+    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
     assert device.receive(kept.append).handled == 1
-    assert len(device.status().me.trusted) == 2
+    assert len(device.status().identity.trusted) == 2
 
 
 def test_a_device_that_was_away_while_all_signing_keys_were_replaced(
@@ -217,12 +216,12 @@ def test_a_device_that_was_away_while_all_signing_keys_were_replaced(
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
     waiting = device.send("heartbeat", beat(1))
-    seed, [old], actor = ed25519.generate(), device.status().me.trusted, Actor("operator-1")
+    seed, [old], actor = ed25519.generate(), device.status().identity.trusted, Actor("operator-1")
     write_key(plane.signing, plane.tenant, seed)
     plane.act(lambda connection: signing_keys.revoke(connection, actor, plane.tenant, old))
     plane.act(lambda connection: signing_keys.create(connection, actor, plane.tenant, ed25519.public_key(seed)))
     plane.deliver("sensor")
-    monkeypatch.setattr(trust, "UNKNOWN_S", 0.0)
+    monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
     assert device.receive(lambda _event: None).deferred == 1
     [condition] = device.status().conditions
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)
@@ -271,7 +270,7 @@ def test_what_was_received_is_remembered_within_bounds(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The memory of what came does not grow for ever."""
-    monkeypatch.setattr(receiving, "REMEMBERED", 2)
+    monkeypatch.setattr(receive, "DEDUPLICATION_WINDOW", 2)
     plane.deliver("sensor", 5)
     device.receive(lambda _event: None)
     with device._store.reading() as database:

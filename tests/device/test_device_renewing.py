@@ -1,7 +1,9 @@
 """A device keeps itself able to send: its credential and its key are renewed, wherever a renewal is cut off."""
 
+import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 
@@ -9,10 +11,10 @@ import pytest
 from plane import Opened, Plane, beat, require_once
 
 from fleet import as_owner
-from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, enrolled, renewing
-from postseal.device.calls import Answer, Calls
-from postseal.device.keys import KeyFolder, SigningKey
-from postseal.envelope import ed25519
+from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
+from postseal.device.http import HttpClient, Response
+from postseal.device.identity import KeyStore
+from postseal.device.repair import select_all
 from postseal.errors import HomeUnusable
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
@@ -24,17 +26,17 @@ class Lost(Exception):
 
 def cut_at(monkeypatch: pytest.MonkeyPatch, path: str, *, arrives: bool, error: type[Exception]) -> None:
     """The next call of that path fails, before it is made or after it had its effect."""
-    post = Calls.post
+    post = HttpClient.post
 
-    def post_once(calls: Calls, wanted: str, *arguments: object, **options: object) -> Answer:
+    def post_once(calls: HttpClient, wanted: str, *arguments: object, **options: object) -> Response:
         if wanted != path:
             return post(calls, wanted, *arguments, **options)  # pyright: ignore[reportArgumentType]
-        monkeypatch.setattr(Calls, "post", post)
+        monkeypatch.setattr(HttpClient, "post", post)
         if arrives:
             post(calls, wanted, *arguments, **options)  # pyright: ignore[reportArgumentType]
         raise error("cut off")
 
-    monkeypatch.setattr(Calls, "post", post_once)
+    monkeypatch.setattr(HttpClient, "post", post_once)
 
 
 def keyids(plane: Plane) -> dict[str, str]:
@@ -49,13 +51,13 @@ def keyids(plane: Plane) -> dict[str, str]:
 def test_a_key_is_rotated(plane: Plane, device: Device) -> None:
     """What was signed before goes out as it is, what comes after with the new key, and all of it arrives."""
     sent = {device.send("heartbeat", beat(1)).event_id: 1}
-    old = device.status().me.keyid
+    old = device.status().identity.keyid
     new = device.rotate_key()
     sent[device.send("heartbeat", beat(2)).event_id] = 2
     device.sync()
     require_once(plane, device, "sensor", sent)
     assert keyids(plane) == {old: "retiring", new: "active"}
-    assert device.status().me.keyid == new
+    assert device.status().identity.keyid == new
 
 
 @pytest.mark.parametrize("error", [Unreachable, Lost])
@@ -70,10 +72,10 @@ def test_a_rotation_that_was_cut_off_ends(
             device.rotate_key()
         sent = {device.send("heartbeat", beat(1)).event_id: 1}
     with Device(home) as device:
-        began = device.status().me.rotating
+        began = device.status().identity.rotating
         assert began is not None
         device.sync()
-        assert (device.status().me.keyid, device.status().me.rotating) == (began, None)
+        assert (device.status().identity.keyid, device.status().identity.rotating) == (began, None)
         sent[device.send("heartbeat", beat(2)).event_id] = 2
         device.sync()
         require_once(plane, device, "sensor", sent)
@@ -87,30 +89,30 @@ def test_a_rotation_whose_answer_was_lost_long_ago_ends(
     cut_at(monkeypatch, KEYS, arrives=True, error=Unreachable)
     with pytest.raises(Unreachable):
         device.rotate_key()
-    began = device.status().me.rotating
+    began = device.status().identity.rotating
     with as_owner(plane.access) as owner:
         owner.execute("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'", [plane.tenant])
     device.send("heartbeat", beat(1))
     device.sync()
-    assert (device.status().me.keyid, device.status().me.rotating) == (began, None)
+    assert (device.status().identity.keyid, device.status().identity.rotating) == (began, None)
     assert device.status().streams[0].pending == 0
 
 
 def test_a_key_that_may_not_speak(plane: Plane, device: Device) -> None:
     """A revoked device hears what to do, and goes on signing as it did."""
-    old = device.status().me.keyid
+    old = device.status().identity.keyid
     plane.revoke_key(old)
     for _ in range(2):
         with pytest.raises(NotEnrolled, match="Ask an operator for a code"):
             device.rotate_key()
-    assert (device.status().me.keyid, device.status().me.rotating) == (old, None)
+    assert (device.status().identity.keyid, device.status().identity.rotating) == (old, None)
 
 
 def make_due(device: Device) -> str:
     """Let two thirds of the credential's life be over; returns it."""
     with device._store.transaction() as database:
         database.execute("UPDATE device SET credential_renews_ms = contact_ms - 1")
-    return device.status().me.credential
+    return device.status().identity.credential
 
 
 @pytest.mark.parametrize("use", [Device.sync, lambda device: device.receive(print)])
@@ -119,11 +121,11 @@ def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device
     use(device)
     before = make_due(device)
     use(device)
-    after = device.status().me
+    after = device.status().identity
     assert after.credential != before
     assert after.credential_renews_ms > time.time() * 1000
     use(device)
-    assert device.status().me.credential == after.credential
+    assert device.status().identity.credential == after.credential
 
 
 def expiries(plane: Plane) -> list[datetime]:
@@ -144,35 +146,42 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(
     cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
-    assert device.status().me.credential == before
+    assert device.status().identity.credential == before
     there = expiries(plane)
     assert (there[0], len(there)) == (expires_at, 2)
-    device._renewing._again_s = 0.0
+    device._renewer._retry_at_s = 0.0
     device.sync()
-    assert device.status().me.credential != before
+    assert device.status().identity.credential != before
     assert expiries(plane) == there
     device.send("heartbeat", beat(2))
     assert device.sync().acknowledged == 1
 
 
-@pytest.mark.parametrize(("step", "there"), [("next_credential", 1), ("use_credential", 2)])
+@pytest.mark.parametrize(("column", "there"), [("credential_next", 1), ("credential", 2)])
 def test_a_full_disk_during_a_renewal_shortens_nothing(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, step: str, there: int
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, column: str, there: int
 ) -> None:
     """A next credential that cannot be kept is not asked for; an answer that cannot be kept is had again."""
-    monkeypatch.setattr(renewing, "AGAIN_S", 0.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     before, [expires_at] = make_due(device), expiries(plane)
 
-    def fail(*_: object) -> None:
-        raise OutboxFull("the disk is full")
+    transaction = device._store.transaction
+
+    @contextmanager
+    def fail_on_change(*, durable: bool = True) -> Generator[sqlite3.Connection]:
+        with transaction(durable=durable) as database:
+            [old] = select_all(database, "device")
+            yield database
+            if select_all(database, "device")[0][column] != old[column]:
+                raise OutboxFull("the disk is full")
 
     with monkeypatch.context() as full:
-        full.setattr(enrolled, step, fail)
+        full.setattr(device._store, "transaction", fail_on_change)
         device.sync()
-    assert device.status().me.credential == before
+    assert device.status().identity.credential == before
     assert (expiries(plane)[0], len(expiries(plane))) == (expires_at, there)
     device.sync()
-    assert device.status().me.credential != before
+    assert device.status().identity.credential != before
     assert len(expiries(plane)) == 2
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
@@ -189,23 +198,23 @@ def test_a_next_credential_that_was_revoked_is_replaced(
         owner.execute(
             "UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND renewed_from IS NOT NULL", [plane.tenant]
         )
-    before = device.status().me.credential
+    before = device.status().identity.credential
     for _ in range(2):
-        device._renewing._again_s = 0.0
+        device._renewer._retry_at_s = 0.0
         device.sync()
-    assert device.status().me.credential != before
+    assert device.status().identity.credential != before
 
 
 def test_upkeep_that_fails_stops_nothing(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """A rotation that was begun with a key that this account cannot read any more: events go out as before."""
-    monkeypatch.setattr(renewing, "AGAIN_S", 0.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     with device._store.transaction() as database:
         database.execute("UPDATE device SET rotating = 'gone'")
     before = make_due(device)
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
     device.receive(print)
-    assert device.status().me.credential != before
+    assert device.status().identity.credential != before
     [condition] = device.status().conditions
     assert "the device's key is not renewed yet" in condition.text
     device.rotate_key()
@@ -229,11 +238,11 @@ def test_a_rotation_that_cannot_begin_leaves_nothing(
         raise HomeUnusable("it belongs to user id 1000")
 
     with monkeypatch.context() as unreadable:
-        unreadable.setattr(KeyFolder, "find", fail)
+        unreadable.setattr(KeyStore, "find", fail)
         with pytest.raises(HomeUnusable):
             device.rotate_key()
     assert set((home / "keys").iterdir()) == keys
-    assert device.status().me.rotating is None
+    assert device.status().identity.rotating is None
 
 
 def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> None:
@@ -243,9 +252,9 @@ def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> N
     other.sync()
     make_due(one)
     one.sync()
-    renewed = one.status().me.credential
+    renewed = one.status().identity.credential
     other.sync()
-    assert other.status().me.credential == renewed
+    assert other.status().identity.credential == renewed
     with as_owner(plane.access) as owner:
         row = owner.execute("SELECT count(*) FROM credentials WHERE tenant = %s", [plane.tenant]).fetchone()
     assert row == (2,)
@@ -270,20 +279,21 @@ def test_the_first_call_after_a_long_absence_renews(
 ) -> None:
     """The device judged by the time of its previous contact, and the credential ended before the next one."""
     if not has_date:
-        monkeypatch.setattr("postseal.device.calls._date_ms", lambda _text: None)
+        monkeypatch.setattr("postseal.device.http._date_ms", lambda _text: None)
     with device._store.transaction() as database:
         database.execute("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
-    before = device.status().me.credential
+    before = device.status().identity.credential
     device.sync() if call == "sync" else device.receive(print)
-    assert device.status().me.credential != before
+    assert device.status().identity.credential != before
 
 
 def test_a_service_that_lost_two_rotations_learns_the_key(device: Device) -> None:
     """After a restore the service knows only the first of three keys."""
     for _ in range(2):
-        key = SigningKey.of(ed25519.generate())
-        device._keys.keep(key)
-        enrolled.use_key(device._store, key.keyid)
+        key = device._keys.generate()
+        device._store.write(
+            "UPDATE device SET keyid_before = keyid || ' ' || coalesce(keyid_before, ''), keyid = ?", key.keyid
+        )
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
 

@@ -120,7 +120,7 @@ def test_a_clone_stops(plane: Plane, home: Path, tmp_path: Path, opened: Opened)
 
 
 def test_a_restored_device_stops(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
-    """It is told before anything is sent; then it goes on behind what its other life had sent, and no hole stays."""
+    """It is told before anything is sent; then it goes on behind what its other life had sent, and no gap stays."""
     with Device(home) as device:
         device.send("heartbeat", beat(1))
         device.sync()
@@ -130,8 +130,8 @@ def test_a_restored_device_stops(plane: Plane, home: Path, tmp_path: Path, opene
         for number in range(3, 8):
             device.send("heartbeat", beat(number))
         with device._store.transaction() as database:  # 4 and 6 never went out
-            database.execute("UPDATE events SET state = 'parked' WHERE sequence IN (4, 6)")
-        device._syncer._agrees = lambda *_: True  # pyright: ignore[reportAttributeAccessIssue]
+            database.execute("UPDATE events SET state = 'rejected' WHERE sequence IN (4, 6)")
+        device._syncer._reconcile = lambda *_: True  # pyright: ignore[reportAttributeAccessIssue]
         device.sync()
     assert plane.cursor("sensor") == (3, 7)
     restored = opened(tmp_path / "backup")
@@ -161,16 +161,16 @@ def test_a_restored_device_repeats_its_work(
         assert restored.sync().blocked == {PROJECT: "sequence_conflict"}
         restored.recover()
     report = restored.sync()
-    assert (report.acknowledged, report.parked, report.pending) == (4, 0, 0)
+    assert (report.acknowledged, report.rejected, report.pending) == (4, 0, 0)
     restored.send("heartbeat", beat(9), idempotency_key="task-1:1")  # other data is another event
-    assert restored.sync().parked == 1
+    assert restored.sync().rejected == 1
     said = [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()]
     assert [number for number in said if number] == list(range(1, 5 + more))
 
 
 def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch, device: Device) -> None:
     """A service that lost more than a device keeps gets heartbeats in several transactions."""
-    monkeypatch.setattr(outbox, "AT_ONCE", 10)
+    monkeypatch.setattr(outbox, "CHUNK_ROWS", 10)
     with device._store.transaction() as database:
         database.execute("UPDATE streams SET next = 36")
     device.send("heartbeat", beat(1))
@@ -204,8 +204,8 @@ def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(
     device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The round skipped the project and then forgot the pause, so `sync()` returned with events pending."""
-    batches = device._syncer.batches
-    batches.is_carried = True
+    batches = device._syncer.batcher
+    batches.has_delivered = True
     with pytest.raises(Unreachable):
         batches.end_round({PROJECT: Unreachable("deferred", 60.0)})
     pause, end_round = batches._projects[PROJECT], batches.end_round
@@ -218,3 +218,25 @@ def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(
     monkeypatch.setattr(batches, "end_round", end_pause_and_round)
     device.send("heartbeat", beat(1))
     assert device.sync().acknowledged == 1
+
+
+@pytest.mark.parametrize("rotations", [0, 2])
+def test_a_service_restored_at_a_new_url_gets_its_lost_events(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, rotations: int
+) -> None:
+    """Without signing keys, only a key of the device identifies the deployment. The backup may predate rotations."""
+    with running(access) as fresh:
+        plane = fresh.with_tenant(signs=False)
+        plane.enrol(tmp_path / "home", "sensor")
+    device = opened(tmp_path / "home")
+    with copied(access) as older:
+        with running(access):
+            sent = {device.send("heartbeat", beat(1)).event_id: 1}
+            device.sync()
+            for _ in range(rotations):
+                device.rotate_key()
+        with running(older):
+            moved = replace(plane, access=older, url=plane.url.replace("127.0.0.1", "localhost"))
+            moved.enrol(tmp_path / "home", "sensor", adds_key=True)
+            assert opened(tmp_path / "home").sync().lost == 1
+            require_once(moved, device, "sensor", sent)

@@ -10,8 +10,8 @@ from plane import BOOT_ID, Opened, Plane, beat, require_once
 
 from fleet import as_owner
 from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFull, Sent, Unreachable, outbox
-from postseal.device.batches import BATCH_EVENTS
-from postseal.device.calls import Answer, Calls
+from postseal.device.http import HttpClient, Response
+from postseal.device.sync import BATCH_EVENTS
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.rules.sending import Fate
@@ -48,16 +48,16 @@ def test_sent_arrives(plane: Plane, device: Device) -> None:
 def test_the_same_bytes_until_they_are_acknowledged(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """However often an answer is lost, by whichever process: nothing is signed or counted anew."""
     bodies: list[bytes] = []
-    post = Calls.send
+    post = HttpClient.send
 
-    def lose(calls: Calls, path: str, body: bytes, media_type: str) -> Answer:
+    def lose(calls: HttpClient, path: str, body: bytes, media_type: str) -> Response:
         bodies.append(body)
         answer = post(calls, path, body, media_type)
         if len(bodies) < 4:
             raise Unreachable("lost")
         return answer
 
-    monkeypatch.setattr(Calls, "send", lose)
+    monkeypatch.setattr(HttpClient, "send", lose)
     send(device, 1, 2)
     for _ in range(3):
         with pytest.raises(Unreachable):
@@ -112,28 +112,28 @@ def test_what_breaks_a_rule_is_not_kept(
 
 
 def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
-    """What the service refuses for good is parked and listed, and a heartbeat has its place: no hole stays."""
+    """What the service refuses for good is rejected and listed, and a heartbeat has its place: no gap stays."""
     sent = send(device, 1)
     bad = device.send(OWN_KIND, {"x": 1}, idempotency_key="order-0001")
     sent |= send(device, 2) | {bad.event_id: 0}
     report = device.sync()
-    assert (report.acknowledged, report.parked, report.pending) == (3, 1, 0)
-    [parked] = device.outbox.entries("parked")
-    assert (parked.reason, parked.sequence, parked.data) == ("payload_invalid", None, {"kind": OWN_KIND, "x": 1})
-    assert parked.detail == "$.data.kind is not a known kind"
-    assert device.status().parked == 1
+    assert (report.acknowledged, report.rejected, report.pending) == (3, 1, 0)
+    [rejected] = device.outbox.entries("rejected")
+    assert (rejected.reason, rejected.sequence, rejected.data) == ("payload_invalid", None, {"kind": OWN_KIND, "x": 1})
+    assert rejected.detail == "$.data.kind is not a known kind"
+    assert device.status().rejected == 1
     require_once(plane, device, "sensor", sent)
     with pytest.raises(EventConflict, match="payload_invalid"):
         device.send(OWN_KIND, {"x": 1}, idempotency_key="order-0001")
 
-    assert device.outbox.retry(parked.number).sequence == 4
-    assert device.sync().parked == 1
-    device.outbox.drop(parked.number)
-    assert device.status().parked == 0
+    assert device.outbox.retry(rejected.number).sequence == 4
+    assert device.sync().rejected == 1
+    device.outbox.drop(rejected.number)
+    assert device.status().rejected == 0
     assert plane.cursor("sensor") == (4, 4)
 
 
-def test_a_parked_event_is_found_at_once(plane: Plane, device: Device) -> None:
+def test_a_rejected_event_is_found_at_once(plane: Plane, device: Device) -> None:
     """Without reading the many that wait."""
     device.send(OWN_KIND, {"x": 1})
     device.sync()
@@ -141,23 +141,23 @@ def test_a_parked_event_is_found_at_once(plane: Plane, device: Device) -> None:
     steps: list[None] = []
     with device._store.reading() as database:
         database.set_progress_handler(lambda: steps.append(None), 1)
-    [parked] = device.outbox.entries("parked")
-    assert parked.reason == "payload_invalid"
+    [rejected] = device.outbox.entries("rejected")
+    assert rejected.reason == "payload_invalid"
     assert 0 < len(steps) < 100
 
 
 @pytest.mark.parametrize("where", [b'"kind"', b"controlplane/v1", b'"route"', b"apollo", b"sensor", b"{"])
 def test_an_event_that_the_disk_has_damaged(plane: Plane, device: Device, where: bytes) -> None:
-    """Whatever the service makes of the changed bytes, they are parked, can be looked at, and stop no other event."""
+    """Whatever the service makes of the changed bytes, they are rejected, can be looked at, and stop no other event."""
     sent = send(device, 1, 2, 3)
     with device._store.transaction() as database:
         [payload] = database.execute("SELECT payload FROM events WHERE sequence = 2").fetchone()
         changed = payload.replace(where, where[:-1] + bytes([where[-1] ^ 1]), 1)
         database.execute("UPDATE events SET payload = ? WHERE sequence = 2", [changed])
     report = device.sync()
-    assert (report.parked, report.pending, report.blocked) == (1, 0, {})
-    [parked] = device.outbox.entries("parked")
-    device.outbox.drop(parked.number)
+    assert (report.rejected, report.pending, report.blocked) == (1, 0, {})
+    [rejected] = device.outbox.entries("rejected")
+    device.outbox.drop(rejected.number)
     assert [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()] == [1, 0, 3]
     assert len(sent) == 3
 
@@ -238,7 +238,7 @@ def test_a_floor_above_all_that_was_sent(plane: Plane, device: Device) -> None:
 def test_an_answer_counts_once(device: Device, home: Path) -> None:
     """What was settled already is not settled again, whoever did it."""
     send(device, 1)
-    [event] = device.outbox.due("apollo", 1)
+    [event] = device.outbox.pending("apollo", 1)
     assert device.outbox.settle([(event, None)], 0) == [None]
     assert device.outbox.settle([(event, Refused(Reason.PAYLOAD_INVALID))], 0) == [Fate.WAIT]
     assert counted(home) == [(0, 0, 0, 0)]
@@ -248,12 +248,12 @@ def test_what_was_acknowledged_is_forgotten_in_time(
     device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The disk does not fill with what the service has: only so many are kept, and only for so long."""
-    monkeypatch.setattr(outbox, "KEPT_EVENTS", 10)
-    monkeypatch.setattr(outbox, "AT_ONCE", 7)
+    monkeypatch.setattr(outbox, "RETAINED_EVENTS", 10)
+    monkeypatch.setattr(outbox, "CHUNK_ROWS", 7)
     send(device, *range(1, 41))
     device.sync()
     assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == list(range(31, 41))
-    monkeypatch.setattr(outbox, "KEPT_S", -3600)
+    monkeypatch.setattr(outbox, "RETENTION_S", -3600)
     device.sync()
     assert device.outbox.entries("acknowledged") == []
     assert counted(home) == [(0, 0, 0, 0)]
@@ -264,7 +264,14 @@ def counted(home: Path) -> list[Any]:
     with sqlite3.connect(home / "device.db") as database:
         rows = database.execute(
             "SELECT pending, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'pending'),"
-            " parked, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'parked') FROM streams s"
+            " rejected, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'rejected')"
+            " FROM streams s"
         ).fetchall()
     database.close()
     return rows
+
+
+def test_listing_an_unknown_state_fails(device: Device) -> None:
+    """The state becomes part of the SQL text."""
+    with pytest.raises(ValueError, match="state must be"):
+        device.outbox.entries("x' OR ''='")  # pyright: ignore[reportArgumentType]

@@ -17,7 +17,7 @@ from plane import BOOT_ID, Opened, Plane, beat, require_once
 
 from disks import build_sync_shim, in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull
-from postseal.device.conditions import DISK_ADVICE
+from postseal.device.home import DISK_ADVICE
 from postseal.device.store import Store, create
 
 DIES = """
@@ -181,7 +181,7 @@ def test_another_database_is_left_alone(home: Path) -> None:
     database.unlink()
     with closing(sqlite3.connect(database)) as other:
         other.execute("CREATE TABLE t (x)")
-    with pytest.raises(HomeUnusable, match="no database of a device"):
+    with pytest.raises(HomeUnusable, match="not a device database"):
         Device(home)
 
 
@@ -239,7 +239,7 @@ def test_an_administrators_commands_leave_no_files_of_root(home: Path) -> None:
 LOOKS = """
 import sys
 from postseal.device import Device
-for condition in Device.look(sys.argv[1]).conditions:
+for condition in Device.inspect(sys.argv[1]).conditions:
     print(condition)
 """
 
@@ -262,7 +262,7 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
             for _ in range(3):
-                with pytest.raises(OutboxFull, match="is full; nothing was kept"):
+                with pytest.raises(OutboxFull, match="is full; nothing was stored"):
                     send_on(device, sent)
                 assert device.sync().acknowledged > 1000
                 assert device.status().conditions == []
@@ -350,7 +350,7 @@ def test_a_read_only_disk_is_told(plane: Plane, tmp_path: Path, opened: Opened) 
             )
             with pytest.raises(HomeUnusable, match="cannot be written"):
                 plane.enrol(disk / "home", "other")
-            with pytest.raises(HomeUnusable, match="cannot be made"):
+            with pytest.raises(HomeUnusable, match="cannot be created"):
                 plane.enrol(disk / "new", "other")
         device.sync()
         require_once(plane, device, "sensor", sent)
@@ -371,7 +371,7 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         if not is_killed:
             (disk / "first").rename(disk / "home")
         fill(disk / "others")
-        status = Device.look(disk / "home")
+        status = Device.inspect(disk / "home")
         assert (status.streams[0].pending, [each.code for each in status.conditions]) == (1, ["disk_full"])
         device = opened(disk / "home")
         with pytest.raises(OutboxFull, match="Free some space"):
@@ -418,7 +418,7 @@ def test_a_child_that_was_forked_amid_a_transaction_is_told(home: Path, opened: 
         [sys.executable, "-c", FORKS_WHILE_IT_WRITES, home, BOOT_ID],
         check=True, capture_output=True, text=True, timeout=60,
     )  # fmt: skip
-    assert "was forked while its parent wrote" in done.stdout
+    assert "was forked inside a transaction" in done.stdout
     assert [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")] == [2]
 
 
@@ -467,7 +467,7 @@ from postseal.device import Device
 device = Device(sys.argv[1])
 device.sync()
 home = device._home
-with home.alone("syncing"), home.alone("receiving"), home.alone("renewing"):
+with home.lock("syncing"), home.lock("receiving"), home.lock("renewing"):
     if os.fork() == 0:
         sys.stdin.read()
         os._exit(0)
@@ -538,7 +538,7 @@ def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *,
 
 def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened) -> None:
     """Every command ended in a traceback that quoted the credential."""
-    credential, file = Device.look(home).me.credential.encode(), home / "device.db"
+    credential, file = Device.inspect(home).identity.credential.encode(), home / "device.db"
     file.write_bytes(file.read_bytes().replace(credential, b"\xf0" + credential[1:]))
     device = opened(home)
     device.send("heartbeat", beat(1))
@@ -550,7 +550,7 @@ def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device) -> No
     device.send("heartbeat", beat(100))
     with device._store.transaction() as database:
         database.execute("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
-    assert device.sync().parked == 1
+    assert device.sync().rejected == 1
     with pytest.raises(DeviceError, match="damaged on the disk"):
         device.outbox.retry(1)
 
@@ -563,6 +563,6 @@ def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device) -
 
 def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path) -> None:
     """An empty file made every enrolment crash."""
-    (home / "begun").touch()
+    (home / "enrolling").touch()
     plane.enrol(home, "sensor", adds_key=True)
-    assert not (home / "begun").exists()
+    assert not (home / "enrolling").exists()

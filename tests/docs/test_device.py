@@ -14,7 +14,7 @@ import tables
 from programs import BIN, ENDED_S, program
 from typed import Typed, commands, free_port, shell
 
-from postseal.cli.own_device.arguments import parser
+from postseal.cli.own_device import parser
 from postseal.postgres.postmaster import BUFFERS_VARIABLE, Home, server_lives
 from until import until
 

@@ -15,7 +15,7 @@ import tables
 import typer
 
 from postseal.cli import ON_DEVICE, program
-from postseal.cli.own_device.arguments import parser
+from postseal.cli.own_device import parser
 from postseal.envelope import dsse, ed25519, enrolment, request_signature, v1
 from postseal.postgres.migrate import BOUND_LOGINS
 

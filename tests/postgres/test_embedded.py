@@ -476,8 +476,8 @@ def test_a_user_without_a_name_or_a_home_is_told_what_to_do(place: Path, monkeyp
     with pytest.raises(StartupError, match=r"1000650000 has no home directory\. Set POSTSEAL_DATA_DIR"):
         default_home()
     with pytest.raises(HomeUnusable, match=r"1000650000 has no home folder\. Set POSTSEAL_DEVICE_HOME"):
-        DeviceHome.of(None, {})
-    assert DeviceHome.of(None, {"POSTSEAL_DEVICE_HOME": "/data/device"}).root == Path("/data/device")
+        DeviceHome(None, {})
+    assert DeviceHome(None, {"POSTSEAL_DEVICE_HOME": "/data/device"}).root == Path("/data/device")
 
 
 def test_default_home_follows_the_user(monkeypatch: pytest.MonkeyPatch):

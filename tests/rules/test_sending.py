@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from postseal.device.advice import BLOCKED, blocked
+from postseal.device.sync import BLOCKED, explain_blocked
 from postseal.outcomes import REASONS_OF_ENVELOPES, Reason
 from postseal.rules.sending import Fate, fate
 
@@ -75,4 +75,4 @@ def test_advice_is_for_what_stops_a_stream() -> None:
         if fate(reason, key_is_current=True, overtaken=False, fills=False) is Fate.BLOCK
     }
     assert BLOCKED.keys() <= stopping
-    assert all(reason in blocked("apollo", reason)[1] for reason in stopping - BLOCKED.keys())
+    assert all(reason in explain_blocked("apollo", reason)[0] for reason in stopping - BLOCKED.keys())

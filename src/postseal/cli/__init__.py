@@ -1,6 +1,6 @@
 """The command line: `postseal <noun> <verb>` (protocol section 11), one module a noun.
 
-`postseal device` on a device itself (`own_device/`) needs nothing but what a device has. Everything else is of the
+`postseal device` on a device itself (`own_device.py`) needs nothing but what a device has. Everything else is of the
 server's half, with the library that reads its arguments (`program.py`).
 
 Exit codes: 0 done, 1 refused or failed with one line on stderr that says why, 2 wrong usage, 3 restored with breaches,
@@ -12,13 +12,13 @@ from importlib import import_module
 from itertools import takewhile
 
 ON_DEVICE = {
-    "init": "Make this machine a device, with an operator's one-time code.",
-    "send": "Keep an event for the service.",
-    "sync": "Send what waits.",
-    "receive": "Take what the service has for this device.",
-    "status": "Show how this device stands, and what to do.",
-    "outbox": "Look after the events that were refused for good.",
-    "rotate-key": "Sign with a new key from now on.",
+    "init": "Enrol this machine with an operator's one-time code.",
+    "send": "Store an event in the outbox.",
+    "sync": "Send pending events.",
+    "receive": "Receive this device's deliveries.",
+    "status": "Show the device's state and current problems.",
+    "outbox": "List, retry or drop rejected events.",
+    "rotate-key": "Switch to a new signing key.",
 }
 """What `postseal device` does on the device itself."""
 

@@ -1,130 +1,267 @@
-"""Where a device lives on its machine: one folder for this account alone.
+"""The device's home directory: its files, the locks between its processes, and its current conditions."""
 
-device.db       who it is, what it sends, what it received (`store.py`)
-keys/           its private keys; with the file `keyring`, the system's keyring has them instead
-begun           an enrolment whose answer has not come
-writing, syncing, receiving, renewing    each locked by the process that does it (`locking.py`)
-handling        exists while deliveries are handled, so the next process can tell that this one died
-condition.*     what is wrong at the moment (`conditions.py`)
-"""
-
+import errno
+import fcntl
+import logging
 import os
 import threading
 import time
 from collections.abc import Generator, Mapping
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from functools import cached_property
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal
 
-from postseal.device.conditions import Conditions, unusable
-from postseal.device.locking import FileLock
-from postseal.errors import Busy, HomeUnusable, Unreachable
-from postseal.private_files import close_to_group, make_private_folder
+import msgspec
 
-VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
-LOOK_S: Final = 0.1
-"""How often one looks whether another process has done."""
-TURN_S: Final = 30.0
-"""How long one waits for it."""
-STUCK_S: Final = 300.0
-"""A process that has been at it for longer may hang. One that sends or receives much goes on for longer too."""
+from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
+from postseal.private_files import close_to_group, make_private_folder, open_private
+
+HOME_VARIABLE: Final = "POSTSEAL_DEVICE_HOME"
+LOCK_POLL_S: Final = 0.1
+LOCK_TIMEOUT_S: Final = 30.0
+STUCK_S: Final = 300.0  # A process that holds a lock for longer either hangs or has a large backlog.
+# A successful request does not disprove these conditions, because it may not have used the key.
+KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
+NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
+OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
+DISK_ADVICE: Final = {
+    errno.ENOSPC: "Free some space on this disk.",
+    errno.EDQUOT: "Free some space, or raise this account's quota.",
+    errno.EROFS: "Mount this disk for writing. Linux makes it read-only after a fault: see `dmesg`.",
+    errno.EACCES: OWNER_ADVICE,
+    errno.EPERM: OWNER_ADVICE,
+    errno.EIO: "Check this disk: see `dmesg`.",
+}
+
+condition_log: Final = logging.getLogger("postseal.device.conditions")
+_thread_locks: Final = dict[Path, threading.Lock]()
+os.register_at_fork(after_in_child=_thread_locks.clear)
 
 
-@dataclass(frozen=True)
+def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
+    """Build the error "<file> cannot be <action>", with advice for the error number."""
+    advice = DISK_ADVICE.get(error.errno or 0, "")
+    return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
+
+
 class Home:
-    """The folder, whether it is there or not."""
+    """The private directory of one device. It may not exist yet."""
 
-    root: Path
-
-    @classmethod
-    def of(cls, folder: Path | str | None, environment: Mapping[str, str] = os.environ) -> "Home":
-        """The named folder; by default that of the environment, or one in the user's state folder."""
+    def __init__(self, folder: Path | str | None = None, environment: Mapping[str, str] = os.environ) -> None:
         if folder is None:
             state = environment.get("XDG_STATE_HOME") or "~/.local/state"
-            folder = environment.get(VARIABLE) or Path(state) / "postseal" / "device"
+            folder = environment.get(HOME_VARIABLE) or Path(state) / "postseal" / "device"
         try:
-            return cls(Path(folder).expanduser())
+            self.root = Path(folder).expanduser()
         except RuntimeError:
-            advice = f"Set {VARIABLE} to a folder that it may write in."
+            advice = f"Set {HOME_VARIABLE} to a writable folder."
             raise HomeUnusable(f"user id {os.geteuid()} has no home folder", advice) from None
+        self.database = self.root / "device.db"
+        self.keys = self.root / "keys"
+        self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
+        self.enrolling = self.root / "enrolling"  # Describes an unfinished enrolment.
+        self.handling = self.root / "handling"  # Exists while a handler runs, and after its process crashed.
+        self.conditions = Conditions(self.root)
 
-    @property
-    def database(self) -> Path:
-        """The SQLite file."""
-        return self.root / "device.db"
-
-    @property
-    def keys(self) -> Path:
-        """The folder of private keys."""
-        return self.root / "keys"
-
-    @property
-    def keyring(self) -> Path:
-        """Is there where the private keys are in the system's keyring."""
-        return self.root / "keyring"
-
-    @property
-    def begun(self) -> Path:
-        """What is remembered of an enrolment until it is done."""
-        return self.root / "begun"
-
-    @property
-    def handling(self) -> Path:
-        """Exists while a process handles deliveries, and after it died doing so."""
-        return self.root / "handling"
-
-    @cached_property
-    def conditions(self) -> Conditions:
-        """What is wrong with the device at the moment."""
-        return Conditions(self.root)
-
-    @property
     def is_new(self) -> bool:
-        """Whether no device was ever here. Raises HomeUnusable."""
+        """Whether the directory has neither a database nor keys. Raises HomeUnusable."""
         try:
-            return not any(place.exists() for place in (self.database, self.keys, self.keyring))
+            return not any(path.exists() for path in (self.database, self.keys, self.keyring))
         except OSError as error:
-            raise unusable(self.root, "read", error) from None
+            raise file_error(self.root, "read", error) from None
 
-    def make(self) -> None:
-        """Make the folder, for this account alone. Raises HomeUnusable where others may look into it."""
+    def create(self) -> None:
+        """Create the directory if it is missing. Raises HomeUnusable if other users can access it."""
         try:
             self.root.parent.mkdir(parents=True, exist_ok=True)
             make_private_folder(self.root)
-            if not self.is_new:
+            if not self.is_new():
                 close_to_group(self.root)
             if self.root.stat().st_mode & 0o077:
-                advice = f"chmod 700 it, or choose a folder of its own, such as {self.root / 'device'}."
-                raise HomeUnusable(f"others may look into {self.root}", advice)
+                advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
+                raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
-            raise unusable(self.root, "made", error) from None
+            raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, doing: Literal["syncing", "handling"]) -> float:
-        """For how long no process has begun to do so."""
-        try:
-            return time.time() - (self.root / doing).stat().st_mtime
-        except OSError:
-            return 0.0
+    def idle_s(self, activity: Literal["syncing", "handling"]) -> float:
+        """Seconds since any process last started the activity, or 0 if unknown."""
+        with suppress(OSError):
+            return time.time() - (self.root / activity).stat().st_mtime
+        return 0.0
 
     @contextmanager
-    def alone(
-        self, doing: Literal["syncing", "receiving", "renewing"], stop: threading.Event | None = None
+    def lock(
+        self, activity: Literal["syncing", "receiving", "renewing"], stop: threading.Event | None = None
     ) -> Generator[bool]:
-        """Wait until no other process or thread does so, then let none; False if `stop` was set before.
-
-        Raises Unreachable where it takes more than TURN_S, and HomeUnusable.
-        """
-        lock = FileLock(self.root / doing, notes_holder=True)
-        with ExitStack() as held:
+        """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable."""
+        lock = FileLock(self.root / activity, records_holder=True)
+        with ExitStack() as stack:
             try:
-                is_alone = held.enter_context(lock.held(patience_s=TURN_S, look_s=LOOK_S, stop=stop))
+                is_locked = stack.enter_context(lock.hold(LOCK_TIMEOUT_S, LOCK_POLL_S, stop))
             except TimeoutError:
-                if lock.holder and lock.holder.held_s > STUCK_S:
-                    problem = f"process {lock.holder.pid} of this device has been {doing} for more than 5 minutes"
-                    raise Unreachable(problem, advice="If it hangs, end it.", code="stuck") from None
-                raise Busy(f"another process of this device is still {doing}", advice="Try again later.") from None
+                if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
+                    problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
+                    raise Unreachable(problem, advice="If it hangs, stop it.", code="stuck") from None
+                raise Busy(f"another process of this device is still {activity}", advice="Try again later.") from None
             except OSError as error:
-                raise unusable(self.root, "written", error) from None
-            yield is_alone
+                raise file_error(self.root, "written", error) from None
+            yield is_locked
+
+
+class FileLock:
+    """A lock between processes and threads.
+
+    It uses a POSIX record lock because, unlike flock(2), a forked child does not inherit it. Record locks do not
+    exclude threads of the same process, so a thread takes an in-process lock first.
+    """
+
+    def __init__(self, file: Path, *, records_holder: bool = False) -> None:
+        self._file = file.resolve()
+        self._records_holder = records_holder
+        self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
+
+    @contextmanager
+    def hold(self, timeout_s: float, poll_s: float, stop: threading.Event | None = None) -> Generator[bool]:
+        """Hold the lock, or yield False if `stop` is set first. Raises TimeoutError and OSError."""
+        stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
+        while not stop.is_set():
+            with ExitStack() as stack:
+                if self._try_acquire(stack):
+                    yield True
+                    return
+            if time.monotonic() > deadline_s:
+                raise TimeoutError
+            stop.wait(poll_s)
+        yield False
+
+    def _try_acquire(self, stack: ExitStack) -> bool:
+        thread_lock = _thread_locks.setdefault(self._file, threading.Lock())
+        if not thread_lock.acquire(blocking=False):
+            return False
+        stack.callback(thread_lock.release)
+        descriptor = open_private(self._file)
+        stack.callback(os.close, descriptor)
+        try:
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            # Read the file only here: closing it without the thread lock could release this process's record lock.
+            self.holder_pid = 0
+            with suppress(ValueError):
+                self.holder_pid, self.held_since_s = map(int, os.pread(descriptor, 100, 0).split())
+            return False
+        if self._records_holder:
+            with suppress(OSError):  # The lock also works on a full disk.
+                os.ftruncate(descriptor, 0)
+                os.pwrite(descriptor, f"{os.getpid()} {time.monotonic():.0f}".encode(), 0)
+        return True
+
+
+class Condition(msgspec.Struct, frozen=True):
+    """A current problem of the device, and what to do about it."""
+
+    subject: str  # For example `sending`, `receiving` or `project apollo`.
+    code: str  # Stable, for programs.
+    text: str
+    advice: str = ""
+    since_ms: int | None = None  # Start time by the local clock, if known.
+    pid: int = 0  # The process that reported it last.
+
+    def __str__(self) -> str:
+        return f"{self.text}. {self.advice}" if self.advice else self.text
+
+
+class Conditions:
+    """The conditions that all processes of a device share, at most one per subject.
+
+    Each condition is a file, because the database may be the problem. An empty file means that the disk is full.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._logged: dict[str, str] = {}
+
+    def report(self, subject: str, code: str, text: str, advice: str = "") -> None:
+        """Log and store a condition. It keeps its start time while its code stays the same. Never raises."""
+        previous = self.get(subject)
+        since_ms = previous.since_ms if previous and previous.code == code else time.time_ns() // 1_000_000
+        condition = Condition(subject, code, text, advice, since_ms, os.getpid())
+        self._log_once(subject, str(condition))
+        if condition == previous:
+            return
+        file = self._file(subject)
+        temporary = file.with_name(f".{file.name}.{os.getpid()}")
+        try:
+            os.close(open_private(temporary))  # The home's owner must be able to read a file that root wrote.
+            temporary.write_bytes(msgspec.json.encode(condition))
+            temporary.replace(file)
+        except OSError as error:
+            with suppress(OSError):
+                temporary.unlink()
+            if error.errno in NO_SPACE:
+                with suppress(OSError):
+                    file.write_bytes(b"")
+
+    def get(self, subject: str) -> Condition | None:
+        """Return the subject's condition, if it has one."""
+        try:
+            if raw := self._file(subject).read_bytes():
+                return msgspec.json.decode(raw, type=Condition)
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
+        return Condition(subject, "disk_full", f"The disk under {self._folder} is full", DISK_ADVICE[errno.ENOSPC])
+
+    def current(self) -> list[Condition]:
+        """Return all conditions, ordered by subject."""
+        with suppress(OSError):
+            subjects = sorted(file.name.removeprefix("condition.") for file in self._folder.glob("condition.*"))
+            return [condition for subject in subjects if (condition := self.get(subject))]
+        return []
+
+    def clear(self, subject: str) -> None:
+        """Remove the subject's condition and log the recovery."""
+        with suppress(OSError):
+            self._file(subject).unlink()
+            condition_log.info("%s works again", subject)
+        self._logged.pop(subject, None)
+
+    @contextmanager
+    def watch(self, subject: str, stop: threading.Event) -> Generator[None]:
+        """Report the block's error, or clear the condition on success. After `stop` the result proves nothing."""
+        try:
+            yield
+        except Busy as error:  # The process that holds the lock reports the condition.
+            self._log_once(subject, str(error))
+            raise
+        except Exception as error:
+            if stop.is_set():
+                raise
+            if isinstance(error, DeviceError):
+                self.report(subject, error.code, f"{subject}: {error.problem}", error.advice)
+            else:
+                text = f"{subject}: internal error in postseal ({type(error).__name__})"
+                self.report(subject, "fault", text, "Report it with the log.")
+            raise
+        if not stop.is_set():
+            self.clear(subject)
+            for other in ("sending", "receiving"):
+                # The service is reachable, and a process that has exited cannot clear its own condition.
+                if (stale := self.get(other)) and stale.code not in KEY_CODES and not _is_running(stale.pid):
+                    self.clear(other)
+
+    def _log_once(self, subject: str, line: str) -> None:
+        if self._logged.get(subject) != line:
+            self._logged[subject] = line
+            condition_log.warning("%s", line)
+
+    def _file(self, subject: str) -> Path:
+        return self._folder / f"condition.{subject}"
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return not isinstance(error, ProcessLookupError)  # Any other error means that another user owns the process.
+    return True

@@ -1,54 +1,79 @@
-"""The outbox: what this device has to say, on its disk until the service has said that it is kept.
+"""The outbox: events stay on the device's disk until the service has acknowledged them.
 
-An event gets its sequence and its signature once, in the transaction that keeps it, and goes out as those bytes until
-they are acknowledged. Three answers change it (`rules/sending.py`): its key was rotated away, and the same payload is
-signed again; its sequence is lost to it, and it gets the next free one; or the service will never take it, and it is
-parked for a person. A heartbeat then fills its place, so that the stream has no hole.
+An event gets its sequence and signature in the transaction that stores it, and is always sent as the same bytes. Only
+a refusal changes it (`rules/sending.py`): it is signed with a newer key, renumbered, or rejected. A filler heartbeat
+takes the sequence of a rejected event, so that the stream has no gap. The event id and idempotency key never change.
 
-What was acknowledged stays for KEPT_S, by the clocks of both sides, but no more than KEPT_EVENTS of a stream: a service
-that was restored from an older backup can have it again. On a disk that is nearly full, the oldest acknowledged events
-make room for new ones.
+Acknowledged events are retained for a while, so that they can be resent to a service that was restored from a backup.
 """
 
+import hashlib
 import sqlite3
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import chain, islice
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_args
+from uuid import UUID
 
-from postseal.device import events
-from postseal.device.events import Event
-from postseal.device.keys import KeyPlace
-from postseal.device.repairing import PAGE
+import msgspec
+
+from postseal.correlation import new_correlation_id
+from postseal.device.identity import NO_DEVICE, KeyStore
+from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
-from postseal.device.writing import Sent, Waiting, Writer
-from postseal.envelope import dsse
-from postseal.errors import DeviceError, OutboxFull, Refused
-from postseal.rules.sending import Fate
+from postseal.envelope import canonical, dsse, names, v1
+from postseal.envelope.kinds import Kind, Kinds
+from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
+from postseal.rules.sending import Fate, fate
 
-MAX_PENDING: Final = 1_000_000
-"""Events of a project that may wait to be sent, or for a person: some 900 MB. Beyond it `send` fails, rather than fill
-the disk in silence."""
-KEPT_S: Final = 7 * 86_400
-KEPT_EVENTS: Final = 100_000
-AT_ONCE: Final = 1_000
-"""What is pruned, or filled, in one transaction."""
-INDEX_PAGES: Final = 16
-"""Pages that one insertion may add to the indexes."""
-# Few rows at once, because a deletion needs room in SQLite's log.
-EVICT: Final = """
-DELETE FROM events WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)
-"""
+MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
+RETENTION_S: Final = 7 * 86_400
+RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
+CHUNK_ROWS: Final = 1_000
+INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
+MAX_ISSUED_AT_MS: Final = 4_102_444_800_000  # Timestamps are clamped, so that a wrong clock cannot prevent sending.
 
-State = Literal["pending", "acknowledged", "parked"]
-Places = Sequence[tuple[int, int]]
-"""Ranges of sequences, with both ends."""
+State = Literal["pending", "acknowledged", "rejected"]
+Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
+decode_payload: Final = msgspec.json.Decoder(dict[str, Any]).decode
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """An event to send. `data` excludes `kind`. `project` is optional if the device has only one."""
+
+    kind: str
+    data: Mapping[str, Any] = field(repr=False)
+    idempotency_key: str | None = None
+    project: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Sent:
+    """A stored event. `again` is true if the same event was already stored under its idempotency key."""
+
+    project: str
+    sequence: int
+    event_id: str
+    again: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PendingEvent:
+    """An unacknowledged event with its encoded envelope."""
+
+    number: int
+    project: str
+    sequence: int
+    keyid: str
+    envelope: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An event of the outbox, as people look at it; a parked one has no sequence any more."""
+    """An event in a listing. A rejected event has the service's `reason` and `detail`, and no sequence."""
 
     number: int
     project: str
@@ -56,260 +81,373 @@ class Entry:
     state: str
     reason: str | None
     detail: str | None
-    """What the service said to that: one sentence for people."""
     idempotency_key: str
     data: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """Where a project's stream stands: `next` is this device's, the cursors are what the service said last."""
+    """The local state of a project's stream. `contiguous` and `highest` are the service's last reported cursors."""
 
     project: str
     next: int
     pending: int
-    parked: int
+    rejected: int
     contiguous: int
     highest: int
-    blocked: str | None
-    """The reason for which the service takes nothing of it."""
+    blocked: str | None  # The reason why the service refuses the whole stream.
+
+
+class _AnyKind(Mapping[str, Kind]):
+    """Accepts every custom kind (a name with a dot). Only the service has their schemas."""
+
+    def __getitem__(self, name: str) -> Kind:
+        if "." not in name:
+            raise KeyError(name)
+        return Kind(name, {}, lambda _data: None)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(())
+
+    def __len__(self) -> int:
+        return 1  # An empty mapping would mean that there are no custom kinds.
+
+
+ANY_KIND: Final[Kinds] = _AnyKind()
 
 
 class Outbox:
-    """The events of one device."""
+    """The events of one device. Applications use `streams`, `entries`, `retry` and `drop`."""
 
-    def __init__(self, store: Store, keys: KeyPlace, *, max_pending: int = MAX_PENDING) -> None:
-        self._store = store
-        self._keys = keys
-        self._max_pending = max_pending
+    def __init__(self, store: Store, keys: KeyStore, *, max_pending: int = MAX_PENDING) -> None:
+        self._store, self._keys, self._max_pending = store, keys, max_pending
 
     @retry_repaired
-    def add(self, wanted: Sequence[Event]) -> list[Sent]:
-        """Keep all of them or none; when this returns they are on the disk.
+    def streams(self) -> list[Stream]:
+        """Return all streams, ordered by project."""
+        select = "SELECT project, next, pending, rejected, contiguous, highest, blocked FROM streams ORDER BY project"
+        return [Stream(*row) for row in self._store.query(select)]
 
-        Raises EventInvalid, EventConflict, OutboxFull, NotEnrolled and HomeUnusable.
-        """
-        self._make_room(len(wanted))
+    @retry_repaired
+    def entries(self, state: State, *, after: int = 0, limit: int = 100) -> list[Entry]:
+        """Return events in a state with numbers above `after`, oldest first. A damaged event has empty `data`."""
+        if state not in get_args(State):
+            raise ValueError(f"state must be one of {get_args(State)}")
+        select = f"""
+            SELECT id, project, iif(state = 'rejected', NULL, sequence), state, reason, detail, idempotency_key, payload
+            FROM events WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?
+        """  # noqa: S608 - SQLite needs the literal to use the partial index
+        rows = self._store.query(select, after, limit)
+        return [Entry(*row[:-1], data=_read_member(row[-1], "data") or {}) for row in rows]
+
+    @retry_repaired
+    def retry(self, number: int) -> Sent:
+        """Queue a rejected event under the next sequence. Raises DeviceError if it is not rejected, or damaged."""
+        with self._store.transaction() as database:
+            writer = _Writer(database, self._keys)
+            row = writer.row("SELECT project, payload FROM events WHERE id = ? AND state = 'rejected'", number)
+            if row is None:
+                raise DeviceError(f"there is no rejected event {number}")
+            if writer.is_damaged(number):
+                raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
+            return writer.renumber(number, *row)
+
+    @retry_repaired
+    def drop(self, number: int) -> None:
+        """Delete a rejected event. Raises DeviceError if it is not rejected."""
+        if not self._store.write("DELETE FROM events WHERE id = ? AND state = 'rejected'", number):
+            raise DeviceError(f"there is no rejected event {number}")
+
+    @retry_repaired
+    def add(self, events: Sequence[Event]) -> list[Sent]:
+        """Store all events durably, or none. See `Device.send` for the errors."""
+        self._make_room(len(events))
         with self._store.growing() as database:
-            writer = Writer.of(database, self._keys)
-            return [self._add(writer, event) for event in wanted]
+            writer = _Writer(database, self._keys)
+            return [writer.add(event, self._max_pending) for event in events]
 
     def _make_room(self, count: int) -> None:
         """If the disk has no room for `count` events, delete acknowledged ones until the database has free pages."""
         pages = count + INDEX_PAGES
+        # Delete few rows at a time, because a deletion needs room in the WAL.
+        evict = """
+            DELETE FROM events
+            WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)"""
         while self._store.spare_bytes() < 2 * pages * PAGE:
             with self._store.transaction(durable=False) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-                if free_pages >= pages or not database.execute(EVICT).rowcount:
+                if free_pages >= pages or not database.execute(evict).rowcount:
                     return
 
-    def _add(self, writer: Writer, event: Event) -> Sent:
-        project = writer.project(event.project)
-        if event.idempotency_key is not None and (before := writer.sent_before(project, event)):
-            return before
-        [waiting] = writer.row("SELECT pending + parked FROM streams WHERE project = ?", project)
-        if waiting >= self._max_pending:
-            advice = "Let the device sync. `postseal device outbox list` shows those that were refused for good."
-            raise OutboxFull(f"the outbox of {project} is full ({waiting} events): nothing was kept", advice)
-        sequence = writer.take_sequence(project)
-        payload = events.new_payload(
-            event, tenant=writer.tenant, project=project, device=writer.device, sequence=sequence
-        )
-        writer.insert(project, payload)
-        return Sent(project, sequence, payload["eventId"])
-
-    def due(self, project: str, most: int, after: int = 0) -> list[Waiting]:
-        """The first pending events above sequence `after`, in order. A blocked stream gives one, as a probe."""
+    def pending(self, project: str, limit: int, after: int = 0) -> list[PendingEvent]:
+        """Return the first pending events above sequence `after`. A blocked stream returns only one, as a probe."""
+        select = """
+            SELECT id, sequence, keyid, payload, signature FROM events
+            WHERE project = ?1 AND state = 'pending' AND sequence > ?2
+            ORDER BY sequence LIMIT (SELECT iif(blocked IS NULL, ?3, 1) FROM streams WHERE project = ?1)"""
+        has_pending = "SELECT 1 FROM streams WHERE project = ? AND pending"
         with self._store.reading() as database:
-            rows = database.execute(
-                "SELECT e.id, e.sequence, e.keyid, e.payload, e.signature FROM events e"
-                " WHERE e.project = ? AND e.state = 'pending' AND e.sequence > ? ORDER BY e.sequence"
-                " LIMIT (SELECT iif(blocked IS NULL, ?, 1) FROM streams WHERE project = ?)",
-                [project, after, most, project],
-            ).fetchall()
-            if (
-                not (rows or after)
-                and database.execute("SELECT 1 FROM streams WHERE project = ? AND pending", [project]).fetchone()
-            ):
-                raise Damaged
+            rows = database.execute(select, [project, after, limit]).fetchall()
+            if not (rows or after) and database.execute(has_pending, [project]).fetchone():
+                raise Damaged  # The index contradicts the counter.
         return [
-            Waiting(number, project, sequence, keyid, dsse.wrap(payload, keyid, signature))
+            PendingEvent(number, project, sequence, keyid, dsse.wrap(payload, keyid, signature))
             for number, sequence, keyid, payload, signature in rows
         ]
 
-    def settle(self, answers: Sequence[tuple[Waiting, Refused | None]], now_ms: int) -> list[Fate | None]:
-        """Do what the service's answers ask for, all of it or nothing, and say what it was.
-
-        None stands for an acknowledgement. `now_ms` is the service's time.
-        """
-        # An acknowledgement can be had again. What is signed anew must not be forgotten once it went out.
-        durable = any(refused is not None for _, refused in answers)
+    def settle(self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int) -> list[Fate | None]:
+        """Apply the service's verdicts atomically, and return the actions taken. None means acknowledged."""
         self._make_room(0)
-        with self._store.transaction(durable=durable) as database:
-            writer = Writer.of(database, self._keys)
-            return [writer.settle(event, refused, now_ms) for event, refused in answers]
+        # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
+        with self._store.transaction(durable=any(refused is not None for _, refused in verdicts)) as database:
+            writer = _Writer(database, self._keys)
+            return [writer.settle(event, refused, now_ms) for event, refused in verdicts]
 
-    def follow(self, project: str, contiguous: int, highest: int, *, took: bool) -> bool:
-        """Note the cursors of a stream, and whether the service `took` something; whether it has forgotten any.
-
-        Cursors never go back, unless the service was restored from an older backup.
-        """
+    def update_cursors(self, project: str, contiguous: int, highest: int, *, unblock: bool) -> bool:
+        """Store the service's cursors. Return whether one moved backwards, which means the service was restored."""
+        select = "SELECT contiguous > ? OR highest > ? FROM streams WHERE project = ?"
+        update = """
+            UPDATE streams SET contiguous = ?, highest = ?, blocked = iif(? OR pending = 0, NULL, blocked)
+            WHERE project = ?"""
         with self._store.transaction(durable=False) as database:
-            [before] = database.execute(
-                "SELECT max(contiguous - ?, highest - ?) FROM streams WHERE project = ?", [contiguous, highest, project]
-            ).fetchone()
-            database.execute(
-                "UPDATE streams SET contiguous = ?, highest = ?, blocked = iif(? OR pending = 0, NULL, blocked)"
-                " WHERE project = ?",
-                [contiguous, highest, took, project],
-            )
-        return before > 0
+            [has_regressed] = database.execute(select, [contiguous, highest, project]).fetchone()
+            database.execute(update, [contiguous, highest, unblock, project])
+        return bool(has_regressed)
 
-    def bring_back(self, project: str, missing: Places) -> int:
-        """Let what was acknowledged, and is missing all the same, go out again; returns how many events."""
+    def requeue(self, project: str, missing: Ranges) -> int:
+        """Make acknowledged events that the service has lost pending again, and return their count."""
+        update = """
+            UPDATE events SET state = 'pending', ended_ms = NULL
+            WHERE project = ? AND state = 'acknowledged' AND sequence BETWEEN ? AND ?"""
         with self._store.transaction(durable=False) as database:
-            return sum(
-                database.execute(
-                    "UPDATE events SET state = 'pending', ended_ms = NULL"
-                    " WHERE project = ? AND state = 'acknowledged' AND sequence BETWEEN ? AND ?",
-                    [project, first, last],
-                ).rowcount
-                for first, last in missing
-            )
+            return sum(database.execute(update, [project, first, last]).rowcount for first, last in missing)
 
-    def fill(self, project: str, missing: Places) -> int:
-        """Put heartbeats into some of the places for which there is no event any more; returns how many."""
-        with self._store.transaction() as database:
-            writer = Writer.of(database, self._keys)
-            empty = list(islice(_empty(database, project, missing), AT_ONCE))
-            for sequence in empty:
-                writer.fill(project, sequence)
-        return len(empty)
+    def fill_gaps(self, project: str, missing: Ranges) -> int:
+        """Add fillers for the missing sequences that have no event here either, and return their count."""
+        count = 0
+        while True:
+            with self._store.transaction() as database:
+                writer = _Writer(database, self._keys)
+                gaps = list(islice(_find_gaps(database, project, missing), CHUNK_ROWS))
+                for sequence in gaps:
+                    writer.fill(project, sequence)
+            if not gaps:
+                return count
+            count += len(gaps)
 
     def block(self, project: str, reason: str | None) -> None:
-        """Note why the service takes nothing of a stream."""
-        with self._store.transaction(durable=False) as database:
-            database.execute("UPDATE streams SET blocked = ? WHERE project = ?", [reason, project])
+        """Record why the service refuses the whole stream."""
+        self._store.write("UPDATE streams SET blocked = ? WHERE project = ?", reason, project, durable=False)
 
-    def go_on_at(self, project: str, sequence: int) -> None:
-        """Begin anew at the service's next sequence: the ones below may have been used by another life of this device.
+    def resume_at(self, project: str, sequence: int) -> None:
+        """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised."""
+        update = """
+            UPDATE streams SET next = max(next, ?1), overtaken_below = max(overtaken_below, ?1), blocked = NULL
+            WHERE project = ?2"""
+        self._store.write(update, sequence, project)
 
-        What waits keeps its bytes: they tell whether the service has it already.
-        """
-        with self._store.transaction() as database:
-            database.execute(
-                "UPDATE streams SET next = max(next, ?), overtaken_below = max(overtaken_below, ?), blocked = NULL"
-                " WHERE project = ?",
-                [sequence, sequence, project],
-            )
-
-    def prune(self, project: str, now_ms: int) -> int:
-        """Forget some of what was acknowledged long ago, or is too much; returns how many events."""
-        with self._store.transaction(durable=False) as database:
-            return database.execute(
-                "DELETE FROM events WHERE id IN (SELECT id FROM (SELECT id, sequence, ended_ms FROM events"
-                " WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?2)"
-                " WHERE ended_ms < ?3 OR sequence < (SELECT next FROM streams WHERE project = ?1) - ?4)",
-                [project, AT_ONCE, now_ms - KEPT_S * 1_000, KEPT_EVENTS],
-            ).rowcount
+    def prune(self, project: str, now_ms: int) -> None:
+        """Delete the acknowledged events beyond RETENTION_S or RETAINED_EVENTS."""
+        delete = """
+            DELETE FROM events WHERE id IN (
+                SELECT id FROM (
+                    SELECT id, sequence, ended_ms FROM events
+                    WHERE project = ?1 AND state = 'acknowledged' ORDER BY sequence LIMIT ?2)
+                WHERE ended_ms < ?3 OR sequence < (SELECT next FROM streams WHERE project = ?1) - ?4)"""
+        cutoff_ms = now_ms - RETENTION_S * 1_000
+        while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
+            pass
 
     def is_full(self) -> bool:
-        """Whether a project has reached its limit of events."""
-        return any(stream.pending + stream.parked >= self._max_pending for stream in self.streams())
-
-    # For people.
+        """Whether any project has reached `max_pending`."""
+        return any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams())
 
     @retry_repaired
-    def waiting_s(self) -> float:
-        """The age of the first pending event by this machine's clock; 0 if there is none or it is damaged."""
-        with self._store.reading() as database:
-            row = database.execute(
-                "SELECT payload FROM events WHERE state = 'pending' ORDER BY project, sequence LIMIT 1"
-            ).fetchone()
-        try:
-            return time.time() - events.decode(row[0])["issuedAtMs"] / 1_000 if row else 0.0
-        except (ValueError, KeyError):
-            return 0.0
+    def pending_age_s(self) -> float:
+        """The age of the first pending event by the local clock, or 0 if there is none or it is damaged."""
+        select = "SELECT payload FROM events WHERE state = 'pending' ORDER BY project, sequence LIMIT 1"
+        issued_at_ms = _read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select)) else None
+        return 0.0 if issued_at_ms is None else time.time() - issued_at_ms / 1_000
 
-    @retry_repaired
-    def streams(self) -> list[Stream]:
-        """All of them, by project."""
-        with self._store.reading() as database:
-            rows = database.execute(
-                "SELECT project, next, pending, parked, contiguous, highest, blocked FROM streams ORDER BY project"
-            ).fetchall()
-        return [Stream(*row) for row in rows]
 
-    @retry_repaired
-    def entries(self, state: State, *, after: int = 0, most: int = 100) -> list[Entry]:
-        """A page of the events in a state, oldest first, behind the number `after`."""
-        with self._store.reading() as database:
-            rows = database.execute(
-                # Not as a parameter: SQLite finds the index of parked events by this word.
-                "SELECT id, project, sequence, state, reason, detail, idempotency_key, payload FROM events"  # noqa: S608
-                f" WHERE state = '{state}' AND id > ? ORDER BY id LIMIT ?",
-                [after, most],
-            ).fetchall()
-        return [
-            Entry(
-                number,
-                project,
-                None if found == "parked" else sequence,
-                found,
-                reason,
-                detail,
-                key,
-                _data(payload),
-            )
-            for number, project, sequence, found, reason, detail, key, payload in rows
-        ]
+class _Writer:
+    """Changes events inside one transaction. It loads the private key only to sign: acknowledgements need none."""
 
-    @retry_repaired
-    def retry(self, number: int) -> Sent:
-        """Send a parked event once more, under the next free sequence. DeviceError: not parked, or damaged."""
-        with self._store.transaction() as database:
-            writer = Writer.of(database, self._keys)
-            project, payload = _parked(database, number)
+    def __init__(self, database: sqlite3.Connection, keys: KeyStore) -> None:
+        self._database, self._keys = database, keys
+        if (row := self.row("SELECT tenant, device, keyid FROM device")) is None:
+            raise NotEnrolled(NO_DEVICE)
+        self._tenant, self._device, self._keyid = row
+
+    def row(self, statement: str, *values: object) -> Any:
+        return self._database.execute(statement, values).fetchone()
+
+    def add(self, event: Event, max_pending: int) -> Sent:
+        select = "SELECT project, pending + rejected FROM streams WHERE open ORDER BY project"
+        counts: dict[str, int] = dict(self._database.execute(select).fetchall())
+        project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
+        if project is None or project not in counts:
+            raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
+        if duplicate := self._find_duplicate(project, event):
+            return duplicate
+        if counts[project] >= max_pending:
+            advice = "Let the device sync. `postseal device outbox list` shows rejected events."
+            raise OutboxFull(f"the outbox of {project} is full ({counts[project]} events): nothing was stored", advice)
+        return self._insert(project, self._next_sequence(project), event)
+
+    def _find_duplicate(self, project: str, event: Event) -> Sent | None:
+        key = event.idempotency_key
+        if not isinstance(key, str) or not names.IDEMPOTENCY_KEY.fullmatch(key):
+            return None  # `_encode` reports an invalid key.
+        select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
+        if (row := self.row(select, project, key)) is None:
+            return None
+        sequence, state, reason, raw = row
+        stored = decode_payload(raw)
+        if stored["data"] != {**event.data, "kind": event.kind}:
+            raise EventConflict("this idempotency key was used for another event: nothing was stored")
+        if state == "rejected":
+            raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
+        return Sent(project, sequence, stored["eventId"], again=True)
+
+    def _next_sequence(self, project: str) -> int:
+        [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
+        self._database.execute("UPDATE streams SET next = next + 1 WHERE project = ?", [project])
+        return sequence
+
+    def _insert(self, project: str, sequence: int, event: Event, *, is_filler: bool = False) -> Sent:
+        route = {"tenant": self._tenant, "project": project, "producer": self._device}
+        data = {**event.data, "kind": event.kind}
+        event_id = _event_id(event.idempotency_key, route, data)
+        key = event_id if event.idempotency_key is None else event.idempotency_key
+        payload = {
+            "protocol": v1.PROTOCOL,
+            "schemaVersion": v1.SCHEMA_VERSION,
+            "route": route,
+            "eventId": event_id,
+            "idempotencyKey": key,
+            "sequence": sequence,
+            "issuedAtMs": min(max(time.time_ns() // 1_000_000, 0), MAX_ISSUED_AT_MS),
+            "data": data,
+        }
+        insert = """
+            INSERT INTO events (project, sequence, idempotency_key, is_filler, payload, keyid, signature)
+            VALUES (?, ?, ?, ?, ?, ?, ?)"""
+        self._database.execute(insert, [project, sequence, key, is_filler, *self._sign(_encode(payload))])
+        return Sent(project, sequence, event_id)
+
+    def _sign(self, payload: bytes) -> tuple[bytes, str, bytes]:
+        return payload, self._keyid, self._keys.find(self._keyid).sign(payload)
+
+    def fill(self, project: str, sequence: int) -> None:
+        data = {"bootId": str(UUID(bytes=new_correlation_id())), "uptimeMs": 0, "queueDepth": 0}
+        self._insert(project, sequence, Event("heartbeat", data), is_filler=True)
+
+    def is_damaged(self, number: int) -> bool:
+        """Whether an event no longer matches its signature. False if its key is missing."""
+        payload, keyid, signature = self.row("SELECT payload, keyid, signature FROM events WHERE id = ?", number)
+        with suppress(HomeUnusable):
+            return self._keys.find(keyid).sign(payload) != signature
+        return False
+
+    def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> Fate | None:
+        select = """
+            SELECT e.payload, e.is_filler, e.sequence < s.overtaken_below FROM events e JOIN streams s USING (project)
+            WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)"""
+        if (row := self.row(select, event.number, event.sequence, event.keyid)) is None:
+            return Fate.WAIT  # Another process has changed the event.
+        finish = "UPDATE events SET state = ?, reason = ?, detail = ?, ended_ms = ? WHERE id = ?"
+        ended_ms = max(now_ms, time.time_ns() // 1_000_000)  # Either clock may be wrong. Never prune too early.
+        if refused is None:
+            self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
+            return None
+        payload, is_filler, is_overtaken = row
+        is_current = event.keyid == self._keyid
+        action = fate(refused.reason, key_is_current=is_current, overtaken=bool(is_overtaken), fills=bool(is_filler))
+        if action in (Fate.BLOCK, Fate.SIGN_AGAIN, Fate.RENUMBER) and self.is_damaged(event.number):
+            action = Fate.PARK  # Damaged data must neither be signed nor block other events.
+        if action is Fate.SIGN_AGAIN:
+            update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
+            self._database.execute(update, [*self._sign(payload), event.number])
+        elif action is Fate.RENUMBER:
+            self.renumber(event.number, event.project, payload)
+        elif action is Fate.PARK:
+            self._database.execute(finish, ["rejected", refused.reason, refused.detail or None, ended_ms, event.number])
+        elif action in (Fate.ARRIVED, Fate.DROP):
+            self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
+        if action in (Fate.PARK, Fate.ARRIVED):
+            self.fill(event.project, event.sequence)
+        return action
+
+    def renumber(self, number: int, project: str, raw: bytes) -> Sent:
+        sequence = self._next_sequence(project)
+        payload = decode_payload(raw)
+        payload.update(sequence=sequence, route={"tenant": self._tenant, "project": project, "producer": self._device})
+        update = """
+            UPDATE events SET state = 'pending', reason = NULL, detail = NULL, ended_ms = NULL,
+                sequence = ?, payload = ?, keyid = ?, signature = ?
+            WHERE id = ?"""
+        self._database.execute(update, [sequence, *self._sign(_encode(payload)), number])
+        return Sent(project, sequence, payload["eventId"])
+
+
+def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
+    """Move pending events, in order, to the streams of a newly enrolled device. Drop the old streams' history."""
+    writer = _Writer(database, keys)
+    database.execute("DELETE FROM events WHERE state = 'acknowledged' OR (state = 'pending' AND is_filler)")
+    # A negative sequence marks an event that has not moved yet, so the events can be read in chunks.
+    database.execute("UPDATE events SET sequence = -sequence WHERE state = 'pending'")
+    select = """
+        SELECT id, project, payload FROM events WHERE state = 'pending' AND sequence < 0
+        ORDER BY project, sequence DESC LIMIT ?"""
+    reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
+    while rows := database.execute(select, [CHUNK_ROWS]).fetchall():
+        for number, project, payload in rows:
             if writer.is_damaged(number):
-                raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
-            sequence = writer.move(number, project, payload)
-        return Sent(project, sequence, events.decode(payload)["eventId"])
-
-    @retry_repaired
-    def drop(self, number: int) -> None:
-        """Forget a parked event for ever. Raises DeviceError if it is not parked."""
-        with self._store.transaction() as database:
-            _parked(database, number)
-            database.execute("DELETE FROM events WHERE id = ?", [number])
+                database.execute(reject, [number])
+            else:
+                writer.renumber(number, project, payload)
 
 
-def _data(payload: bytes) -> dict[str, Any]:
-    """What an event says; nothing where the disk has damaged it."""
+def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str, Any]) -> str:
+    """With an idempotency key the id is a hash, so the service detects a repeat that this device has forgotten."""
+    if idempotency_key is not None:
+        with suppress(ValueError):  # `_encode` reports invalid data.
+            digest = bytearray(hashlib.sha256(canonical.encode([idempotency_key, route, data])).digest()[:16])
+            digest[6], digest[8] = digest[6] & 0x0F | 0x80, digest[8] & 0x3F | 0x80  # UUID version 8, RFC 9562.
+            return str(UUID(bytes=bytes(digest)))
+    return str(UUID(bytes=new_correlation_id()))
+
+
+def _encode(payload: dict[str, Any]) -> bytes:
     try:
-        return events.decode(payload)["data"]
-    except (ValueError, KeyError):
-        return {}
+        raw = canonical.encode(payload)
+        if len(raw) > dsse.MAX_PAYLOAD_BYTES:
+            raise EventInvalid(f"the payload has {len(raw)} bytes, more than {dsse.MAX_PAYLOAD_BYTES}")
+        v1.open_payload(raw, ANY_KIND)
+    except Refused as refused:
+        raise EventInvalid(f"the event cannot be sent: {refused.detail}") from None
+    except ValueError as error:
+        raise EventInvalid(f"the event cannot be sent: {error}") from None
+    return raw
 
 
-def _empty(database: sqlite3.Connection, project: str, missing: Places) -> Iterator[int]:
-    """The sequences in these ranges that were given out, and that no event has."""
-    [following] = database.execute("SELECT next FROM streams WHERE project = ?", [project]).fetchone()
+def _read_member(payload: bytes, name: str) -> Any:
+    with suppress(ValueError):  # The payload may be damaged.
+        return decode_payload(payload).get(name)
+    return None
+
+
+def _find_gaps(database: sqlite3.Connection, project: str, missing: Ranges) -> Iterator[int]:
+    """Yield the sequences in the ranges that were assigned but have no event."""
+    [next_sequence] = database.execute("SELECT next FROM streams WHERE project = ?", [project]).fetchone()
+    in_range = "FROM events WHERE project = ? AND state <> 'rejected' AND sequence >= ? AND sequence < ?"
     for first, last in missing:
-        end = min(last + 1, following)
-        there = "FROM events WHERE project = ? AND state <> 'parked' AND sequence >= ? AND sequence < ?"
-        [count] = database.execute(f"SELECT count(*) {there}", [project, first, end]).fetchone()
+        expected, end = first, min(last + 1, next_sequence)
+        [count] = database.execute(f"SELECT count(*) {in_range}", [project, first, end]).fetchone()
         if count >= end - first:
-            continue  # as nearly always, and a million may wait
-        expected = first
-        for [sequence] in chain(
-            database.execute(f"SELECT sequence {there} ORDER BY sequence", [project, first, end]), [[end]]
-        ):
+            continue  # The usual case. Avoid reading up to a million rows.
+        present = database.execute(f"SELECT sequence {in_range} ORDER BY sequence", [project, first, end])
+        for [sequence] in chain(present, [[end]]):
             yield from range(expected, sequence)
             expected = sequence + 1
-
-
-def _parked(database: sqlite3.Connection, number: int) -> tuple[str, bytes]:
-    row = database.execute("SELECT project, payload FROM events WHERE id = ? AND state = 'parked'", [number]).fetchone()
-    if row is None:
-        raise DeviceError(f"there is no parked event {number}")
-    return row

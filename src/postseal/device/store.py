@@ -1,8 +1,4 @@
-"""The device's database: one SQLite file, in which a commit is on the disk when it returns.
-
-Several threads and processes may have it open. Where the file is damaged or missing, what is left of it goes into a new
-one (`repairing.py`), and the device goes on. Where it cannot be written, an error says so, and nothing changes.
-"""
+"""The device's SQLite database, shared by threads and processes. A damaged file is repaired automatically."""
 
 import errno
 import logging
@@ -15,36 +11,31 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import wraps
 from pathlib import Path
-from typing import Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
-from postseal.device import repairing
-from postseal.device.conditions import DISK_ADVICE, unusable
-from postseal.device.locking import FileLock
-from postseal.device.repairing import COMPANIONS
+from postseal.device import repair
+from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
-APPLICATION_ID: Final = 0x70737430
-"""`pst0`: what tells a file of ours from any other SQLite database."""
-VERSION: Final = 2
-BUSY_S = 30.0
-"""How long one waits for another thread or process to commit."""
-LOOK_S: Final = (0.0005, 0.004)
-"""How often one looks whether they have."""
-RESERVE_BYTES: Final = 1 << 20
-"""Disk space that new events leave free, so that acknowledgements can still be written."""
-LOG_BYTES: Final = 4 << 20
-"""Size at which SQLite copies its log into the database by itself."""
-UNREADABLE: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
-"""SQLite's errors where the disk has lost a part of the file."""
+APPLICATION_ID: Final = 0x70737430  # "pst0"
+VERSION: Final = 3
+BUSY_TIMEOUT_S: Final = 30.0
+RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
+CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
+READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
+WAL_INDEX_ERRORS: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
+MESSAGES: Final = {
+    sqlite3.SQLITE_NOTADB: ("is damaged", DISK_ADVICE[errno.EIO]),
+    sqlite3.SQLITE_CORRUPT: ("is damaged", DISK_ADVICE[errno.EIO]),
+    sqlite3.SQLITE_READONLY: ("cannot be written", DISK_ADVICE[errno.EROFS]),
+    sqlite3.SQLITE_CANTOPEN: ("cannot be opened: its disk may be full or read-only", DISK_ADVICE[errno.EROFS]),
+    sqlite3.SQLITE_IOERR: ("cannot be read or written", "Free some space, or check this disk for faults: see `dmesg`."),
+    sqlite3.SQLITE_BUSY: (f"has been locked by another process for {BUSY_TIMEOUT_S:g} s", "If it hangs, stop it."),
+    sqlite3.SQLITE_PROTOCOL: ("is locked by another process", "If it hangs, stop it."),
+}
 
-NO_ROOM: Final = {errno.ENOSPC, errno.EDQUOT}
-NO_INDEX: Final = {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY}
-"""SQLite's errors where it cannot make the index of its log beside the file."""
-
-_log = logging.getLogger("postseal.device")
-
-# Without STRICT and RETURNING: the SQLite of machines that are in the field has neither.
+# Devices in the field run SQLite versions without STRICT and RETURNING.
 SCHEMA: Final = """
 CREATE TABLE device (
     one integer PRIMARY KEY CHECK (one = 1),
@@ -52,7 +43,7 @@ CREATE TABLE device (
     tenant text NOT NULL,
     device text NOT NULL,
     keyid text NOT NULL,
-    keyid_before text,
+    keyid_before text,  -- Rotated keys, newest first, separated by spaces.
     rotating text,
     credential text NOT NULL,
     credential_before text,
@@ -69,12 +60,12 @@ CREATE TABLE streams (
     project text PRIMARY KEY,
     next integer NOT NULL DEFAULT 1,
     pending integer NOT NULL DEFAULT 0,
-    parked integer NOT NULL DEFAULT 0,
+    rejected integer NOT NULL DEFAULT 0,
     contiguous integer NOT NULL DEFAULT 0,
     highest integer NOT NULL DEFAULT 0,
-    overtaken_below integer NOT NULL DEFAULT 0,
+    overtaken_below integer NOT NULL DEFAULT 0,  -- An earlier installation may have used lower sequences.
     blocked text,
-    open integer NOT NULL DEFAULT 1
+    open integer NOT NULL DEFAULT 1  -- Whether the current enrolment includes the project.
 );
 
 CREATE TABLE events (
@@ -85,29 +76,29 @@ CREATE TABLE events (
     payload blob NOT NULL,
     keyid text NOT NULL,
     signature blob NOT NULL,
-    state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'acknowledged', 'parked')),
-    fills integer NOT NULL DEFAULT 0,
+    state text NOT NULL DEFAULT 'pending' CHECK (state IN ('pending', 'acknowledged', 'rejected')),
+    is_filler integer NOT NULL DEFAULT 0,  -- A heartbeat that only closes a gap.
     reason text,
     detail text,
     ended_ms integer
 );
-CREATE UNIQUE INDEX events_in_order ON events (project, sequence) WHERE state <> 'parked';
+CREATE UNIQUE INDEX events_in_order ON events (project, sequence) WHERE state <> 'rejected';
 CREATE UNIQUE INDEX events_by_key ON events (project, idempotency_key);
 CREATE INDEX events_pending ON events (project, sequence) WHERE state = 'pending';
-CREATE INDEX events_parked ON events (id) WHERE state = 'parked';
-CREATE INDEX events_kept ON events (project, sequence) WHERE state = 'acknowledged';
+CREATE INDEX events_rejected ON events (id) WHERE state = 'rejected';
+CREATE INDEX events_acknowledged ON events (project, sequence) WHERE state = 'acknowledged';
 
--- How many wait is asked at each send.
-CREATE TRIGGER events_come AFTER INSERT ON events BEGIN
+-- Every send checks these counters.
+CREATE TRIGGER events_insert AFTER INSERT ON events BEGIN
     UPDATE streams SET pending = pending + 1 WHERE project = new.project;
 END;
-CREATE TRIGGER events_change AFTER UPDATE OF state ON events WHEN old.state <> new.state BEGIN
+CREATE TRIGGER events_update AFTER UPDATE OF state ON events WHEN old.state <> new.state BEGIN
     UPDATE streams SET pending = pending + (new.state = 'pending') - (old.state = 'pending'),
-        parked = parked + (new.state = 'parked') - (old.state = 'parked')
+        rejected = rejected + (new.state = 'rejected') - (old.state = 'rejected')
     WHERE project = new.project;
 END;
-CREATE TRIGGER events_go AFTER DELETE ON events WHEN old.state <> 'acknowledged' BEGIN
-    UPDATE streams SET pending = pending - (old.state = 'pending'), parked = parked - (old.state = 'parked')
+CREATE TRIGGER events_delete AFTER DELETE ON events WHEN old.state <> 'acknowledged' BEGIN
+    UPDATE streams SET pending = pending - (old.state = 'pending'), rejected = rejected - (old.state = 'rejected')
     WHERE project = old.project;
 END;
 
@@ -120,93 +111,76 @@ CREATE TABLE received (
 );
 """
 
-
 P = ParamSpec("P")
 T = TypeVar("T")
-Identity = tuple[int, int] | None
-"""Tells a file from another one of the same name; None if there is none."""
+Inode = tuple[int, int] | None  # Device and inode number, or None for a missing file.
 
 
 class Damaged(Exception):
-    """The database is damaged. The store repairs it when this leaves the block of a transaction."""
+    """Raised inside a transaction to make the store repair the database."""
 
-    def __init__(self, identity: Identity = None) -> None:
+    def __init__(self, inode: Inode = None) -> None:
         super().__init__()
-        self.identity = identity
+        self.inode = inode
 
 
-def retry_repaired(act: Callable[P, T]) -> Callable[P, T]:
-    """Let `act` begin anew where it found the database damaged: it is repaired by then, and nothing was written."""
+def retry_repaired(function: Callable[P, T]) -> Callable[P, T]:
+    """Run the function again if it triggered a repair. The failed transaction wrote nothing."""
 
-    @wraps(act)
-    def run(*arguments: P.args, **named: P.kwargs) -> T:
-        try:
-            return act(*arguments, **named)
-        except Repaired:
-            return act(*arguments, **named)
+    @wraps(function)
+    def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        with suppress(Repaired):
+            return function(*args, **kwargs)
+        return function(*args, **kwargs)
 
     return run
 
 
 class Store:
-    """The database, which the threads of this process read and write in turn.
-
-    SQLite does not survive a fork: a child that went on with a connection, or opened the file beside an inherited one,
-    would write into a log that its parent deletes. So the connection is closed before each fork, and parent and child
-    open their own.
-    """
+    """One connection, used by one thread at a time. Operations raise HomeUnusable, OutboxFull and Repaired."""
 
     def __init__(self, file: Path) -> None:
-        """Open it. Raises HomeUnusable."""
-        self._file = file
-        self._writing = FileLock(file.with_name("writing"))
-        self._turn = threading.RLock()
+        self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
+        self.inode: Inode = None  # Changes with a repair or a restore.
+        self._wal_inode: Inode = None
+        self._wal_index_inode: Inode = None
+        self._file_lock = FileLock(file.with_name("writing"))
+        self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
-        self.identity: Identity = None
-        """Of the file that is open. It changes with a repair or a restore."""
-        self._log = file.with_name(f"{file.name}-wal")
-        self._log_identity: Identity = None
-        self._index = file.with_name(f"{file.name}-shm")
-        self._index_identity: Identity = None
         self._thread = threading.local()
-        self._is_closed = False
-        self._is_inherited = False
+        self._is_closed = self._is_inherited = False
         with suppress(Repaired), self.reading():
             pass
 
     def close(self) -> None:
-        """Give the file back."""
-        self._save_log()
-        with self._turn:
+        """Close the database permanently."""
+        self._rescue_wal()
+        with self._lock:
             self._is_closed = True
             self._disconnect()
 
     def before_fork(self) -> None:
-        """Wait until no other thread uses the connection, and close it."""
-        self._save_log()
-        self._turn.acquire()
+        """Close the connection. A child that inherited it would write to a WAL that the parent deletes."""
+        self._rescue_wal()
+        self._lock.acquire()
         if self._connection is not None and not self._connection.in_transaction:
             self._disconnect()
 
     def after_fork(self, *, in_child: bool) -> None:
-        """Let threads go on, each process with a connection of its own."""
+        """Let threads continue. Each process opens its own connection."""
         if in_child:
-            self._turn = threading.RLock()
-            self._is_inherited = self._connection is not None  # it was forked amid a transaction of the same thread
+            self._lock = threading.RLock()
+            self._is_inherited = self._connection is not None  # The forking thread was inside a transaction.
         else:
-            self._turn.release()
+            self._lock.release()
 
     @contextmanager
     def transaction(self, *, durable: bool = True) -> Generator[sqlite3.Connection]:
-        """All that is written in the block, or nothing of it; nobody else writes meanwhile.
-
-        Without `durable` a power cut may take it back until the next one that is: for what the service tells again.
-        Raises Repaired where the file was damaged. Then nothing was written.
-        """
-        with self._repairing(), self._alone(), self._connected() as connection:
+        """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes."""
+        with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-            if self.spare_bytes() < 2 * LOG_BYTES:
-                # A log that no longer fits into the database would block every write, including deletions.
+            if self.spare_bytes() < 2 * CHECKPOINT_BYTES:
+                # A WAL that no longer fits into the database would block every write, including deletions.
                 with suppress(sqlite3.OperationalError):
                     connection.execute("PRAGMA wal_checkpoint").fetchall()
             try:
@@ -214,23 +188,41 @@ class Store:
                 yield connection
                 connection.execute("COMMIT")
                 if durable:
-                    with suppress(OSError, sqlite3.Error):  # the commit counts
-                        repairing.write_copy(self._file, connection)
+                    with suppress(OSError, sqlite3.Error):  # The commit has already succeeded.
+                        repair.write_snapshot(self._file, connection)
             finally:
-                _end(connection)
+                connection.rollback()
 
     @contextmanager
     def reading(self) -> Generator[sqlite3.Connection]:
-        """One view of what is committed, however many statements the block has. Raises Repaired as well.
-
-        That works on a full or read-only disk too.
-        """
-        with self._repairing(), self._connected() as connection:
+        """Run a read transaction. This also works on a full or read-only disk."""
+        with self._repair_on_damage(), self._connected() as connection:
             try:
                 connection.execute("BEGIN")
                 yield connection
             finally:
-                _end(connection)
+                connection.rollback()
+
+    @contextmanager
+    def growing(self) -> Generator[sqlite3.Connection]:
+        """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
+        with self.transaction() as database:
+            [before] = database.execute("PRAGMA page_count").fetchone()
+            yield database
+            [after] = database.execute("PRAGMA page_count").fetchone()
+            # Each new page is written twice: to the WAL and to the database.
+            if after > before and 2 * (after - before) * repair.PAGE > self.spare_bytes():
+                raise _disk_full(self._file)
+
+    def query(self, statement: str, *values: object) -> list[Any]:
+        """Return the rows of one SELECT."""
+        with self.reading() as database:
+            return database.execute(statement, values).fetchall()
+
+    def write(self, statement: str, *values: object, durable: bool = True) -> int:
+        """Commit one statement, and return the number of changed rows."""
+        with self.transaction(durable=durable) as database:
+            return database.execute(statement, values).rowcount
 
     def spare_bytes(self) -> float:
         """Free disk space beyond the reserve. Infinite if the file system reports no size."""
@@ -241,49 +233,34 @@ class Store:
                 return free * disk.f_frsize - min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 4)
         return math.inf
 
-    @contextmanager
-    def growing(self) -> Generator[sqlite3.Connection]:
-        """A transaction that raises OutboxFull and keeps nothing if the database would grow into the reserve."""
-        with self.transaction() as database:
-            [before] = database.execute("PRAGMA page_count").fetchone()
-            yield database
-            [after] = database.execute("PRAGMA page_count").fetchone()
-            # Each new page is written twice: to the log and to the database.
-            if after > before and 2 * (after - before) * repairing.PAGE > self.spare_bytes():
-                raise _full(self._file)
-
     def require_writable(self) -> None:
-        """Write something that changes nothing. Raises HomeUnusable or OutboxFull where that fails."""
-        with suppress(Repaired), self.transaction(durable=False) as database:
-            database.execute(f"PRAGMA user_version = {VERSION}")  # an UPDATE that changes nothing writes nothing
+        """Raise HomeUnusable or OutboxFull unless a write succeeds."""
+        with suppress(Repaired):
+            self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
     @contextmanager
-    def _alone(self) -> Generator[None]:
-        """Wait until nobody else writes, in a turn that comes by chance.
-
-        SQLite itself looks ever more rarely, up to every tenth of a second: beside processes that write without a pause
-        one would wait for seconds.
-        """
+    def _write_lock(self) -> Generator[None]:
+        """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
-        with ExitStack() as held:
+        with ExitStack() as stack:
             try:
-                look_s = random.uniform(*LOOK_S)  # noqa: S311 - jitter, no secret
-                held.enter_context(self._writing.held(patience_s=BUSY_S, look_s=look_s))
+                poll_s = random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
+                stack.enter_context(self._file_lock.hold(BUSY_TIMEOUT_S, poll_s))
             except TimeoutError:
-                raise _trouble(self._file, sqlite3.SQLITE_BUSY) from None
+                raise _database_error(self._file, sqlite3.SQLITE_BUSY) from None
             except OSError as error:
-                raise _full(self._file) if error.errno in NO_ROOM else unusable(self._file, "written", error) from None
+                is_full = error.errno in NO_SPACE
+                raise _disk_full(self._file) if is_full else file_error(self._file, "written", error) from None
             yield
 
     @contextmanager
     def _connected(self) -> Generator[sqlite3.Connection]:
-        """The connection, for this thread alone."""
-        with self._turn, _explained(self._file), ExitStack() as held:
+        with self._lock, _translate_errors(self._file), ExitStack() as stack:
             self._require_usable()
             if self._connection is not None and self._is_replaced():
-                self._disconnect()
-            if self._has_lost_index():
-                raise Damaged(self.identity)
+                self._disconnect()  # Writes to the old files would be lost.
+            if self._has_lost_wal_index():
+                raise Damaged(self.inode)
             try:
                 try:
                     connection = self._connection or self._connect()
@@ -291,71 +268,64 @@ class Store:
                     if _is_damage(error):
                         raise
                     self._disconnect()
-                    if _code(error) not in NO_INDEX:
+                    if _code(error) & 0xFF not in WAL_INDEX_ERRORS:
                         raise
-                    connection = held.enter_context(closing(self._connect_without_index()))
+                    connection = stack.enter_context(closing(self._connect_without_wal_index()))
                 yield connection
             except (sqlite3.DatabaseError, Damaged) as error:
                 if isinstance(error, Damaged) or _is_damage(error):
-                    raise Damaged(self.identity) from None
+                    raise Damaged(self.inode) from None
                 raise
 
     def _require_usable(self) -> None:
         if self._is_closed:
             raise HomeUnusable("this Device was closed")
         if self._is_inherited:
-            raise HomeUnusable(
-                "this process was forked while its parent wrote an event: end it, and fork at another time"
-            )
+            raise HomeUnusable("this process was forked inside a transaction", "Exit it, and fork at another time.")
 
     def _is_replaced(self) -> bool:
-        """Whether the database or its log has another file now, or none: what is written would be lost."""
-        return (_identity(self._file), _identity(self._log)) != (self.identity, self._log_identity)
+        return (_inode(self._file), _inode(self._wal)) != (self.inode, self._wal_inode)
 
-    def _has_lost_index(self) -> bool:
-        """Whether the index of SQLite's log was deleted. This connection then misses other processes' commits."""
-        return self._connection is not None and _identity(self._index) != self._index_identity
+    def _has_lost_wal_index(self) -> bool:
+        """After the WAL index is deleted, this connection misses the commits of other processes."""
+        return self._connection is not None and _inode(self._wal_index) != self._wal_index_inode
 
-    def _save_log(self) -> None:
-        """Repair the database if the index is lost. Closing the connection would delete the commits that it missed."""
+    def _rescue_wal(self) -> None:
+        """Trigger a repair if the WAL index is lost. Closing the connection would delete the commits that it missed."""
         with suppress(DeviceError):
-            if self._has_lost_index() and not self._is_replaced():
+            if self._has_lost_wal_index() and not self._is_replaced():
                 self.require_writable()
 
     def _connect(self) -> sqlite3.Connection:
-        """Open the file. Where it is damaged the connection stays: its end would delete a log that SQLite ignores."""
-        copy = repairing.read_copy(self._file)
-        self.identity = _identity(self._file)
-        # An empty file SQLite would take for a new database, and delete the log that lies beside it.
-        if self.identity is None or self._file.stat().st_size < repairing.PAGE:
+        """On damage the connection stays open, because closing it would delete a WAL that the repair needs."""
+        snapshot = repair.read_snapshot(self._file)
+        self.inode = _inode(self._file)
+        # SQLite would treat an empty file as a new database and delete its WAL.
+        if self.inode is None or self._file.stat().st_size < repair.PAGE:
             raise Damaged
         self._connection = _connect(self._file)
-        [found] = self._connection.execute("PRAGMA application_id").fetchone()
+        [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
-        if found != APPLICATION_ID or version != VERSION:
+        if application_id != APPLICATION_ID or version != VERSION:
             self._disconnect()
-            if found != APPLICATION_ID:
-                raise HomeUnusable(f"{self._file} is no database of a device", "Move it away.")
-            problem = f"{self._file} is of another release of postseal (version {version}, not {VERSION})"
-            raise HomeUnusable(problem, "Use that release here, or another home.")
-        if copy is not None and _is_behind(self._connection, copy):
+            if application_id != APPLICATION_ID:
+                raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
+            problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
+            raise HomeUnusable(problem, "Use that release, or another home.")
+        if snapshot is not None and _is_behind(self._connection, snapshot):
             raise Damaged
-        # Without it a commit on macOS is in the drive's cache.
-        self._connection.execute("PRAGMA fullfsync = ON")
-        self._log_identity, self._index_identity = _identity(self._log), _identity(self._index)
+        self._connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
+        self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
         return self._connection
 
-    def _connect_without_index(self) -> sqlite3.Connection:
-        """Open the file where the disk has no room for the index of SQLite's log, or is read-only.
-
-        Nobody else can have it open then. It is for one block: it keeps all others out, or does not see them.
-        """
+    def _connect_without_wal_index(self) -> sqlite3.Connection:
+        """Connect on a full or read-only disk, for one transaction: this either blocks or ignores other processes."""
         if os.access(self._file, os.W_OK):
             connection = _connect(self._file)
-            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # SQLite has the index in memory then
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # Keeps the WAL index in memory.
             return connection
-        if self._log.exists() and self._log.stat().st_size:
-            raise _trouble(self._file, sqlite3.SQLITE_CANTOPEN)
+        if self._wal.exists() and self._wal.stat().st_size:
+            raise _database_error(self._file, sqlite3.SQLITE_CANTOPEN)
         return _connect(self._file, "&immutable=1")
 
     def _disconnect(self) -> None:
@@ -364,8 +334,7 @@ class Store:
             self._connection = None
 
     @contextmanager
-    def _repairing(self) -> Generator[None]:
-        """Repair the file where the block finds damage, and raise Repaired."""
+    def _repair_on_damage(self) -> Generator[None]:
         self._require_usable()
         if getattr(self._thread, "is_inside", False):
             problem = "a signal handler interrupted another call of this device, so nothing was done"
@@ -374,9 +343,9 @@ class Store:
             self._thread.is_inside = True
             yield
         except Damaged as damaged:
-            with self._alone(), self._turn, _explained(self._file):
+            with self._write_lock(), self._lock, _translate_errors(self._file):
                 try:
-                    if _identity(self._file) == damaged.identity:  # else another thread or process has repaired it
+                    if _inode(self._file) == damaged.inode:  # Otherwise another thread or process has repaired it.
                         self._repair()
                 finally:
                     self._disconnect()
@@ -385,128 +354,98 @@ class Store:
             self._thread.is_inside = False
 
     def _repair(self) -> None:
-        if not repairing.can_repair(self._file):
+        if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
         try:
-            done = repairing.repair(self._file, create)
+            result = repair.rebuild(self._file, create)
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 problem = f"{self._file} is damaged, and the disk is too full to repair it"
                 raise OutboxFull(problem, DISK_ADVICE[errno.ENOSPC], code="disk_full") from None
-            raise unusable(self._file, "repaired", error) from None
-        _log.error("%s", done.condition)
+            raise file_error(self._file, "repaired", error) from None
+        logging.getLogger("postseal.device").error("%s", result)
 
 
 def create(file: Path) -> None:
-    """Make an empty database, whole or not at all, for this account alone.
-
-    One process at a time may do so. Raises HomeUnusable, also where something of an older one is left.
-    """
-    if left := [file.with_name(file.name + end) for end in COMPANIONS if file.with_name(file.name + end).exists()]:
-        raise HomeUnusable(f"{left[0]} is left of a database that is gone", "Restore that one, or move this away.")
-    unfinished = file.with_name(file.name + ".new")
-    for end in ("", *COMPANIONS):
-        unfinished.with_name(unfinished.name + end).unlink(missing_ok=True)
+    """Create an empty private database atomically. The caller excludes other processes. Raises HomeUnusable."""
+    for suffix in repair.SIDECARS:
+        if Path(f"{file}{suffix}").exists():
+            raise HomeUnusable(f"{file}{suffix} belongs to a missing database", "Restore it, or move this file away.")
+    temporary = Path(f"{file}.new")
+    for suffix in ("", *repair.SIDECARS):
+        Path(f"{temporary}{suffix}").unlink(missing_ok=True)
     try:
-        os.close(open_private(unfinished, os.O_EXCL))
-        with _explained(file), closing(_connect(unfinished)) as connection:  # closing it writes the log back into it
+        os.close(open_private(temporary, os.O_EXCL))
+        with _translate_errors(file), closing(_connect(temporary)) as connection:  # Closing checkpoints the WAL.
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(f"BEGIN; {SCHEMA} COMMIT")
             connection.execute(f"PRAGMA user_version = {VERSION}")
             connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-        os.link(unfinished, file)  # a rename would take the place of what is there
+        os.link(temporary, file)  # A rename would overwrite an existing database.
         sync_folder(file.parent)
     except OSError as error:
-        raise unusable(file, "made", error) from None
+        raise file_error(file, "created", error) from None
     finally:
-        unfinished.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def _connect(file: Path, options: str = "") -> sqlite3.Connection:
-    # Opened by name, SQLite would make an empty database where there is none, and the stream would begin at 1 again.
-    return sqlite3.connect(
-        f"{file.absolute().as_uri()}?mode=rw{options}",
-        uri=True,
-        timeout=BUSY_S,
-        isolation_level=None,
-        check_same_thread=False,
-    )
+    # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
+    uri = f"{file.absolute().as_uri()}?mode=rw{options}"
+    return sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
 
 
-def _identity(file: Path) -> Identity:
+def _inode(file: Path) -> Inode:
     try:
-        found = file.stat()
+        stat = file.stat()
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise unusable(file, "read", error) from None
-    return found.st_dev, found.st_ino
+        raise file_error(file, "read", error) from None
+    return stat.st_dev, stat.st_ino
 
 
-def _is_behind(database: sqlite3.Connection, copy: repairing.Copy) -> bool:
-    """Whether sequences were given out that the database does not know: SQLite ignores a damaged log."""
-    names = [(row["tenant"], row["device"]) for row in copy["device"]]
+def _is_behind(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
+    """Whether the database lacks sequences that were assigned. SQLite silently ignores a damaged WAL."""
+    names = [(row["tenant"], row["device"]) for row in snapshot["device"]]
     if database.execute("SELECT tenant, device FROM device").fetchall() != names:
         return False
-    following = dict(database.execute("SELECT project, next FROM streams").fetchall())
-    return any(row["next"] > following.get(row["project"], 0) for row in copy["streams"])
-
-
-def _end(connection: sqlite3.Connection) -> None:
-    """Take back what was not committed. After some errors SQLite has done so itself."""
-    if connection.in_transaction:
-        connection.execute("ROLLBACK")
+    next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
+    return any(row["next"] > next_sequences.get(row["project"], 0) for row in snapshot["streams"])
 
 
 @contextmanager
-def _explained(file: Path) -> Generator[None]:
-    """Say in one line what SQLite's errors mean to whoever runs the device."""
+def _translate_errors(file: Path) -> Generator[None]:
     try:
         yield
     except sqlite3.DatabaseError as error:
-        code = _code(error)
-        if code == sqlite3.SQLITE_FULL or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE:
-            raise _full(file) from None
-        if code not in _TROUBLES:
-            raise  # a mistake of ours
-        raise _trouble(file, code) from None
+        primary = _code(error) & 0xFF
+        if primary == sqlite3.SQLITE_FULL or _code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+            raise _disk_full(file) from None
+        if primary not in MESSAGES:
+            raise  # A bug in postseal.
+        raise _database_error(file, primary) from None
 
 
-def _full(file: Path) -> OutboxFull:
-    return OutboxFull(f"the disk under {file} is full; nothing was kept", DISK_ADVICE[errno.ENOSPC], code="disk_full")
+def _disk_full(file: Path) -> OutboxFull:
+    return OutboxFull(f"the disk under {file} is full; nothing was stored", DISK_ADVICE[errno.ENOSPC], code="disk_full")
 
 
-def _trouble(file: Path, code: int) -> HomeUnusable:
+def _database_error(file: Path, code: int) -> HomeUnusable:
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
         is_read_only = os.statvfs(file.parent).f_flag & os.ST_RDONLY
         if not is_read_only and not os.access(file, os.R_OK | os.W_OK):
-            return unusable(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
-    problem, advice = _TROUBLES[code]
+            return file_error(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
+    problem, advice = MESSAGES[code]
     return HomeUnusable(f"{file} {problem}", advice)
 
 
 def _is_damage(error: sqlite3.Error) -> bool:
     if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
         return True
-    return _code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or (
-        getattr(error, "sqlite_errorcode", 0) in UNREADABLE
-    )
+    return _code(error) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or _code(error) in READ_ERRORS
 
 
 def _code(error: sqlite3.Error) -> int:
-    """The primary one; 0 where the error is not SQLite's own."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF
-
-
-_TROUBLES: Final = {
-    sqlite3.SQLITE_NOTADB: ("is damaged", "Check this disk: see `dmesg`."),
-    sqlite3.SQLITE_CORRUPT: ("is damaged", "Check this disk: see `dmesg`."),
-    sqlite3.SQLITE_READONLY: ("cannot be written", DISK_ADVICE[errno.EROFS]),
-    sqlite3.SQLITE_CANTOPEN: ("cannot be opened: its disk may be full, or read-only", DISK_ADVICE[errno.EROFS]),
-    sqlite3.SQLITE_IOERR: (
-        "cannot be read or written: its disk may be full, or has a fault",
-        "Free some space. If that does not help, check this disk: see `dmesg`.",
-    ),
-    sqlite3.SQLITE_BUSY: (f"is held by another process for more than {BUSY_S:g} s", "If that process hangs, end it."),
-    sqlite3.SQLITE_PROTOCOL: ("is held by another process for long", "If that process hangs, end it."),
-}
+    """SQLite's extended result code, or 0. The low byte is the primary code."""
+    return getattr(error, "sqlite_errorcode", 0)

@@ -1,0 +1,350 @@
+"""The `postseal device` commands that run on a device.
+
+Scripts start a process per event, so this module uses argparse and imports nothing from the server.
+"""
+
+import json
+import logging
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from argparse import ArgumentParser, ArgumentTypeError, HelpFormatter, Namespace
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from postseal.cli import ON_DEVICE
+from postseal.cli.failures import fail, one_line_errors, say
+from postseal.cli.output import age, print_json, print_table, record
+from postseal.device import Device, Event, Received, Reject, Sent, Status
+from postseal.device.enrolment import enrol
+from postseal.device.home import Home, condition_log
+from postseal.device.http import RETRIES
+from postseal.device.identity import read_identity
+from postseal.device.receive import MAX_WAIT_S, Handler
+from postseal.device.repair import can_repair
+from postseal.device.store import Store
+from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
+from postseal.errors import DeviceError, EventInvalid, NotEnrolled, Unreachable
+from postseal.private_files import open_private
+
+CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
+CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
+
+
+def run(words: Sequence[str]) -> None:
+    """Run the command that follows `postseal device`."""
+    args = parser().parse_args(words)
+    logging.basicConfig(level=logging.INFO, handlers=[_StderrHandler()])
+    if not getattr(args, "follow", False):
+        condition_log.setLevel(logging.CRITICAL)  # The command prints its own error.
+    try:
+        with one_line_errors():
+            try:
+                COMMANDS[args.command](args)
+            except Unreachable as error:
+                # This process exits, so there may be no automatic retry.
+                advice = "Run the same command again" + (": the code is still valid" if args.command == "init" else "")
+                fail(str(error).replace(RETRIES, f"{advice}. If this persists,"))
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # The flush at exit would fail again.
+        sys.exit(1)
+
+
+def parser() -> ArgumentParser:
+    """Build the parser. Its result names the `command`, and has `usage_error` to report wrong usage."""
+    wide = partial(HelpFormatter, max_help_position=30)
+    root = ArgumentParser("postseal device", description="Use this machine as a device.", formatter_class=wide)
+    groups = {"": root.add_subparsers(title="commands", metavar="COMMAND", required=True)}
+
+    def add(command: str, text: str = "") -> Callable[..., object]:
+        group, _, name = command.rpartition(" ")
+        text = text or ON_DEVICE[command]
+        added = groups[group].add_parser(name, help=text, description=text, allow_abbrev=False, formatter_class=wide)
+        if command in COMMANDS:
+            added.add_argument("--home", metavar="FOLDER", help="The device's home. Default: POSTSEAL_DEVICE_HOME.")
+            added.add_argument("--json", action="store_true", dest="as_json", help="Print JSON.")
+            added.set_defaults(command=command, usage_error=added.error)
+        else:
+            groups[command] = added.add_subparsers(title="commands", metavar="COMMAND", required=True)
+        return added.add_argument
+
+    option = add("init")
+    option("tenant", metavar="TENANT", nargs="?", help="Default: the current tenant.")
+    option("device", metavar="DEVICE", nargs="?", help="Default: the current device name.")
+    option("--url", help="The service's https:// URL. Default: the current URL.")
+    option("--code", help=f"The one-time code. Prefer {CODE_VARIABLE}, which other users cannot see.")
+    option("--keyring", action="store_true", help="Store private keys in the system's keyring, not in files.")
+    option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
+
+    option = add("send")
+    option("kind", metavar="KIND", help="heartbeat, task-status, … or a custom kind.")
+    option("data", metavar="JSON", help="The event's data as an object, or - to read one object per line from stdin.")
+    option("--project", help="Required if the device has several projects.")
+    option("--idempotency-key", metavar="KEY", help="Repeating a key does not create a second event.")
+
+    option = add("sync")
+    option("--follow", action="store_true", help="Keep sending until interrupted.")
+    option("--patience", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
+
+    option = add("receive")
+    option("--exec", metavar="PROGRAM", help="Pass each event to a program on stdin. Exit code 65 rejects the event.")
+    option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
+    option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for the first event.")
+
+    for command in ("status", "rotate-key", "outbox"):
+        add(command)
+    option = add("outbox list", "List rejected events, or the events in another state.")
+    option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
+    option("--after", metavar="NUMBER", type=int, default=0, help="Start after this event.")
+    option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
+    for option in (add("outbox retry", "Queue rejected events again."), add("outbox drop", "Delete rejected events.")):
+        option("numbers", metavar="NUMBER", type=int, nargs="+", help="An event number from `outbox list`.")
+    return root
+
+
+def _between(low: int, high: int) -> Callable[[str], int]:
+    def parse(text: str) -> int:
+        if not (text.isascii() and text.isdigit() and low <= int(text) <= high):
+            raise ArgumentTypeError(f"must be a number from {low} to {high}")
+        return int(text)
+
+    return parse
+
+
+def _init(args: Namespace) -> None:
+    if args.recover:
+        with Device(args.home) as device:
+            device.recover()
+    elif code := args.code or os.environ.get(CODE_VARIABLE):
+        _enrol(Home(args.home), args, code)
+    else:
+        args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
+    with Device(args.home) as device, suppress(Unreachable):
+        device.sync(patience_s=0)
+    _status(args)
+
+
+def _enrol(home: Home, args: Namespace, code: str) -> None:
+    old = None
+    if can_repair(home.database):
+        with suppress(NotEnrolled), closing(Store(home.database)) as store:
+            old = read_identity(store)
+    target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
+    if missing := [name for name, value in target.items() if not value]:
+        args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
+    home.create()
+    if enables_keyring := args.keyring and not home.keyring.exists():
+        if old:
+            raise DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
+        os.close(open_private(home.keyring))
+    try:
+        enrol(home, code=code, **target)
+    except DeviceError:
+        if enables_keyring:
+            home.keyring.unlink()
+        raise
+    if old and (old.tenant, old.device) != (target["tenant"], target["device"]):
+        say(f"this home was {old.device} of {old.tenant}: pending events are sent under the new name")
+
+
+def _send(args: Namespace) -> None:
+    try:
+        documents: list[Any] = [json.loads(line) for line in (sys.stdin if args.data == "-" else [args.data])]
+    except ValueError:
+        documents = [None]
+    if not all(isinstance(data, dict) for data in documents):
+        raise EventInvalid("an event's data must be one JSON object")
+    with Device(args.home) as device:
+        for sent in device.send_all([Event(args.kind, data, args.idempotency_key, args.project) for data in documents]):
+            _print_sent(args, sent)
+
+
+def _sync(args: Namespace) -> None:
+    with Device(args.home) as device:
+        if args.follow:
+            _follow(device, None)
+            return
+        try:
+            report = device.sync(patience_s=args.patience)
+        except Unreachable as error:
+            pending = sum(stream.pending for stream in device.outbox.streams())
+            advice = error.advice.replace(RETRIES, "Sync again. If this persists,")
+            fail(f"{error.problem}; pending here: {pending}. {advice}".rstrip())
+    resent = f", including {report.lost} that the service had lost" if report.lost else ""
+    _print(args, record(report), f"sent {report.acknowledged}{resent}; pending {report.pending}")
+    if report.filled:
+        say(EVENTS_LOST % report.filled)
+    for project, reason in report.blocked.items():
+        say(". ".join(explain_blocked(project, reason)))
+    if report.rejected:
+        say(str(rejected_condition(report.rejected)))
+    if report.blocked or report.rejected:
+        sys.exit(1)
+
+
+def _receive(args: Namespace) -> None:
+    handler = _program_handler(args.exec) if args.exec else partial(_print_received, args)
+    with Device(args.home) as device:
+        if args.follow:
+            _follow(device, handler)
+            return
+        report = device.receive(handler, wait_s=args.wait)
+        deferred = report.deferred
+        while report.claimed:
+            report = device.receive(handler)
+            deferred += report.deferred
+    if deferred:
+        fail(f"deliveries to be retried later: {deferred}")
+
+
+def _print_received(args: Namespace, event: Received) -> None:
+    data = json.dumps(event.data, separators=(",", ":"))
+    try:
+        _print(args, record(event), f"{event.project}  {event.sequence}  {event.kind}  {data}")
+    except BrokenPipeError:
+        signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming deliveries.
+        raise
+
+
+def _program_handler(line: str) -> Handler:
+    try:
+        command = shlex.split(line)
+    except ValueError as error:
+        raise DeviceError(f"--exec is not a valid command line: {error}") from None
+    if not command or shutil.which(command[0]) is None:
+        raise DeviceError(f"there is no program {line!r}")
+
+    def handle(event: Received) -> None:
+        result = subprocess.run(command, input=json.dumps(record(event)), text=True, check=False)
+        if result.returncode == os.EX_DATAERR:
+            raise Reject(f"{command[0]} exited with code {os.EX_DATAERR}")
+        result.check_returncode()
+
+    return handle
+
+
+def _follow(device: Device, handler: Handler | None) -> None:
+    stop = threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda _number, _frame: stop.set())
+    with device.connected(handler):
+        stop.wait()
+
+
+def _status(args: Namespace) -> None:
+    status = Device.inspect(args.home)
+    if not args.as_json:
+        _print_status(status)
+        return
+    identity = record(status.identity) if status.identity else {}
+    public = ("tenant", "device", "url", "keyid", "credentialExpiresMs", "contactMs", "skewMs")
+    document: dict[str, Any] = {name: identity.get(name) for name in public}
+    document["rejected"] = status.rejected
+    document["streams"] = [record(stream) for stream in status.streams]
+    document["conditions"] = [
+        {"subject": each.subject, "code": each.code, "text": each.text, "advice": each.advice, "sinceMs": each.since_ms}
+        for each in status.conditions
+    ]
+    print_json(document)
+
+
+def _print_status(status: Status) -> None:
+    if identity := status.identity:
+        if identity.contact_ms is None:
+            contact = "has not answered yet"
+        elif (since_ms := identity.since_contact_ms()) is None:
+            contact = f"answered last at {datetime.fromtimestamp(identity.contact_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
+        else:
+            contact = f"answered {age(max(0, since_ms) // 1_000)} ago"
+        print(f"{identity.device} of {identity.tenant}, at {identity.url}, which {contact}")
+    columns = ("project", "pending", "last here", "last there")
+    rows = [(stream.project, stream.pending, stream.next - 1, stream.highest) for stream in status.streams]
+    print_table([dict(zip(columns, row, strict=True)) for row in rows], columns)
+    now_ms, lines = time.time_ns() // 1_000_000, list[str]()
+    for condition in status.conditions:
+        since_ms = condition.since_ms or 0
+        duration = f" (for {age((now_ms - since_ms) // 1_000)})" if CLOCK_SET_MS <= since_ms <= now_ms else ""
+        lines.append(f"! {condition.text}{duration}" + (f". {condition.advice}" if condition.advice else ""))
+    for line in dict.fromkeys(lines):  # Several subjects report a full disk.
+        print(line)
+
+
+def _rotate_key(args: Namespace) -> None:
+    with Device(args.home) as device:
+        keyid = device.rotate_key()
+    _print(args, {"keyid": keyid}, f"signs with key {keyid}")
+
+
+def _list(args: Namespace) -> None:
+    with Device(args.home) as device:
+        rows = [record(entry) for entry in device.outbox.entries(args.state, after=args.after, limit=args.limit)]
+    cursor = rows[-1]["number"] if len(rows) == args.limit else None
+    if args.as_json:
+        print_json({"events": rows, "next": cursor})
+        return
+    details = ("reason", "detail") if args.state == "rejected" else ("sequence",)
+    print_table(rows, ("number", "project", *details, "data"))
+    if cursor is not None:
+        say(f"there may be more: --after {cursor}")
+
+
+def _retry(args: Namespace) -> None:
+    with Device(args.home) as device:
+        for number in args.numbers:
+            _print_sent(args, device.outbox.retry(number))
+
+
+def _drop(args: Namespace) -> None:
+    with Device(args.home) as device:
+        for number in args.numbers:
+            device.outbox.drop(number)
+            _print(args, {"number": number}, f"event {number} deleted")
+
+
+COMMANDS = {
+    "init": _init,
+    "send": _send,
+    "sync": _sync,
+    "receive": _receive,
+    "status": _status,
+    "rotate-key": _rotate_key,
+    "outbox list": _list,
+    "outbox retry": _retry,
+    "outbox drop": _drop,
+}
+
+
+def _print(args: Namespace, document: Any, text: str) -> None:
+    if args.as_json:
+        print_json(document)
+    else:
+        print(text, flush=True)
+
+
+def _print_sent(args: Namespace, sent: Sent) -> None:
+    state = "was already queued" if sent.again else "queued"
+    _print(args, record(sent), f"event {sent.event_id} {state} as sequence {sent.sequence} of {sent.project}")
+
+
+class _StderrHandler(logging.StreamHandler[Any]):
+    """Prints one line per record, without tracebacks or repeats: a week offline is reported once."""
+
+    _last = ""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        previous, self._last = self._last, record.getMessage()
+        return previous != self._last
+
+    def format(self, record: logging.LogRecord) -> str:
+        _, error, _ = record.exc_info or (None, None, None)
+        return " ".join(f"postseal: {record.getMessage()}{f': {error}' if error else ''}".split())

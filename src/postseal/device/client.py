@@ -1,0 +1,313 @@
+"""`Device`, the API for applications, with its background threads and its status."""
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, fields
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self
+from weakref import WeakSet
+
+from postseal.device.home import Condition, Home
+from postseal.device.http import NEW_CODE, Backoff, HttpClient
+from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
+from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
+from postseal.device.receive import MAX_WAIT_S, Handler, Received, Receiver, ReceiveReport
+from postseal.device.repair import past_repairs, read_snapshot
+from postseal.device.store import Store
+from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
+from postseal.private_files import close_to_group
+
+POLL_S: Final = 1.0  # How often a connected device looks for events from other processes.
+IDLE_SYNC_S: Final = 60.0
+ERROR_PAUSE_S: Final = 60.0  # After an error that only a person can fix.
+SHUTDOWN_GRACE_S: Final = 3.0
+UNATTENDED_S: Final = 3_600.0
+MAX_SKEW_S: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The locally known state of a device. `identity` is None if no readable file contains it."""
+
+    identity: Identity | None
+    streams: Sequence[Stream]
+    rejected: int
+    conditions: Sequence[Condition]
+
+
+class Device:
+    """A device that was enrolled with `postseal device init`. Threads and forked children may share it.
+
+    Example:
+        with Device() as device, device.connected():
+            device.send("acknowledgement", {"ackEventId": event_id, "verdict": "applied"})
+
+    """
+
+    def __init__(self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING) -> None:
+        """Open `home`, POSTSEAL_DEVICE_HOME or the user's default home. Raises NotEnrolled and HomeUnusable."""
+        self._home = Home(home)
+        if self._home.is_new():
+            raise NotEnrolled(NO_DEVICE)
+        close_to_group(self._home.root)
+        self._keys = keys = KeyStore(self._home)
+        self._store = store = Store(self._home.database)
+        self._wakeup = threading.Event()
+        # Receiving has its own connection, so that a long poll does not delay sending.
+        self._up, self._down = HttpClient(StoredSession(store, keys)), HttpClient(StoredSession(store, keys))
+        self._renewer = Renewer(self._home, store, keys, self._up)
+        self.outbox = Outbox(store, keys, max_pending=max_pending)
+        self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
+        self._receiver = Receiver(self._home, store, self._down, Renewer(self._home, store, keys, self._down))
+        with _devices_lock:
+            _devices.add(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close files and connections. Pending events stay in the outbox."""
+        for resource in (self._up, self._down, self._store):
+            resource.close()
+
+    def send(
+        self, kind: str, data: Mapping[str, Any], *, idempotency_key: str | None = None, project: str | None = None
+    ) -> Sent:
+        """Sign an event and store it durably, without using the network. `project` is optional if there is only one.
+
+        Repeating an `idempotency_key` returns the earlier event, or raises EventConflict if the data differs. The
+        device remembers a key for a week. After that, the service detects the repeat or the conflict.
+        Also raises EventInvalid, OutboxFull, NotEnrolled and HomeUnusable. Nothing is stored after an error.
+        """
+        return self.send_all([Event(kind, data, idempotency_key, project)])[0]
+
+    def send_all(self, events: Sequence[Event]) -> list[Sent]:
+        """Store several events atomically. This is much faster than calling `send` for each, and has its errors."""
+        conditions = self._home.conditions
+        try:
+            sent = self.outbox.add(events)
+        except (HomeUnusable, OutboxFull) as error:
+            conditions.report("outbox", error.code, f"events are not stored: {error.problem}", error.advice)
+            raise
+        with suppress(DeviceError):  # The events are stored.
+            if conditions.get("outbox") and not self.outbox.is_full():
+                conditions.clear("outbox")
+        self._wakeup.set()
+        return sent
+
+    def sync(self, *, patience_s: float = 30.0) -> SyncReport:
+        """Send all pending events. Raises Unreachable after `patience_s` seconds without progress, and NotEnrolled."""
+        return self._syncer.sync(patience_s=patience_s, stop=threading.Event())
+
+    def receive(self, handler: Handler, *, wait_s: int = 0) -> ReceiveReport:
+        """Claim deliveries and call `handler` for each. Wait up to `wait_s` seconds (at most 30) for the first.
+
+        A delivery is complete when the handler returns. Reject refuses it permanently, and any other exception causes
+        a later retry. Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
+        """
+        return self._receiver.receive(handler, wait_s=wait_s, stop=threading.Event())
+
+    def connected(self, handler: Handler | None = None) -> AbstractContextManager[object]:
+        """Send in a background thread during the block. With `handler`, also receive in a second thread.
+
+        Leaving the block waits for the handler, and a few seconds for pending events. Forked children get no threads.
+        """
+        background = _Background(self._wakeup)
+        background.add(partial(background.send, self._syncer), self._up)
+        if handler is not None:
+            background.add(partial(background.receive, self._receiver, handler), self._down)
+        return background
+
+    def status(self) -> Status:
+        """Return the state and all current problems, without using the network. Raises NotEnrolled."""
+        try:
+            identity, streams, age_s = read_identity(self._store), self.outbox.streams(), self.outbox.pending_age_s()
+        except (HomeUnusable, OutboxFull) as error:
+            return _status_from_snapshot(self._home, error)
+        try:
+            self._store.require_writable()
+        except (HomeUnusable, OutboxFull) as error:
+            return _status(self._home, identity, streams, error)
+        return _status(self._home, identity, streams, None, age_s)
+
+    @classmethod
+    def inspect(cls, home: Path | str | None = None) -> Status:
+        """Return the status of the device in `home`, even if it cannot be opened. Raises NotEnrolled."""
+        try:
+            with cls(home) as device:
+                return device.status()
+        except (HomeUnusable, OutboxFull) as error:
+            return _status_from_snapshot(Home(home), error)
+
+    def rotate_key(self) -> str:
+        """Switch to a new signing key and return its id. Raises Unreachable and NotEnrolled."""
+        return self._renewer.rotate_key()
+
+    def recover(self) -> None:
+        """After a restore or a clone, rotate the key and resume the streams. Raises Unreachable and NotEnrolled."""
+        self.rotate_key()
+        self._syncer.resume_streams()
+
+    @staticmethod
+    def before_fork() -> None:
+        """Close the databases of all open devices. `os.fork` calls this automatically."""
+        _devices_lock.acquire()
+        for self in _devices:
+            self._store.before_fork()
+
+    @staticmethod
+    def after_fork(*, in_child: bool) -> None:
+        """Resume all open devices. `os.fork` calls this automatically."""
+        for self in _devices:
+            self._store.after_fork(in_child=in_child)
+            if in_child:
+                self._wakeup = threading.Event()  # Another thread may have held the old event's lock.
+                self._up.after_fork()
+                self._down.after_fork()
+        _devices_lock.release()
+
+
+_devices_lock: Final = threading.RLock()
+_devices: Final = WeakSet[Device]()
+os.register_at_fork(
+    before=Device.before_fork,
+    after_in_parent=partial(Device.after_fork, in_child=False),
+    after_in_child=partial(Device.after_fork, in_child=True),
+)
+
+
+class _Background:
+    """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
+
+    def __init__(self, wakeup: threading.Event) -> None:
+        self._wakeup = wakeup
+        self._draining = threading.Event()  # Start no new work.
+        self._aborting = threading.Event()  # Abandon the work in flight.
+        self._threads: dict[threading.Thread, HttpClient] = {}
+
+    def add(self, step: Callable[[], bool], http: HttpClient) -> None:
+        self._threads[threading.Thread(target=self._run, args=[step], name="postseal", daemon=True)] = http
+
+    def __enter__(self) -> None:
+        for thread in self._threads:
+            thread.start()
+
+    def __exit__(self, *error: object) -> None:
+        self._draining.set()
+        self._wakeup.set()
+        deadline_s = time.monotonic() + SHUTDOWN_GRACE_S
+        for thread, http in self._threads.items():
+            while thread.is_alive():
+                if time.monotonic() > deadline_s:
+                    self._aborting.set()
+                    if http.is_connecting:
+                        break  # Connecting cannot be aborted. The thread exits by itself afterwards.
+                http.abort(only_long_poll=not self._aborting.is_set())
+                thread.join(0.05)
+
+    def _run(self, step: Callable[[], bool]) -> None:
+        backoff, has_work = Backoff(), True
+        while not self._aborting.is_set() and (has_work or not self._draining.is_set()):
+            try:
+                has_work = step()
+                backoff = Backoff()
+            except BaseException as error:  # noqa: BLE001 - nobody would notice a dead thread
+                if self._draining.is_set():
+                    return
+                has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.
+                self._draining.wait(_pause_after(error, backoff))
+
+    def send(self, syncer: Syncer) -> bool:
+        try:
+            syncer.sync(patience_s=0.0, stop=self._aborting)
+        except Unreachable:
+            if not syncer.batcher.is_partial:
+                raise
+        until_s = time.monotonic() + IDLE_SYNC_S
+        while not (self._draining.is_set() or syncer.batcher.has_due() or time.monotonic() > until_s):
+            self._wakeup.wait(POLL_S)
+            self._wakeup.clear()
+        return syncer.batcher.has_due()
+
+    def receive(self, receiver: Receiver, handler: Handler) -> bool:
+        def handle(event: Received) -> object:
+            try:
+                return handler(event)
+            except Exception:
+                raise
+            except BaseException as error:  # SystemExit would end only this thread, not the program.
+                raise RuntimeError(f"the handler raised {type(error).__name__}") from error
+
+        started_s = time.monotonic()
+        if not self._draining.is_set() and not receiver.receive(handle, wait_s=MAX_WAIT_S, stop=self._draining).claimed:
+            self._draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
+        return False
+
+
+def _pause_after(error: BaseException, backoff: Backoff) -> float:
+    if isinstance(error, Unreachable):
+        return backoff.pause_s(error.retry_after_s)
+    if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
+        logging.getLogger("postseal.device").error("internal error in postseal", exc_info=error)
+    return ERROR_PAUSE_S
+
+
+def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:
+    identity, streams = None, list[Stream]()
+    if snapshot := read_snapshot(home.database):
+        with suppress(KeyError):  # Another release wrote the snapshot.
+            streams = [Stream(*(row[column.name] for column in fields(Stream))) for row in snapshot["streams"]]
+            identity = next(map(Identity.from_row, snapshot["device"]), None)
+    return _status(home, identity, streams, failure)
+
+
+def _status(
+    home: Home, identity: Identity | None, streams: list[Stream], failure: DeviceError | None, pending_age_s: float = 0
+) -> Status:
+    rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
+    if failure and failure.code not in {condition.code for condition in conditions}:
+        conditions.append(Condition("database", failure.code, failure.problem, failure.advice))
+    if identity:
+        conditions += _derived_conditions(identity, rejected)
+        try:
+            KeyStore(home).find(identity.keyid)  # Bypass the cache: the next process must be able to load the key.
+        except HomeUnusable as error:
+            conditions.append(Condition("key", error.code, error.problem, error.advice))
+    if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
+        text = f"events are pending, and no process has tried to send them for {idle_s // 3_600:.0f} hours"
+        advice = "Start the application that stays connected, or run `postseal device sync`."
+        conditions.append(Condition("sending", "unattended", text, advice))
+    return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])
+
+
+def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition]:
+    service_now_ms = (identity.contact_ms or 0) + (identity.since_contact_ms() or 0)
+    remaining_s = (identity.credential_expires_ms - service_now_ms) // 1_000
+    if remaining_s <= 0:
+        text = "by this machine's clock, the credential has expired"
+        yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
+    elif 0 < identity.credential_renews_ms < service_now_ms:  # 0 means that the previous credential is in use again.
+        text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
+        yield Condition("credential", "credential_ends", text, "Sync before that, or the device needs a new code.")
+    if rejected:
+        yield rejected_condition(rejected)
+    if abs(skew_s := round((identity.skew_ms or 0) / 1_000)) >= MAX_SKEW_S:
+        offset = f"{_format_duration(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'}"
+        text = f"at the last contact, this machine's clock was {offset} the service's"
+        yield Condition("clock", "clock_off", text, "Check the clock. It affects only the timestamps in events.")
+
+
+def _format_duration(seconds: int) -> str:
+    for unit, length in (("days", 86_400), ("hours", 3_600)):
+        if seconds >= 2 * length:
+            return f"{seconds // length} {unit}"
+    return f"{seconds} s"

@@ -1,0 +1,204 @@
+"""Enrolment: exchanging a one-time code and a new key for a credential (protocol section 8)."""
+
+import hashlib
+import logging
+import sqlite3
+import threading
+from contextlib import closing, suppress
+from dataclasses import asdict
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import msgspec
+
+from postseal.device.home import Home
+from postseal.device.http import HttpClient, Session
+from postseal.device.identity import (
+    Identity,
+    KeyStore,
+    Renewer,
+    SigningKey,
+    StoredSession,
+    earlier_keyids,
+    read_identity,
+    renewal_time_ms,
+)
+from postseal.device.outbox import Outbox, readdress
+from postseal.device.receive import Settlements, fetch_keyset
+from postseal.device.repair import can_repair
+from postseal.device.store import Store, create, retry_repaired
+from postseal.device.sync import Syncer, SyncReport
+from postseal.envelope.keyset import KeysetRefused
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled
+from postseal.outcomes import Reason
+from postseal.private_files import replace_private
+
+
+class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
+    projects: list[str]
+    credential: str
+    expires_at_ms: int
+
+
+class _Position(msgspec.Struct, frozen=True, rename="camel"):
+    next_sequence: int
+
+
+@retry_repaired
+def enrol(home: Home, *, url: str, tenant: str, device: str, code: str) -> None:
+    """Enrol a device in `home`. Raises DeviceError. It is safe to repeat the call with the same code.
+
+    Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
+    """
+    _require_secure(url)
+    home.create()
+    keys, previous = KeyStore(home), None
+    with home.lock("renewing"):
+        if not can_repair(home.database):
+            create(home.database)
+    # No other process may send meanwhile: an event whose acknowledgement is lost would arrive under both names.
+    with closing(Store(home.database)) as store, home.lock("syncing"):
+        with suppress(NotEnrolled):
+            previous = read_identity(store)
+        if previous and (previous.tenant, previous.device) != (tenant, device):
+            _flush_outbox(home, store, keys)
+            if previous.tenant != tenant:  # Fail before the code is used up.
+                with store.reading() as database:
+                    _require_empty_outbox(database)
+        with home.lock("renewing"):
+            identity, next_sequences = _redeem(url, _key_for_code(home, keys, code), tenant, device, code)
+            is_same_tenant = previous is None or _is_same_tenant(store, keys, identity)
+            is_replacement = previous is not None and (previous.device != device or not is_same_tenant)
+            with store.transaction() as database:
+                if not is_same_tenant:
+                    _require_empty_outbox(database)
+                _save(database, identity, next_sequences, reset=is_replacement)
+                if is_replacement:
+                    readdress(database, keys)
+            home.enrolling.unlink(missing_ok=True)
+            for condition in home.conditions.current():
+                home.conditions.clear(condition.subject)
+
+
+def _require_secure(url: str) -> None:
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        is_loopback = parts.scheme == "http" and parts.hostname in ("localhost", "127.0.0.1", "::1")
+        if parts.hostname and parts.port != 0 and (parts.scheme == "https" or is_loopback):
+            return
+    raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
+
+
+def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
+    """Sync under the old name, so that events that have already arrived do not move. Raises Unreachable."""
+    outbox = Outbox(store, keys)
+    if any(stream.pending for stream in outbox.streams()):
+        with closing(HttpClient(StoredSession(store, keys))) as http:
+            syncer = Syncer(home, store, outbox, http, Renewer(home, store, keys, http))
+            try:
+                syncer.send_round(SyncReport(), threading.Event())
+            except NotEnrolled:
+                logging.getLogger("postseal.device").warning(
+                    "cannot ask which pending events of the previous device have arrived. If an acknowledgement was"
+                    " lost, that event arrives under both names, with the same eventId."
+                )
+
+
+def _require_empty_outbox(database: sqlite3.Connection) -> None:
+    [count] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
+    if count:
+        tenant, url = database.execute("SELECT tenant, url FROM device").fetchone()
+        problem = f"{count} events of tenant {tenant} wait here for {url}, and may not go to another tenant"
+        raise DeviceError(problem, "Choose another home.")
+
+
+def _key_for_code(home: Home, keys: KeyStore, code: str) -> SigningKey:
+    """After a lost response, the service accepts the code again only with the same key."""
+    code_hash = hashlib.sha256(code.encode()).hexdigest()
+    with suppress(FileNotFoundError, ValueError, KeyError):  # A damaged file counts as missing.
+        return keys.find(msgspec.json.decode(home.enrolling.read_bytes(), type=dict[str, str])[code_hash])
+    key = keys.generate()
+    replace_private(home.enrolling, msgspec.json.encode({code_hash: key.keyid}))
+    return key
+
+
+def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> tuple[Identity, dict[str, int]]:
+    """Return the new identity, and the service's next sequence for each project."""
+    session = Session(url)
+    with closing(HttpClient(session)) as http:
+        response = http.post("/v1/enrolments", {"code": code, **key.registration(tenant, device, code)})
+        if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
+            raise NotEnrolled(
+                "the code is wrong, expired, already used, or not for this tenant and device:"
+                " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"
+            )
+        if response.reason == Reason.NOT_FOUND:
+            raise DeviceError(f"the service is not at {url}", "Remove the path, unless an operator gave you one.")
+        enrolment = response.read(_Enrolment)
+        session.credential = enrolment.credential
+        next_sequences = {
+            project: http.get(f"/v1/projects/{project}/streams/{device}").read(_Position).next_sequence
+            for project in enrolment.projects
+        }
+        try:
+            signing_keys = fetch_keyset(http, tenant, {}, 0)
+        except KeysetRefused as refused:
+            raise HomeUnusable(f"the tenant's key set is not valid: {refused}", "Ask the service's operator.") from None
+    identity = Identity(
+        url=url,
+        tenant=tenant,
+        device=device,
+        keyid=key.keyid,
+        credential=enrolment.credential,
+        credential_expires_ms=enrolment.expires_at_ms,
+        credential_renews_ms=renewal_time_ms(session.contact_ms or enrolment.expires_at_ms, enrolment.expires_at_ms),
+        trusted=signing_keys.trusted() if signing_keys else {},
+        keyset_version=signing_keys.version if signing_keys else 0,
+        contact_ms=session.contact_ms,
+    )
+    return identity, next_sequences
+
+
+def _is_same_tenant(store: Store, keys: KeyStore, new: Identity) -> bool:
+    """Whether the stored identity belongs to the tenant of `new`. Raises Unreachable.
+
+    A trial and a production deployment may use the same tenant name. A service at another URL is the same deployment
+    only if it has a signing key that this device trusts, or knows one of this device's keys.
+    """
+    old = read_identity(store)
+    if old.tenant != new.tenant:
+        return False
+    if old.url == new.url or not new.trusted.keys().isdisjoint(old.trusted):
+        return True
+    # Settling a lease that does not exist changes nothing, but makes the service check the request's signature.
+    probe = {"items": [{"project": "none", "sequence": 1, "attempt": 1, "token": str(uuid4()), "verdict": "retry"}]}
+    with closing(HttpClient(Session(new.url, new.credential))) as http:
+        for keyid in (old.keyid, *earlier_keyids(store)):  # A restored service may know only an earlier key.
+            with suppress(KeyUnusable):
+                response = http.post("/v1/deliveries/settle", probe, seed=keys.find(keyid).seed)
+                if response.reason == Reason.KEY_UNKNOWN:
+                    continue
+                if response.reason not in (Reason.KEY_REVOKED, Reason.KEY_RETIRED):
+                    response.read(Settlements)
+                return True
+    return False
+
+
+def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict[str, int], *, reset: bool) -> None:
+    row = asdict(identity) | {"one": 1, "trusted": msgspec.json.encode(identity.trusted).decode()}
+    replace = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
+    database.execute(replace, list(row.values()))
+    database.execute("UPDATE streams SET open = 0")
+    if reset:
+        database.execute(
+            "UPDATE streams SET next = 1, contiguous = 0, highest = 0, overtaken_below = 0, blocked = NULL"
+        )
+    upsert = """
+        INSERT INTO streams (project, next, overtaken_below) VALUES (?1, ?2, ?2) ON CONFLICT (project) DO UPDATE
+        SET next = max(next, ?2), overtaken_below = max(overtaken_below, ?2), blocked = NULL, open = 1"""
+    database.executemany(upsert, next_sequences.items())
+    # Remove the projects that the device no longer has, unless they still hold unsent events.
+    database.execute("""
+        DELETE FROM events WHERE state = 'acknowledged'
+            AND project IN (SELECT project FROM streams WHERE NOT open AND pending + rejected = 0)""")
+    database.execute("DELETE FROM streams WHERE NOT open AND pending + rejected = 0")

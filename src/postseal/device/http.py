@@ -1,0 +1,357 @@
+"""The device's HTTP client: one persistent connection, deadlines for whole requests, no redirects.
+
+Gateways, proxies and login pages also send responses. Only a response in the service's own format counts. The status,
+`Retry-After` and `Date` of any other response are not trusted.
+"""
+
+import base64
+import http.client
+import os
+import random
+import select
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import msgspec
+
+from postseal.envelope import request_signature
+from postseal.envelope.canonical import MAX_INTEGER
+from postseal.errors import NotCarried, NotEnrolled, Unreachable
+from postseal.outcomes import Reason
+
+CONNECT_TIMEOUT_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
+CLOSE_TIMEOUT_S: Final = 0.2
+MAX_RESPONSE_BYTES: Final = 4 << 20  # A hundred deliveries take 1 MiB.
+FIRST_PAUSE_S: Final = 0.5
+SHORT_PAUSE_S: Final = 2.0
+LONGEST_PAUSE_S: Final = 30.0
+MAX_RETRY_AFTER_S: Final = 3_600.0
+RETRIES: Final = "The device retries automatically. If this persists,"
+NEW_CODE: Final = "Ask an operator for a code, and run `postseal device init`."
+
+T = TypeVar("T")
+Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
+
+
+class Backoff:
+    """Pauses between retries. They double up to SHORT_PAUSE_S, then grow as a sixth of the outage so far."""
+
+    def __init__(self, longest_s: float = LONGEST_PAUSE_S) -> None:
+        self._longest_s = longest_s
+        self._pause_s = FIRST_PAUSE_S
+        self._started_s: float | None = None
+
+    def pause_s(self, retry_after_s: float | None) -> float:
+        """Return the next pause. Jitter comes on top of `retry_after_s`, which a whole fleet may have received."""
+        now_s = time.monotonic()
+        if self._started_s is None:
+            self._started_s = now_s
+        limit_s = min(max(self._pause_s, (now_s - self._started_s) / 6), self._longest_s)
+        self._pause_s = min(self._pause_s * 2, SHORT_PAUSE_S)
+        return limit_s * random.uniform(0.4, 1) + min(retry_after_s or 0.0, MAX_RETRY_AFTER_S)  # noqa: S311 - jitter
+
+
+@dataclass
+class Session:
+    """The URL and credential for requests, in memory. An enrolled device uses `identity.StoredSession`."""
+
+    url: str = ""
+    credential: str | None = field(default=None, repr=False)
+    contact_ms: int | None = None
+
+    def endpoint(self) -> tuple[str, str | None]:
+        """Return the URL and the credential for the next request."""
+        return self.url, self.credential
+
+    def signing_seed(self) -> bytes | None:
+        """Return the private key that signs requests by default."""
+
+    def on_contact(self, now_ms: int) -> None:
+        """Record the service's time from a verified response."""
+        self.contact_ms = now_ms
+
+    def switch_credential(self, refused: str) -> bool:
+        """Return whether there is another credential to try."""
+        return self.endpoint()[1] != refused
+
+
+class _Problem(msgspec.Struct, frozen=True):
+    type: str
+    reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
+    retryable: bool = False
+    highest: Unsigned = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A problem document from the service, or a successful response that is not decoded yet."""
+
+    problem: _Problem | None
+    body: bytes = field(repr=False)
+    retry_after_s: float | None
+    now_ms: int | None  # By the service's clock.
+    received_s: float  # When the headers arrived, by the monotonic clock.
+    on_verified: Callable[[], None] = field(repr=False)
+
+    @property
+    def reason(self) -> str:
+        """The reason for a refusal, or an empty string."""
+        return self.problem.reason if self.problem else ""
+
+    def read(self, schema: type[T]) -> T:
+        """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body."""
+        return self._decode([self.body], schema)[0]
+
+    def read_lines(self, schema: type[T], count: int) -> list[T]:
+        """Decode exactly `count` documents, one per line. Raises like `read`."""
+        documents = self.body.removesuffix(b"\n").split(b"\n", count)
+        if not self.problem and len(documents) != count:
+            raise _foreign_response(HTTPStatus.OK)
+        return self._decode(documents, schema)
+
+    def _decode(self, documents: list[bytes], schema: type[T]) -> list[T]:
+        if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
+            setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_envelope_bytes"
+            advice = f"{RETRIES} ask the service's operator to raise {setting}."
+            raise NotCarried(f"the service does not accept a request of this size: {self.reason}", advice=advice)
+        if self.problem:
+            action = "asks the device to retry later" if self.problem.retryable else "refused the request"
+            advice = f"{RETRIES} ask the service's operator."
+            raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
+        try:
+            decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
+        except (ValueError, RecursionError):
+            raise _foreign_response(HTTPStatus.OK) from None
+        self.on_verified()
+        return decoded
+
+
+def _foreign_response(status: int) -> NotCarried:
+    """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        problem = "a proxy refuses a request of this size (status 413)"
+        return NotCarried(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
+    advice = f"{RETRIES} look for a login page, gateway or proxy between this device and the service."
+    return NotCarried(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
+
+
+class HttpClient:
+    """Sends one request at a time. Requests raise Unreachable, or NotEnrolled if the credential is refused."""
+
+    def __init__(self, session: Session) -> None:
+        self.is_connecting = False  # Name resolution and connect() cannot be aborted.
+        self._session = session
+        self._lock = threading.Lock()
+        self._is_closed = self._is_long_poll = False
+        self._url = ""
+        self._connection: http.client.HTTPConnection | None = None
+        self._socket: socket.socket | None = None
+
+    def close(self) -> None:
+        """Close the client permanently. A request in another thread fails."""
+        self._is_closed = True
+        self.abort()
+        if self._lock.acquire(timeout=CLOSE_TIMEOUT_S):
+            self._disconnect()
+            self._lock.release()
+
+    def after_fork(self) -> None:
+        """Close the child's copy of the socket, which would keep the connection open after the parent exits."""
+        self._lock = threading.Lock()
+        if self._socket is not None:
+            os.close(self._socket.detach())  # `close` would wait for a response that another thread was reading.
+        self._connection = self._socket = None
+
+    def abort(self, *, only_long_poll: bool = False) -> None:
+        """Make another thread's request fail now."""
+        if (sock := self._socket) is not None and (self._is_long_poll or not only_long_poll):
+            with suppress(OSError):
+                # After SSLSocket.shutdown, the socket would send further data in plain text.
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    def get(self, path: str) -> Response:
+        """Send a GET request."""
+        return self._request(path, None, {}, 0.0)
+
+    def post(self, path: str, document: Mapping[str, Any], *, wait_s: float = 0, seed: bytes | None = None) -> Response:
+        """POST a JSON document, signed with `seed` or the session's key. `wait_s` is the duration of a long poll."""
+        body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
+        if seed := seed or self._session.signing_seed():
+            headers |= request_signature.sign(seed, method="POST", path=path, body=body)
+        return self._request(path, body, headers, wait_s)
+
+    def send(self, path: str, body: bytes, media_type: str) -> Response:
+        """POST a body without a request signature."""
+        return self._request(path, body, {"Content-Type": media_type}, 0.0)
+
+    def _request(self, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+        for _ in range(2):
+            url, credential = self._session.endpoint()
+            if credential is not None:
+                headers["Authorization"] = f"Bearer {credential}"
+            with self._lock:
+                response = self._exchange(url, path, body, {"User-Agent": "postseal-device", **headers}, wait_s)
+            if response.problem:
+                response.on_verified()
+            if credential is None or response.reason != Reason.UNAUTHENTICATED:
+                return response
+            if not self._session.switch_credential(credential):
+                break
+        raise NotEnrolled("the service does not accept this device's credential", NEW_CODE, code="credential_refused")
+
+    def _exchange(self, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+        self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
+        try:
+            connection = self._connect(url)
+            with self._deadline(RESPONSE_TIMEOUT_S + wait_s):
+                with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
+                    connection.request("GET" if body is None else "POST", target.path.rstrip("/") + path, body, headers)
+                response = connection.getresponse()
+                received_s = time.monotonic()
+                raw = response.read(MAX_RESPONSE_BYTES + 1)
+                if len(raw) > MAX_RESPONSE_BYTES or response.length:
+                    raise http.client.IncompleteRead(b"")
+            if response.will_close:
+                self._disconnect()
+            return self._parse(response, raw, received_s)
+        except BaseException as error:
+            self._disconnect()  # Also after a signal: the next request would read this request's response.
+            if not isinstance(error, OSError | http.client.HTTPException | ValueError):
+                raise
+            cause = "clock and CA certificates" if isinstance(error, ssl.SSLCertVerificationError) else "network"
+            problem = f"{target.hostname} cannot be reached: {_describe(error)}"
+            failure = NotCarried if connection else Unreachable
+            raise failure(problem, advice=f"{RETRIES} check this machine's {cause}.") from None
+        finally:
+            self._is_long_poll = False
+
+    def _parse(self, response: http.client.HTTPResponse, raw: bytes, received_s: float) -> Response:
+        now_ms = _date_ms(response.headers.get("date"))
+        media_type, is_ok = response.headers.get_content_type(), response.status == HTTPStatus.OK
+
+        def on_verified() -> None:
+            # Some gateways drop the Date header. Without any time the credential would never be renewed.
+            self._session.on_contact(time.time_ns() // 1_000_000 if now_ms is None else now_ms)
+
+        if is_ok and media_type in ("application/json", "application/x-ndjson"):
+            return Response(None, raw, None, now_ms, received_s, on_verified)
+        with suppress(ValueError, RecursionError):
+            problem = msgspec.json.decode(raw, type=_Problem)
+            if not is_ok and media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}":
+                seconds = response.headers.get("retry-after", "")
+                retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
+                return Response(problem, raw, retry_after_s, now_ms, received_s, on_verified)
+        raise _foreign_response(response.status)
+
+    @contextmanager
+    def _deadline(self, timeout_s: float) -> Generator[None]:
+        """Abort the block after `timeout_s`. A socket timeout would restart with every byte."""
+        deadline_s = time.monotonic() + timeout_s
+        timer = threading.Timer(timeout_s, self.abort)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        except (OSError, http.client.HTTPException):
+            if time.monotonic() < deadline_s:
+                raise
+        finally:
+            timer.cancel()
+        if time.monotonic() >= deadline_s:
+            raise TimeoutError  # A truncated response can look complete.
+
+    def _connect(self, url: str) -> http.client.HTTPConnection:
+        if self._connection is not None and self._url == url:
+            poller = select.poll()
+            poller.register(self._connection.sock, select.POLLIN)
+            if not poller.poll(0):  # An idle connection is readable only if the peer has closed it.
+                return self._connection
+        self._disconnect()
+        target = urlsplit(url)
+        host, is_https = target.hostname or "", target.scheme == "https"
+        port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
+        proxy = _proxy_for(host) if is_https else None
+        sock = self._open_tunnel(proxy, f"{host}:{port}") if proxy else self._open_socket(host, port)
+        if is_https:
+            context = ssl.create_default_context()
+            with self._deadline(CONNECT_TIMEOUT_S):
+                self._socket = sock = context.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
+                sock.do_handshake()
+            self._connection = http.client.HTTPSConnection(host, port, context=context)
+        else:
+            self._connection = http.client.HTTPConnection(host, port)
+        self._connection.sock, self._url = sock, url
+        if self._is_closed:
+            raise ConnectionAbortedError
+        return self._connection
+
+    def _open_socket(self, host: str, port: int) -> socket.socket:
+        self.is_connecting = True
+        try:
+            self._socket = sock = socket.create_connection((host, port), CONNECT_TIMEOUT_S)
+        finally:
+            self.is_connecting = False
+        sock.settimeout(None)  # `_deadline` takes over.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+
+    def _open_tunnel(self, proxy: SplitResult, target: str) -> socket.socket:
+        request = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+        if proxy.username is not None:
+            login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}".encode()
+            request.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode('ascii')}")
+        try:
+            sock = self._open_socket(proxy.hostname or "", proxy.port or http.client.HTTP_PORT)
+            with self._deadline(CONNECT_TIMEOUT_S), http.client.HTTPResponse(sock, method="CONNECT") as response:
+                sock.sendall("\r\n".join([*request, "", ""]).encode())
+                response.begin()
+                if response.status != HTTPStatus.OK:
+                    raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
+        except (OSError, http.client.HTTPException) as error:
+            raise _proxy_error(f"the proxy {proxy.hostname} cannot be used: {_describe(error)}") from None
+        return sock
+
+    def _disconnect(self) -> None:
+        resources = (self._connection, self._socket)
+        self._connection = self._socket = None
+        for resource in filter(None, resources):
+            resource.close()
+
+
+def _proxy_for(host: str) -> SplitResult | None:
+    setting = getproxies().get("https")
+    if not setting or proxy_bypass(host):
+        return None
+    with suppress(ValueError):
+        proxy = urlsplit(setting if "//" in setting else f"//{setting}")
+        if proxy.hostname and proxy.port != 0:
+            return proxy
+    raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128")
+
+
+def _proxy_error(problem: str) -> Unreachable:
+    return Unreachable(problem, advice=f"{RETRIES} check HTTPS_PROXY, NO_PROXY and the proxy.", code="proxy_failed")
+
+
+def _describe(error: Exception) -> str:
+    """Describe a network error without quoting any transmitted data."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not valid ({error.verify_message})"
+    return "timed out" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or type(error).__name__
+
+
+def _date_ms(text: str | None) -> int | None:
+    with suppress(ValueError, OverflowError):
+        return int(parsedate_to_datetime(text or "").timestamp() * 1_000)
+    return None

@@ -1,0 +1,302 @@
+"""The device's identity: its private keys, its credential, and the renewal of both.
+
+A new key or credential is stored before the service learns of it. If the response is lost, the device resends it.
+"""
+
+import base64
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
+from importlib import import_module
+from typing import Any, Final, Self
+
+import msgspec
+
+from postseal.device.home import Home
+from postseal.device.http import NEW_CODE, HttpClient, Session
+from postseal.device.repair import Row, select_all
+from postseal.device.store import Store, retry_repaired
+from postseal.envelope import base64url, dsse, ed25519
+from postseal.envelope.credential import new_token, parse
+from postseal.envelope.enrolment import prove
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull
+from postseal.outcomes import Reason
+from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
+
+MAX_KEY_BYTES: Final = 1_024
+KEYRING_SERVICE: Final = "postseal"
+EARLIER_KEYS: Final = 5
+RENEWAL_RETRY_S: Final = 60.0
+ROUNDING_MS: Final = 2_000  # The Date header has whole seconds, and the response takes time to arrive.
+NO_DEVICE: Final = "there is no device here yet. Run `postseal device init`, or mount the disk that holds its home"
+KEY_PROBLEMS: Final[dict[str, str]] = {
+    Reason.KEY_UNKNOWN: "the service does not know this device's key",
+    Reason.KEY_REVOKED: "this device's key was revoked",
+    Reason.KEY_RETIRED: "this device's key was retired",
+}
+ROTATION_ADVICE: Final[dict[str, str]] = {
+    Reason.CONFLICT: "The device has too many keys. Ask an operator to revoke old ones.",
+    Reason.KEY_UNKNOWN: f"If the service was restored, sync and try again. Otherwise: {NEW_CODE}",
+}
+
+
+class SigningKey:
+    """An Ed25519 private key."""
+
+    def __init__(self, seed: bytes) -> None:
+        self.seed = seed
+        self.public_key = ed25519.public_key(seed)
+        self.keyid = ed25519.thumbprint(self.public_key)
+        self._secret = ed25519.signing_form(seed)
+
+    def sign(self, payload: bytes) -> bytes:
+        """Return the envelope signature for a payload."""
+        return ed25519.sign_with(self._secret, dsse.pae(dsse.PAYLOAD_TYPE, payload))
+
+    def registration(self, tenant: str, device: str, code: str) -> dict[str, str]:
+        """Return the public key and the proof of possession, as members of a request."""
+        proof = prove(self.seed, code=code, device=device, keyid=self.keyid, tenant=tenant)
+        return {"publicKey": base64url.encode(self.public_key), "proof": base64url.encode(proof)}
+
+
+class KeyStore:
+    """Private keys, in PKCS#8 files or in the system's keyring. Old keys are never deleted. Raises HomeUnusable."""
+
+    def __init__(self, home: Home) -> None:
+        self._folder = home.keys
+        self._cache: dict[str, SigningKey] = {}
+        try:
+            self._keyring: Any = import_module("keyring") if home.keyring.exists() else None
+        except ModuleNotFoundError:
+            raise HomeUnusable("the system's keyring needs a library: pip install 'postseal[keyring]'") from None
+
+    def generate(self) -> SigningKey:
+        """Create a key and store it durably."""
+        key = SigningKey(ed25519.generate())
+        if self._keyring:
+            self._call_keyring("set_password", key.keyid, base64.b64encode(key.seed).decode("ascii"))
+        else:
+            make_private_folder(self._folder)
+            write_private(self._folder / f"{key.keyid}.pem", ed25519.seed_to_pem(key.seed))
+        return key
+
+    def find(self, keyid: str) -> SigningKey:
+        """Return a key. Raises KeyUnusable if it is missing or damaged."""
+        if keyid in self._cache:
+            return self._cache[keyid]
+        file = self._folder / f"{keyid}.pem"
+        source = f"{keyid} in the system's keyring" if self._keyring else file
+        try:
+            if not self._keyring:
+                key = SigningKey(ed25519.seed_from_pem(read_private(file, MAX_KEY_BYTES)))
+            elif (text := self._call_keyring("get_password", keyid)) is not None:
+                key = SigningKey(base64.b64decode(text))
+            else:
+                raise KeyUnusable(f"the system's keyring has no key {keyid} for {KEYRING_SERVICE}")
+            if key.keyid != keyid:
+                raise ValueError("wrong key id")
+        except NotPrivate as error:
+            raise KeyUnusable(f"the private key {source} is not used: {error}") from None
+        except OSError as error:
+            raise KeyUnusable(f"the private key {source} cannot be read: {error.strerror}") from None
+        except ValueError:
+            raise KeyUnusable(f"the private key {source} is damaged or was replaced") from None
+        return self._cache.setdefault(keyid, key)
+
+    def _call_keyring(self, function: str, *args: str) -> str | None:
+        try:
+            return getattr(self._keyring, function)(KEYRING_SERVICE, *args)
+        except self._keyring.errors.KeyringError as error:
+            raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}") from None
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """An enrolled device. Times are milliseconds by the service's clock."""
+
+    url: str
+    tenant: str
+    device: str
+    keyid: str
+    credential: str = field(repr=False)
+    credential_expires_ms: int
+    credential_renews_ms: int
+    trusted: Mapping[str, bytes]  # The tenant's public signing keys, by id.
+    keyset_version: int
+    contact_ms: int | None  # The last response from the service.
+    skew_ms: int | None = None  # How far the local clock was ahead at that time.
+    rotating: str | None = None  # The new key of an interrupted rotation. The service may have accepted it.
+
+    @classmethod
+    def from_row(cls, row: Row) -> Self:
+        """Build it from a row of the table `device`."""
+        values = {column.name: row[column.name] for column in fields(cls)}
+        values["trusted"] = msgspec.json.decode(row["trusted"], type=dict[str, bytes])
+        return cls(**values)
+
+    @property
+    def is_renewal_due(self) -> bool:
+        """Whether the credential was due for renewal at the last contact."""
+        return (self.contact_ms or 0) >= self.credential_renews_ms
+
+    def since_contact_ms(self) -> int | None:
+        """Estimate the time since the last contact, for display only. None if the local clock was set back."""
+        # The clock may or may not have been corrected since then. Use the shorter of the two results.
+        elapsed_ms = time.time_ns() // 1_000_000 - (self.contact_ms or 0)
+        return min((ms for ms in (elapsed_ms, elapsed_ms - (self.skew_ms or 0)) if ms > -ROUNDING_MS), default=None)
+
+
+@retry_repaired
+def read_identity(store: Store) -> Identity:
+    """Return the current identity. Raises NotEnrolled."""
+    with store.reading() as database:
+        rows = select_all(database, "device")
+    if not rows:
+        raise NotEnrolled(NO_DEVICE)
+    return Identity.from_row(rows[0])
+
+
+def earlier_keyids(store: Store) -> list[str]:
+    """Return the keys that the last rotations replaced, newest first."""
+    return [keyid for [keyids] in store.query("SELECT keyid_before FROM device") for keyid in (keyids or "").split()]
+
+
+def renewal_time_ms(now_ms: int, expires_ms: int) -> int:
+    """Renew after two thirds of the lifetime. The rest is a margin for devices that are rarely online."""
+    return now_ms + (expires_ms - now_ms) * 2 // 3
+
+
+class StoredSession(Session):
+    """Reads the identity for every request, because another process may have changed it."""
+
+    def __init__(self, store: Store, keys: KeyStore) -> None:
+        self._store, self._keys = store, keys
+
+    def endpoint(self) -> tuple[str, str]:
+        """Return the stored URL and credential."""
+        identity = read_identity(self._store)
+        return identity.url, identity.credential
+
+    def signing_seed(self) -> bytes:
+        """Return the current key. Raises HomeUnusable."""
+        return self._keys.find(read_identity(self._store).keyid).seed
+
+    def on_contact(self, now_ms: int) -> None:
+        """Store the time and the skew. A gateway may have sent a wrong time before, so the renewal can move earlier."""
+        skew_ms = time.time_ns() // 1_000_000 - now_ms
+        # Events are also sent from a full or read-only disk.
+        with suppress(OutboxFull, HomeUnusable), self._store.transaction(durable=False) as database:
+            [expires_ms] = database.execute("SELECT credential_expires_ms FROM device").fetchone()
+            database.execute(
+                "UPDATE device SET contact_ms = ?, skew_ms = ?, credential_renews_ms = min(credential_renews_ms, ?)",
+                [now_ms, skew_ms, renewal_time_ms(now_ms, expires_ms)],
+            )
+
+    def switch_credential(self, refused: str) -> bool:
+        """Fall back to the previous credential and renew it soon. A restored service may know only that one."""
+        swap = """
+            UPDATE device SET credential = credential_before, credential_before = credential, credential_renews_ms = 0
+            WHERE credential = ? AND credential_before IS NOT NULL"""
+        self._store.write(swap, refused)
+        return super().switch_credential(refused)
+
+
+class _RenewedCredential(msgspec.Struct, frozen=True, rename="camel"):
+    expires_at_ms: int
+
+
+class _RegisteredKey(msgspec.Struct, frozen=True):
+    keyid: str
+
+
+class Renewer:
+    """Renews the credential and rotates the key, in one process at a time."""
+
+    def __init__(self, home: Home, store: Store, keys: KeyStore, http: HttpClient) -> None:
+        self._home, self._store, self._keys, self._http = home, store, keys, http
+        self._retry_at_s = 0.0
+
+    def renew_if_due(self) -> None:
+        """Renew the credential and finish an interrupted rotation. A failure is reported as a condition, not raised."""
+        identity, conditions = read_identity(self._store), self._home.conditions
+        for name, is_due in (("credential", identity.is_renewal_due), ("key", identity.rotating)):
+            if not is_due:
+                conditions.clear(f"renewal of the {name}")
+        if time.monotonic() < self._retry_at_s or not (identity.rotating or identity.is_renewal_due):
+            return
+        self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
+        for name, renew in (("credential", self._renew_credential), ("key", self._finish_rotation)):
+            try:
+                with self._home.lock("renewing"):
+                    renew(read_identity(self._store))  # Another process may have renewed it meanwhile.
+                conditions.clear(f"renewal of the {name}")
+            except DeviceError as error:
+                text = f"the device's {name} is not renewed yet, and the current one stays in use: {error.problem}"
+                conditions.report(f"renewal of the {name}", error.code, text, error.advice)
+
+    def rotate_key(self) -> str:
+        """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""
+        with self._home.lock("renewing"):
+            identity = read_identity(self._store)
+            signer, key = self._keys.find(identity.keyid), None  # Fail before a rotation is recorded.
+            if identity.rotating:
+                with suppress(HomeUnusable):
+                    key = self._keys.find(identity.rotating)
+            if key is None:
+                key = self._keys.generate()
+                self._store.write("UPDATE device SET rotating = ?", key.keyid)
+            self._switch_key(key, signer, identity)
+            self._home.conditions.clear("renewal of the key")
+            return key.keyid
+
+    def reregister_key(self) -> bool:
+        """Register the current key with a restored service that knows only an earlier key. Return True on success."""
+        with self._home.lock("renewing"), suppress(HomeUnusable):  # An earlier key may have been deleted.
+            identity = read_identity(self._store)
+            key, earlier = self._keys.find(identity.keyid), earlier_keyids(self._store)
+            return any(not self._register(key, self._keys.find(keyid), identity) for keyid in earlier)
+        return False
+
+    def _renew_credential(self, identity: Identity) -> None:
+        if not identity.is_renewal_due:
+            return
+        with self._store.transaction() as database:
+            [text] = database.execute("SELECT credential_next FROM device").fetchone()
+            token = new_token() if text is None else parse(text)
+            # Write even an unchanged token: a disk that is full now could not store the result either.
+            database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
+        document = {"credentialId": str(token.credential_id), "secretHash": base64url.encode(token.secret_hash)}
+        response = self._http.post("/v1/device/credential", document)
+        if response.reason == Reason.CONFLICT:
+            self._store.write("UPDATE device SET credential_next = NULL")
+        expires_ms = response.read(_RenewedCredential).expires_at_ms
+        renews_ms = renewal_time_ms(read_identity(self._store).contact_ms or 0, expires_ms)
+        update = """
+            UPDATE device SET credential_before = credential, credential = ?, credential_next = NULL,
+                credential_expires_ms = ?, credential_renews_ms = ?"""
+        self._store.write(update, token.reveal(), expires_ms, renews_ms)
+
+    def _finish_rotation(self, identity: Identity) -> None:
+        if identity.rotating is not None:
+            self._switch_key(self._keys.find(identity.rotating), self._keys.find(identity.keyid), identity)
+
+    def _switch_key(self, key: SigningKey, signer: SigningKey, identity: Identity) -> None:
+        reason = self._register(key, signer, identity)
+        # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.
+        if reason and self._register(key, key, identity):
+            self._store.write("UPDATE device SET rotating = NULL")
+            advice = ROTATION_ADVICE.get(reason, NEW_CODE)
+            raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code="key_refused")
+        update = """
+            UPDATE device SET keyid = ?, rotating = NULL,
+                keyid_before = substr(keyid || ' ' || coalesce(keyid_before, ''), 1, ?)"""
+        self._store.write(update, key.keyid, EARLIER_KEYS * (len(key.keyid) + 1))
+
+    def _register(self, key: SigningKey, signer: SigningKey, identity: Identity) -> str:
+        """Return the reason for a permanent refusal, or an empty string on success. Raises Unreachable."""
+        document = key.registration(identity.tenant, identity.device, signer.keyid)
+        response = self._http.post("/v1/device/keys", document, seed=signer.seed)
+        if response.reason not in (Reason.ENROLMENT_REFUSED, Reason.CONFLICT, *KEY_PROBLEMS):
+            response.read(_RegisteredKey)
+        return response.reason

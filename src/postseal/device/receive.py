@@ -1,0 +1,327 @@
+"""Receiving deliveries: claim, verify, skip duplicates, run the handler, record the event, settle.
+
+If the process crashes between the handler and the record, the handler sees the event again. Duplicates are detected by
+event identity, not only by sequence, because a restored service reuses sequences. One process receives at a time.
+"""
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from postseal.device.home import Home
+from postseal.device.http import NEW_CODE, HttpClient, Response
+from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.outbox import ANY_KIND, decode_payload
+from postseal.device.store import Store, retry_repaired
+from postseal.envelope import dsse, ed25519, keyset, v1
+from postseal.envelope.canonical import MAX_INTEGER
+from postseal.errors import HomeUnusable, NotCarried, NotEnrolled, OutboxFull, Refused, Unreachable
+from postseal.outcomes import Reason
+
+FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
+MAX_CLAIM_SIZE: Final = 20
+MAX_SETTLEMENTS: Final = 100
+LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
+MAX_WAIT_S: Final = 30
+DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
+KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
+KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
+
+_log = logging.getLogger("postseal.device")
+
+
+class Reject(Exception):
+    """Raised by a handler to refuse a delivery permanently. The service dead-letters it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    """A verified event for this device that no handler has completed yet. `data` excludes `kind`."""
+
+    project: str
+    sequence: int
+    event_id: str
+    event_identity: str
+    idempotency_key: str
+    issued_at_ms: int
+    kind: str
+    data: dict[str, Any] = field(repr=False)
+
+
+Handler = Callable[[Received], object]
+
+
+@dataclass(slots=True)
+class ReceiveReport:
+    """The result of one claim, in numbers of deliveries. The service offers deferred deliveries again."""
+
+    handled: int = 0
+    duplicates: int = 0
+    deferred: int = 0
+    rejected: int = 0
+
+    @property
+    def claimed(self) -> int:
+        """The total."""
+        return self.handled + self.duplicates + self.deferred + self.rejected
+
+
+class _Delivery(msgspec.Struct, frozen=True):
+    project: str
+    sequence: int
+    attempt: int
+    token: str
+    envelope: msgspec.Raw
+
+
+class _Claim(msgspec.Struct, frozen=True, rename="camel"):
+    items: list[_Delivery]
+    lease_s: float  # Counted from the response, because the clocks may differ.
+    disabled: tuple[str, ...] = ()
+
+
+class Settlements(msgspec.Struct, frozen=True):
+    """The response to a settle request."""
+
+    items: list[msgspec.Raw]
+
+
+def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], version: int) -> keyset.Keyset | None:
+    """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
+    response = http.get("/v1/keyset")
+    if response.reason == Reason.SIGNING_UNAVAILABLE:
+        return None
+    response.read(keyset.SignedKeyset)
+    if not trusted:
+        return keyset.meet(response.body, tenant=tenant)
+    return keyset.follow(response.body, tenant=tenant, trusted=trusted, version=version)
+
+
+class Receiver:
+    """Receives the deliveries of one device."""
+
+    def __init__(self, home: Home, store: Store, http: HttpClient, renewer: Renewer) -> None:
+        self._home, self._store, self._http, self._renewer = home, store, http, renewer
+        self._conditions = home.conditions
+        self._keyset_fetched_s = -math.inf
+        self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
+        self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
+        self._claim_number = 0
+        self._unconfirmed: list[dict[str, object]] = []
+
+    def receive(self, handler: Handler, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
+        """Claim once, and handle the deliveries until `stop` is set. See `Device.receive`."""
+        report = ReceiveReport()
+        with self._conditions.watch("receiving", stop):
+            self._renewer.renew_if_due()
+            self._refresh_keyset(KEYSET_MAX_AGE_S)
+            # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
+            with self._home.lock("receiving", stop) as is_locked:
+                if is_locked:
+                    self._store.require_writable()  # Otherwise each event would be handled again and again.
+                    claim, received_s = self._claim(min(wait_s, self._max_wait_s))
+                    if claim.items:
+                        self._handle_claim(claim, received_s, handler, report, stop)
+                    elif self._home.idle_s("handling") > 2 * claim.lease_s:  # The crashed process's delivery is over.
+                        self._end_handling()
+            if not stop.is_set():
+                self._renewer.renew_if_due()  # After a long absence, the device has only now learned the time.
+        return report
+
+    def _refresh_keyset(self, max_age_s: float) -> None:
+        if time.monotonic() - self._keyset_fetched_s < max_age_s:
+            return
+        identity = read_identity(self._store)
+        try:
+            latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
+        except keyset.KeysetUnknown:
+            problem = "this device trusts none of the service's current signing keys, so it receives nothing"
+            self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
+        except keyset.KeysetRefused as refused:  # For example the older key set of a restored service.
+            _log.warning("ignoring the key set of %s: %s", identity.tenant, refused)
+        else:
+            if latest is None:
+                return
+            update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
+            self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
+            self._conditions.clear("signing keys")
+        self._keyset_fetched_s = time.monotonic()
+
+    def _claim(self, wait_s: int) -> tuple[_Claim, float]:
+        if self._home.handling.exists():
+            self._claim_size = 1  # A delivery that kills the process must not use up the attempts of others.
+            advice = "The service sends it again. If this repeats, look for a crash in the application's log."
+            self._conditions.report("handling", "handler_died", "a process ended while it handled a delivery", advice)
+        if self._unconfirmed:
+            with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
+                self._settle([])
+        try:
+            response = self._post_claim(wait_s)
+            claim = response.read(_Claim)
+        except NotCarried:
+            self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
+            raise
+        self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
+        if claim.disabled:
+            problem = f"deliveries to this device are disabled in {', '.join(claim.disabled)}"
+            advice = "Ask an operator to enable the destination. A retired device needs a new name and code."
+            self._conditions.report("destination", "destination_disabled", problem, advice)
+        else:
+            self._conditions.clear("destination")
+        return claim, response.received_s
+
+    def _post_claim(self, wait_s: int) -> Response:
+        """Claim numbers must increase. If the local clock was set back, the service reports the highest number."""
+        self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
+        document = {"limit": self._claim_size, "number": self._claim_number, "wait": wait_s}
+        response = self._post("/v1/deliveries/claim", document, wait_s)
+        if response.problem and response.reason == Reason.CLAIM_REPEATED:
+            if response.problem.highest == MAX_INTEGER:
+                advice = "Another program has used the key. Run `postseal device rotate-key`, and revoke the old key."
+                raise NotEnrolled("the claim numbers of this device's key are used up", advice, code=response.reason)
+            self._claim_number = document["number"] = response.problem.highest + 1
+            response = self._post("/v1/deliveries/claim", document, wait_s)
+        return response
+
+    def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
+        response = self._http.post(path, document, wait_s=wait_s)
+        if response.reason == Reason.KEY_UNKNOWN and self._renewer.reregister_key():
+            response = self._http.post(path, document, wait_s=wait_s)
+        if response.reason in KEY_PROBLEMS:
+            raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
+        return response
+
+    def _handle_claim(
+        self, claim: _Claim, received_s: float, handler: Handler, report: ReceiveReport, stop: threading.Event
+    ) -> None:
+        last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
+        settlements, released = list[dict[str, object]](), 0
+        for delivery in claim.items:
+            if stop.is_set() or time.monotonic() > last_start_s:
+                verdict = "release"
+                released += 1
+            else:
+                with self._handling(claim.lease_s):
+                    verdict = self._handle(delivery, handler, report)
+            lease = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
+            settlements.append({**lease, "verdict": verdict})
+        report.deferred += released
+        started = len(claim.items) - released
+        self._claim_size = max(1, started) if released else min(self._claim_size + 1, MAX_CLAIM_SIZE)
+        with suppress(OutboxFull, HomeUnusable):
+            prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
+            retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
+        self._settle(settlements)
+
+    def _settle(self, settlements: list[dict[str, object]]) -> None:
+        """Send these settlements and the unconfirmed ones. The service ignores repeats."""
+        self._unconfirmed = [*self._unconfirmed, *settlements][-MAX_SETTLEMENTS:]
+        self._post("/v1/deliveries/settle", {"items": self._unconfirmed}).read(Settlements)
+        self._unconfirmed = []
+
+    @contextmanager
+    def _handling(self, lease_s: float) -> Generator[None]:
+        """Report a handler that outlasts the lease, and leave a file behind if the process dies in the block."""
+        problem = f"the handler in process {os.getpid()} has not returned within {lease_s:g} s, so nothing is received"
+        condition = ("handling", "handler_hangs", problem, "If it hangs, restart that process.")
+        timer = threading.Timer(lease_s, self._conditions.report, condition)
+        timer.daemon = True
+        timer.start()
+        with suppress(OSError):
+            self._home.handling.touch(0o600)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+            self._end_handling()
+
+    def _end_handling(self) -> None:
+        self._conditions.clear("handling")
+        with suppress(OSError):
+            self._home.handling.unlink()
+
+    def _handle(self, delivery: _Delivery, handler: Handler, report: ReceiveReport) -> str:
+        """Process one delivery and return its verdict."""
+        name = f"{delivery.project}/{delivery.sequence}"
+        try:
+            event = self._verify(delivery)
+        except Refused as refused:
+            _log.warning("delivery %s failed verification: %s", name, refused)
+            if refused.reason is not Reason.KEY_UNKNOWN:
+                report.rejected += 1
+                return "reject"
+            if not self._conditions.get("signing keys"):  # That condition has the better advice.
+                problem = "a delivery is signed by a key that this device does not trust"
+                advice = "If the key was revoked, ask an operator to cancel the delivery and enqueue it again."
+                self._conditions.report("delivery", "delivery_untrusted", problem, advice)
+            report.deferred += 1  # A later key set may include the key.
+            return "untrusted"
+        self._conditions.clear("delivery")
+        key = (event.project, event.sequence, bytes.fromhex(event.event_identity))
+        select = "SELECT 1 FROM received WHERE (project, sequence, event_identity) = (?, ?, ?)"
+        if retry_repaired(self._store.query)(select, *key):
+            report.duplicates += 1
+            return "delivered"
+        try:
+            _run_handler(handler, event)
+        except Reject as error:
+            self._conditions.clear("handler")
+            _log.warning("delivery %s is rejected: %s", name, error)
+            report.rejected += 1
+            return "reject"
+        except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
+            _log.exception("delivery %s failed and will be retried", name)
+            problem = f"the application's handler fails ({type(error).__name__})"
+            advice = "The service retries the deliveries. See the application's log."
+            self._conditions.report("handler", "handler_failed", problem, advice)
+            report.deferred += 1
+            return "retry"
+        self._conditions.clear("handler")
+        with suppress(OutboxFull, HomeUnusable):  # The settlement still prevents a redelivery.
+            insert = "INSERT INTO received (project, sequence, event_identity) VALUES (?, ?, ?)"
+            retry_repaired(self._store.write)(insert, *key)
+        report.handled += 1
+        return "delivered"
+
+    def _verify(self, delivery: _Delivery) -> Received:
+        envelope = dsse.unwrap(bytes(delivery.envelope))
+        if envelope.keyid not in read_identity(self._store).trusted:
+            self._refresh_keyset(KEYSET_RETRY_S)
+        own = read_identity(self._store)
+        if (public_key := own.trusted.get(envelope.keyid)) is None:
+            raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
+        if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
+            raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
+        v1.open_delivery(envelope.payload, ANY_KIND)
+        payload = decode_payload(envelope.payload)
+        route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
+        if payload["route"] != route or payload["sequence"] != delivery.sequence:
+            raise Refused(Reason.ROUTE_MISMATCH, "the signed route or sequence does not match this delivery")
+        return Received(
+            project=delivery.project,
+            sequence=delivery.sequence,
+            event_id=payload["eventId"],
+            event_identity=envelope.identity.hex(),
+            idempotency_key=payload["idempotencyKey"],
+            issued_at_ms=payload["issuedAtMs"],
+            kind=payload["data"].pop("kind"),
+            data=payload["data"],
+        )
+
+
+def _run_handler(handler: Handler, event: Received) -> None:
+    """Raise TypeError if the call only created a coroutine or generator: the event was not handled then."""
+    result = handler(event)
+    if isinstance(result, Coroutine | Generator):
+        result.close()
+    if isinstance(result, Coroutine | Generator | AsyncGenerator):
+        raise TypeError("the handler must be a plain function; wrap an async one: lambda e: asyncio.run(handle(e))")

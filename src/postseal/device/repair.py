@@ -1,0 +1,305 @@
+"""Repair of a damaged SQLite database: every readable row is copied into a new database.
+
+1. Move the damaged files into the folder `damaged`.
+2. Apply the write-ahead log (WAL) by hand. SQLite would ignore all frames after a damaged one.
+3. Read each leaf page on its own, so that a damaged page costs only its own rows.
+4. Put the new database in place, and rename the folder to `damaged-1`, `damaged-2` and so on.
+
+The next repair resumes an interrupted one. The tables `device` and `streams` also have a snapshot in a separate file,
+so the device keeps its identity and never assigns a sequence twice. Format: https://www.sqlite.org/fileformat2.html
+"""
+
+import os
+import sqlite3
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from postseal.device.home import Condition
+from postseal.private_files import make_private_folder, open_private, replace_private, sync_folder
+
+SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
+PAGE: Final = 4096
+WAL_HEADER: Final = 32
+FRAME_HEADER: Final = 24
+TABLE_LEAF: Final = 0x0D
+MAX_LOCAL: Final = PAGE - 35  # A longer record continues on overflow pages,
+MIN_LOCAL: Final = (PAGE - 12) * 32 // 255 - 23  # and keeps at least this many bytes in the leaf.
+INTEGER_BYTES: Final = {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 6: 8}  # By serial type.
+CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
+FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
+COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
+
+Row = dict[str, Any]
+Snapshot = dict[str, list[Row]]
+
+
+class _Report(msgspec.Struct, frozen=True):
+    saved: int
+    lost: int  # Assigned sequences that have neither an event nor an acknowledgement.
+
+
+def past_repairs(file: Path) -> Iterator[Condition]:
+    """Yield a condition for each repair whose damaged files still exist, oldest first."""
+    for folder in sorted(file.parent.glob("damaged-*"), key=lambda folder: (len(folder.name), folder.name)):
+        with suppress(OSError, msgspec.DecodeError):
+            yield _describe(folder)
+
+
+def _describe(folder: Path) -> Condition:
+    report = msgspec.json.decode((folder / "report.json").read_bytes(), type=_Report)
+    result = f"{report.saved} waiting events were saved, up to {report.lost} may be lost"
+    text = f"the device's database was damaged and is repaired: {result}"
+    advice = f"The damaged files are in {folder}: delete this folder when you no longer need it."
+    return Condition("database", "database_repaired", text, advice)
+
+
+def can_repair(file: Path) -> bool:
+    """Whether anything is left of the database."""
+    names = (file.name, f"{file.name}-copy", f"{file.name}-wal", f"damaged/{file.name}")
+    return any((file.parent / name).exists() for name in names)
+
+
+def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
+    """Return all rows of a small table, by column name."""
+    rows = database.execute(f"SELECT * FROM {table}")  # noqa: S608 - callers pass constants
+    names = [column[0] for column in rows.description]
+    return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+def write_snapshot(file: Path, database: sqlite3.Connection) -> None:
+    """Save the tables `device` and `streams` next to the database, without fsync."""
+    content = msgspec.msgpack.encode({table: select_all(database, table) for table in ("device", "streams")})
+    with os.fdopen(open_private(Path(f"{file}-copy")), "wb", buffering=0) as output:
+        output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content)
+
+
+def read_snapshot(file: Path) -> Snapshot | None:
+    """Return the snapshot, or None if it is missing or damaged."""
+    with suppress(OSError, struct.error, msgspec.DecodeError):
+        raw = Path(f"{file}-copy").read_bytes()
+        size, checksum = struct.unpack_from("<II", raw)
+        if zlib.crc32(content := raw[8 : 8 + size]) == checksum:
+            return msgspec.msgpack.decode(content, type=Snapshot)
+    return None
+
+
+def rebuild(file: Path, create_empty: Callable[[Path], None]) -> Condition:
+    """Replace the damaged database. The caller holds the write lock. Raises OSError and sqlite3.Error."""
+    folder, rebuilt = file.with_name("damaged"), Path(f"{file}.repaired")
+    damaged = folder / file.name
+    if not (damaged.exists() and file.exists()):  # Otherwise only the folder's rename is left to do.
+        _move_aside(file, damaged)
+        for suffix in ("", *SIDECARS):
+            Path(f"{rebuilt}{suffix}").unlink(missing_ok=True)
+        create_empty(rebuilt)
+        with closing(sqlite3.connect(rebuilt, isolation_level=None)) as database:
+            database.execute("BEGIN")
+            _copy_rows(database, damaged, read_snapshot(file) or {})
+            report = _reconcile(database)
+            database.execute("COMMIT")
+        replace_private(folder / "report.json", msgspec.json.encode(report))
+        rebuilt.rename(file)
+        sync_folder(file.parent)
+    number = 1
+    while (final := file.with_name(f"damaged-{number}")).exists():
+        number += 1
+    folder.rename(final)
+    sync_folder(file.parent)
+    return _describe(final)
+
+
+def _move_aside(file: Path, damaged: Path) -> None:
+    make_private_folder(damaged.parent)
+    if file.exists():
+        file.rename(damaged)
+    elif not damaged.exists():
+        os.close(open_private(damaged))
+    for suffix in SIDECARS:
+        with suppress(FileNotFoundError):
+            Path(f"{file}{suffix}").rename(f"{damaged}{suffix}")
+    sync_folder(file.parent)
+    with suppress(FileNotFoundError):
+        wal = Path(f"{damaged}-wal").read_bytes()
+        with damaged.open("r+b") as database:
+            for page, content in _committed_pages(wal):
+                database.seek((page - 1) * PAGE)
+                database.write(content)
+
+
+def _committed_pages(wal: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield intact pages of committed transactions. Checksums chain, so the frame after a bad one is not checked."""
+    frames = range(WAL_HEADER, len(wal) - FRAME_HEADER - PAGE + 1, FRAME_HEADER + PAGE)
+    headers = [struct.unpack_from(">II8s8s", wal, frame) for frame in frames]
+    if not headers:
+        return
+    order = ">" if wal[:4] == b"\x37\x7f\x06\x83" else "<"
+    # The salt separates current frames from stale ones that may follow. The salt in the WAL header may be damaged.
+    first_salts = {header[2] for header in headers[:2]} - {bytes(8)}
+    salt = wal[16:24] if wal[16:24] in first_salts else headers[min(1, len(headers) - 1)][2]
+    commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
+    last_page = max((headers[index][1] for index in commits), default=0)
+    previous: bytes | None = wal[24:32]
+    for index, frame in enumerate(frames[: commits[-1] + 1 if commits else 0]):
+        page, _, frame_salt, checksum = headers[index]
+        content = wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
+        is_current = frame_salt == salt and 0 < page <= last_page
+        if is_current and (not previous or _checksum(previous, wal[frame : frame + 8] + content, order) == checksum):
+            yield page, content
+            previous = checksum
+        else:
+            previous = None
+
+
+def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
+    first, second = struct.unpack(">II", previous)
+    for even, odd in struct.iter_unpack(f"{order}II", content):
+        first = (first + even + second) & 0xFFFFFFFF
+        second = (second + odd + first) & 0xFFFFFFFF
+    return struct.pack(">II", first, second)
+
+
+def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) -> None:
+    names = ("device", "streams", "events", "received")
+    tables = {name: database.execute(f"PRAGMA table_info({name})").fetchall() for name in names}
+    with damaged.open("rb") as file:
+        for rowid, values in _read_records(file.fileno()):
+            for table, columns in tables.items():
+                if (row := _match_row(columns, rowid, values)) and (table != "events" or _is_intact(row)):
+                    _insert(database, table, row, "IGNORE")  # The file may hold two versions of a page.
+    next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
+    for table, rows in snapshot.items():
+        for row in rows:
+            if table == "streams":
+                row["next"] = max(row["next"], next_sequences.get(row["project"], 1))
+            _insert(database, table, row, "REPLACE")
+
+
+def _match_row(columns: list[Any], rowid: int, values: list[Any]) -> Row | None:
+    """A record belongs to a table if the number and types of its values match the columns."""
+    if len(values) != len(columns):
+        return None
+    row: Row = {}
+    for (_, name, declared, is_required, _, is_key), value in zip(columns, values, strict=True):
+        expected = COLUMN_TYPES[declared.lower()]
+        is_rowid = is_key and expected is int  # SQLite stores NULL for this column.
+        if not (value is None if is_rowid else isinstance(value, expected) or (value is None and not is_required)):
+            return None
+        row[name] = rowid if is_rowid else value
+    return row
+
+
+def _insert(database: sqlite3.Connection, table: str, row: Row, on_conflict: str) -> None:
+    columns, placeholders = ", ".join(row), ", ".join("?" * len(row))
+    statement = f"INSERT OR {on_conflict} INTO {table} ({columns}) VALUES ({placeholders})"  # noqa: S608 - our schema
+    with suppress(sqlite3.IntegrityError, OverflowError):  # The row is damaged.
+        database.execute(statement, list(row.values()))
+
+
+def _is_intact(event: Row) -> bool:
+    try:
+        payload = msgspec.json.decode(event["payload"], type=Row)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return False
+    return (payload.get("sequence"), payload.get("idempotencyKey")) == (event["sequence"], event["idempotency_key"])
+
+
+def _reconcile(database: sqlite3.Connection) -> _Report:
+    """Make the streams consistent with their events, and count the missing events."""
+    if database.execute("SELECT 1 FROM device").fetchone() is None:
+        # The tenant of these events is unknown, and they must not reach another one.
+        [lost] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged'").fetchone()
+        for table in ("events", "streams", "received"):
+            database.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
+        return _Report(saved=0, lost=lost)
+    database.execute("INSERT OR IGNORE INTO streams (project) SELECT DISTINCT project FROM events")
+    database.execute("""
+        UPDATE streams SET
+            next = max(next, 1 + coalesce((SELECT max(sequence) FROM events e WHERE e.project = streams.project), 0)),
+            pending = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'pending'),
+            rejected = (SELECT count(*) FROM events e WHERE e.project = streams.project AND state = 'rejected')""")
+    # If the snapshot is stale too, the service may already have a sequence. Allow its event to be renumbered.
+    database.execute("UPDATE streams SET overtaken_below = next")
+    [saved] = database.execute("SELECT count(*) FROM events WHERE state <> 'acknowledged' AND NOT is_filler").fetchone()
+    [lost] = database.execute("""
+        SELECT coalesce(sum(next - 1 - contiguous - (
+            SELECT count(*) FROM events e WHERE e.project = s.project AND state <> 'rejected' AND sequence > contiguous
+        )), 0) FROM streams s""").fetchone()
+    return _Report(saved, max(0, lost))
+
+
+def _read_records(file: int) -> Iterator[tuple[int, list[Any]]]:
+    free = _free_pages(file)  # Their rows were deleted or moved.
+    for number in range(1, os.fstat(file).st_size // PAGE + 1):
+        page, start = _read_page(file, number), 100 if number == 1 else 0
+        if number in free or len(page) < PAGE or page[start] != TABLE_LEAF:
+            continue
+        [count] = struct.unpack_from(">H", page, start + 3)
+        for offset in struct.unpack_from(f">{min(count, (PAGE - start - 8) // 2)}H", page, start + 8):
+            with suppress(LookupError, ValueError, struct.error):  # The cell is damaged.
+                yield _read_cell(file, page, offset)
+
+
+def _read_page(file: int, number: int) -> bytes:
+    with suppress(OSError):  # A bad sector.
+        return os.pread(file, PAGE, (number - 1) * PAGE)
+    return b""
+
+
+def _free_pages(file: int) -> set[int]:
+    free, header = set[int](), _read_page(file, 1)
+    trunk = int.from_bytes(header[32:36]) if header.startswith(b"SQLite") else 0
+    while trunk and trunk not in free and len(page := _read_page(file, trunk)) == PAGE:
+        free.add(trunk)
+        trunk, count = struct.unpack_from(">II", page)
+        free.update(struct.unpack_from(f">{min(count, PAGE // 4 - 2)}I", page, 8))
+    return free
+
+
+def _read_cell(file: int, page: bytes, offset: int) -> tuple[int, list[Any]]:
+    size, offset = _read_varint(page, offset)
+    rowid, offset = _read_varint(page, offset)
+    local = size
+    if size > MAX_LOCAL:
+        local = MIN_LOCAL + (size - MIN_LOCAL) % (PAGE - 4)
+        local = local if local <= MAX_LOCAL else MIN_LOCAL
+    record = bytearray(page[offset : offset + local])
+    if local < size:
+        [next_page] = struct.unpack_from(">I", page, offset + local)
+        while next_page and len(record) < size:
+            overflow = _read_page(file, next_page)
+            [next_page] = struct.unpack_from(">I", overflow)
+            record += overflow[4 : 4 + size - len(record)]
+    if len(record) != size:
+        raise ValueError("truncated record")
+    return rowid, list(_decode_record(bytes(record)))
+
+
+def _decode_record(record: bytes) -> Iterator[Any]:
+    header_end, type_offset = _read_varint(record, 0)
+    value_offset = header_end
+    while type_offset < header_end:
+        serial_type, type_offset = _read_varint(record, type_offset)
+        size = INTEGER_BYTES.get(serial_type, 0) if serial_type < FIRST_BLOB else (serial_type - FIRST_BLOB) // 2
+        value = record[value_offset : value_offset + size]
+        if len(value) != size:
+            raise ValueError("truncated value")
+        value_offset += size
+        if serial_type >= FIRST_BLOB:
+            yield value.decode() if serial_type % 2 else value
+        else:
+            yield int.from_bytes(value, signed=True) if size else CONSTANTS[serial_type]
+
+
+def _read_varint(content: bytes, start: int) -> tuple[int, int]:
+    value = 0
+    for offset in range(start, start + 8):
+        value = value << 7 | content[offset] & 0x7F
+        if not content[offset] & 0x80:
+            return value, offset + 1
+    return value << 8 | content[start + 8], start + 9

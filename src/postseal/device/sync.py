@@ -1,0 +1,433 @@
+"""Sending the outbox to the service, in order and in batches.
+
+1. Renew the credential if it is due, and finish an interrupted key rotation.
+2. Reconcile each stream with the service. If the service was restored, resend the events that it lost. If it is ahead
+   of the device, block the stream: the device was cloned or restored.
+3. Send batches round-robin across the projects, and apply the verdict for each event.
+
+One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
+"""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from postseal.device.home import Condition, Home, condition_log
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned
+from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
+from postseal.device.outbox import Outbox, PendingEvent, Stream
+from postseal.device.store import Store, retry_repaired
+from postseal.envelope import dsse
+from postseal.errors import DeviceError, HomeUnusable, NotCarried, OutboxFull, Refused, Unreachable
+from postseal.outcomes import Reason
+from postseal.rules.sending import Fate
+
+BATCH_EVENTS: Final = 100
+PROBE_WINDOW: Final = 1_000  # The service accepts no events much further above a gap.
+FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
+MAX_BATCH_BYTES: Final = 1 << 20
+FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
+MAX_EVENT_PAUSE_S: Final = 600.0
+RECONCILE_INTERVAL_S: Final = 600.0
+MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
+MAX_DETAIL_CHARS: Final = 200
+EVENTS_LOST: Final = "%d events are lost: neither the service nor this device has them. Heartbeats fill the gaps"
+BLOCKED: Final = {
+    "sequence_conflict": (
+        "the service has different events from this device: it was cloned, or restored from an older backup",
+        "Run `postseal device init --recover` here. If there is a clone, ask an operator to revoke the shared key.",
+    ),
+    "stream_retired": (
+        "this device was retired",
+        "Ask for a code for a new device, and run `postseal device init TENANT NEW-NAME`. Pending events are kept.",
+    ),
+    "route_mismatch": ("this device's credential is not for this project", "Ask an operator to invite it there."),
+    "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
+    **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
+}
+
+
+def explain_blocked(project: str, reason: str) -> tuple[str, str]:
+    """Return the problem and the advice for a blocked stream."""
+    cause, advice = BLOCKED.get(reason, (f"the service refuses all events ({reason})", "Ask the service's operator."))
+    return f"{project} is blocked: {cause}", advice
+
+
+def rejected_condition(count: int) -> Condition:
+    """Describe events that the service refused permanently."""
+    return Condition("outbox", "events_rejected", f"rejected events: {count}", "See `postseal device outbox list`.")
+
+
+@dataclass(slots=True)
+class SyncReport:
+    """The result of a sync, in numbers of events."""
+
+    acknowledged: int = 0
+    rejected: int = 0  # Refused permanently. They stay in the outbox.
+    lost: int = 0  # Lost by the service after it acknowledged them, and sent again.
+    filled: int = 0  # Missing on both sides, and replaced by heartbeats.
+    pending: int = 0
+    blocked: dict[str, str] = field(default_factory=dict[str, str])  # The reason, by project.
+
+    @property
+    def settled(self) -> int:
+        """The number of events with a final verdict."""
+        return self.acknowledged + self.rejected
+
+
+class _Range(msgspec.Struct, frozen=True):
+    first: Unsigned = msgspec.field(name="from")
+    last: Unsigned = msgspec.field(name="to")
+
+
+class _RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
+    replay_floor: Unsigned
+    contiguous_through: Unsigned
+    highest: Unsigned
+    missing: list[_Range]
+
+
+class _Verdict(msgspec.Struct, frozen=True, rename="camel"):
+    outcome: str = ""
+    event_identity: str = ""
+    reason: str = ""
+    retryable: bool = False
+    detail: str = ""
+    contiguous_through: Unsigned = 0
+    highest: Unsigned = 0
+    type: str = ""
+
+    def __post_init__(self) -> None:
+        if not (self.event_identity if self.outcome else self.type == f"/problems/{self.reason}"):
+            raise ValueError("neither an acknowledgement nor a problem of the service")
+
+    def refusal(self) -> Refused | None:
+        if self.outcome:
+            return None
+        try:
+            reason = Reason(self.reason)
+        except ValueError:  # A newer service may have more reasons.
+            reason = Reason.UNAVAILABLE if self.retryable else Reason.REQUEST_INVALID
+        return Refused(reason, "".join(filter(str.isprintable, self.detail[:MAX_DETAIL_CHARS])))
+
+
+class _Step(Enum):
+    PROGRESS = auto()
+    SHRINK = auto()  # The request was lost: send a smaller batch.
+    RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
+    DEFER = auto()
+    DONE = auto()
+
+
+@dataclass(slots=True)
+class _Pause:
+    project: str
+    error: Unreachable
+    backoff: Backoff
+    until_s: float = 0.0
+
+    def restart(self) -> None:
+        self.until_s = time.monotonic() + self.backoff.pause_s(self.error.retry_after_s)
+
+
+def _active(pause: _Pause | None) -> bool:
+    return pause is not None and pause.until_s > time.monotonic()
+
+
+class Batcher:
+    """Chooses the events for the next request.
+
+    A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
+    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue. A project
+    that fails while others succeed is paused in the same way.
+    """
+
+    def __init__(self, outbox: Outbox) -> None:
+        self.has_delivered = False  # A batch reached the service in this round.
+        self.is_partial = False  # The last round failed only for paused events or projects.
+        self.skipped: set[str] = set()  # Projects paused at the round's start. They need another round in any case.
+        self._outbox = outbox
+        self._max_bytes = FIRST_BATCH_BYTES
+        self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
+        self._projects: dict[str, _Pause] = {}
+        self._events: dict[int, _Pause] = {}
+        self._suspects: dict[int, _Pause] = {}  # Events that were lost on their own since the last success.
+        self._failed_probes = Counter[int]()  # A firewall may refuse the probe too, so the next round tries another.
+
+    def begin_round(self) -> None:
+        """Discard the unconfirmed suspects of the previous round."""
+        self.has_delivered = self.is_partial = False
+        self.skipped = {project for project, pause in self._projects.items() if _active(pause)}
+        self._suspects.clear()
+
+    def has_due(self) -> bool:
+        """Whether any pending event may be sent now."""
+        paused = Counter(pause.project for pause in self._events.values() if _active(pause))
+        streams = [stream for stream in self._outbox.streams() if not _active(self._projects.get(stream.project))]
+        return any(stream.pending > paused[stream.project] and stream.blocked is None for stream in streams)
+
+    def next(self, project: str, after: int = 0) -> list[PendingEvent]:
+        """Return the next batch of events above sequence `after`."""
+        limit = PROBE_WINDOW if self._suspects else BATCH_EVENTS + len(self._events)
+        pending = {event.number: event for event in self._outbox.pending(project, limit, after)}
+        for number, pause in list(self._events.items()):
+            if pause.project == project and number not in pending:
+                del self._events[number]  # Another process has sent it.
+        due = [event for n, event in pending.items() if n not in self._suspects and not _active(self._events.get(n))]
+        if self._suspects:
+            return sorted(due, key=lambda event: (self._failed_probes[event.number], len(event.envelope)))[:1]
+        if due and due[0].number in self._events:
+            return due[:1]  # Retry it alone, so that it cannot make other events fail.
+        batch, size_bytes = list[PendingEvent](), 0
+        for event in due[:BATCH_EVENTS]:
+            size_bytes += len(event.envelope) + 1
+            if batch and (size_bytes > self._max_bytes or event.number in self._events):
+                break
+            batch.append(event)
+        return batch
+
+    def on_delivered(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float) -> None:
+        """Grow the batch size, and pause the suspects: the network works for other events."""
+        self.has_delivered = True
+        if elapsed_s < FAST_BATCH_S and size_bytes > self._max_bytes // 2:  # A small batch proves nothing.
+            grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
+            self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
+        for event in events:
+            self._events.pop(event.number, None)
+            del self._failed_probes[event.number]
+        self._pause_suspects()
+
+    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, error: NotCarried) -> None:
+        """Shrink the batch size. Raises `error` if the lost request was a probe."""
+        self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
+        if len(events) > 1:
+            return
+        [event] = events
+        if self._suspects:
+            self._threshold_bytes = MAX_BATCH_BYTES  # The size was not the cause.
+            self._failed_probes[event.number] += 1
+            raise error
+        problem = f"event {event.sequence} of {event.project}: {error.problem}"
+        named = Unreachable(problem, None, error.advice, code=error.code)
+        self._suspects[event.number] = _Pause(event.project, named, Backoff(MAX_EVENT_PAUSE_S))
+
+    def end_round(self, failed: dict[str, Unreachable]) -> None:
+        """Pause the projects that failed while others succeeded. Raises Unreachable if anything failed or is paused."""
+        self._projects = {name: pause for name, pause in self._projects.items() if name in {*failed, *self.skipped}}
+        failed_before = self._projects.keys() | {pause.project for pause in self._events.values()}
+        failed_now = failed.keys() | {pause.project for pause in self._suspects.values()}
+        self.is_partial = self.has_delivered or failed_now <= failed_before
+        if self.is_partial:
+            self._pause_suspects()
+        for project, error in failed.items():
+            if not self.is_partial:
+                raise error
+            pause = self._projects.setdefault(project, _Pause(project, error, Backoff()))
+            pause.error = Unreachable(f"{project}: {error.problem}", error.retry_after_s, error.advice, code=error.code)
+            pause.restart()
+        if pauses := [*self._suspects.values(), *self._projects.values(), *self._events.values()]:
+            raise pauses[0].error
+
+    def paused_events(self, project: str) -> list[PendingEvent]:
+        """Return the paused events at the head of a stream."""
+        return [event for event in self._outbox.pending(project, BATCH_EVENTS) if event.number in self._events]
+
+    def _pause_suspects(self) -> None:
+        for number, pause in self._suspects.items():
+            self._events.setdefault(number, pause).restart()
+        self._suspects.clear()
+
+
+class Syncer:
+    """Sends the events of one device. Its methods raise Unreachable and NotEnrolled."""
+
+    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
+        self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
+        self._reconciled_s: dict[str, float] = {}
+        self._reconciled_inode = store.inode
+        self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
+        self.batcher = Batcher(outbox)
+
+    def sync(self, *, patience_s: float, stop: threading.Event) -> SyncReport:
+        """Send until nothing more can be sent or `stop` is set. Give up after `patience_s` without progress."""
+        report, conditions = SyncReport(), self._home.conditions
+        self.batcher.is_partial = False  # The sync may fail before its first round.
+        try:
+            with conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
+                if is_locked:
+                    self._send_with_retries(report, patience_s, stop)
+        except (OutboxFull, HomeUnusable):
+            with suppress(DeviceError):  # The disk is the problem to report.
+                self._send_unrecorded(stop)
+            raise
+        self._unrecorded.clear()
+        if report.settled and not self._outbox.is_full():
+            conditions.clear("outbox")  # The database is writable and has room.
+        for stream in self._outbox.streams():
+            report.pending += stream.pending
+            if reason := stream.blocked:
+                report.blocked[stream.project] = reason
+                conditions.report(f"project {stream.project}", reason, *explain_blocked(stream.project, reason))
+            else:
+                conditions.clear(f"project {stream.project}")
+        return report
+
+    def resume_streams(self) -> None:
+        """Unblock every stream and continue after the service's highest sequence."""
+        with self._home.lock("syncing"):
+            for stream in self._outbox.streams():
+                if (remote := self._fetch_stream(stream.project)) is not None:
+                    self._outbox.resume_at(stream.project, remote.highest + 1)
+                    self._home.conditions.clear(f"project {stream.project}")
+
+    def _send_with_retries(self, report: SyncReport, patience_s: float, stop: threading.Event) -> None:
+        backoff, deadline_s = Backoff(), time.monotonic() + patience_s
+        while not stop.is_set():
+            settled = report.settled
+            try:
+                self.send_round(report, stop)
+                break
+            except Unreachable as error:
+                if report.settled > settled:
+                    backoff, deadline_s = Backoff(), time.monotonic() + patience_s
+                pause_s = backoff.pause_s(error.retry_after_s)
+                if time.monotonic() + pause_s > deadline_s:
+                    raise
+                stop.wait(pause_s)
+
+    @retry_repaired
+    def send_round(self, report: SyncReport, stop: threading.Event) -> None:
+        """Send everything that can be sent without waiting. The caller holds the `syncing` lock."""
+        self._renewer.renew_if_due()
+        if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
+            self._reconciled_inode = self._store.inode
+            self._reconciled_s.clear()
+        self.batcher.begin_round()
+        unchecked = {each.project: each for each in self._outbox.streams() if each.project not in self.batcher.skipped}
+        active, failed, stalled = list(unchecked), dict[str, Unreachable](), 0
+        deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
+        while active and stalled <= MAX_STALLED_PASSES and not stop.is_set():
+            steps: dict[str, _Step] = {}
+            for project in active:
+                try:
+                    if project not in unchecked or self._reconcile(unchecked.pop(project), report):
+                        steps[project] = self._send_batch(project, report)
+                except Unreachable as error:
+                    failed[project] = error
+                    if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, NotCarried)):
+                        raise  # The failure is not specific to one project.
+            active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
+            failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
+            stalled = 0 if _Step.PROGRESS in steps.values() else stalled + (_Step.RETRY in steps.values())
+        self._renewer.renew_if_due()  # After a long absence, the device has only now learned the service's time.
+        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
+        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
+        for stream in self._outbox.streams():
+            self._outbox.prune(stream.project, now_ms)
+        self.batcher.end_round(failed if stop.is_set() else failed | dict.fromkeys(active, deferred))
+
+    def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
+        """Compare the stream with the service's, unless that was done recently. Return whether it may send."""
+        project, last_s = stream.project, self._reconciled_s.get(stream.project)
+        if stream.blocked is None and last_s is not None and time.monotonic() - last_s < RECONCILE_INTERVAL_S:
+            return True
+        if (remote := self._fetch_stream(project)) is None:
+            self._outbox.block(project, Reason.ROUTE_MISMATCH)
+            return False
+        if remote.highest >= stream.next:
+            if remote.highest > remote.replay_floor:
+                self._outbox.block(project, Reason.SEQUENCE_CONFLICT)
+                return False
+            self._outbox.resume_at(project, remote.highest + 1)  # An operator has raised the replay floor.
+        missing = [(gap.first, gap.last) for gap in remote.missing] + [(remote.highest + 1, stream.next - 1)]
+        report.lost += self._outbox.requeue(project, missing)
+        if filled := self._outbox.fill_gaps(project, missing):
+            report.filled += filled
+            condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
+        with suppress(OutboxFull):
+            self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
+        self._reconciled_s[project] = time.monotonic()
+        return True
+
+    def _fetch_stream(self, project: str) -> _RemoteStream | None:
+        response = self._http.get(f"/v1/projects/{project}/streams/{read_identity(self._store).device}")
+        return None if response.reason == Reason.NOT_FOUND else response.read(_RemoteStream)
+
+    def _send_batch(self, project: str, report: SyncReport) -> _Step:
+        if not (events := self.batcher.next(project)):
+            return _Step.DONE
+        if not (result := self._post(events)):
+            return _Step.SHRINK
+        verdicts, now_ms = result
+        refusals = [verdict.refusal() for verdict in verdicts]
+        reasons = [None if refused is None else refused.reason for refused in refusals]
+        contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
+        if Reason.BELOW_REPLAY_FLOOR in reasons:
+            self._outbox.resume_at(project, highest + 1)
+        fates = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
+        _count(fates, report)
+        if None in fates and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
+            del self._reconciled_s[project]  # The service has lost events. Find out which.
+            return _Step.DEFER
+        if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._reject_paused(project, report):
+            return _Step.RETRY
+        if Fate.BLOCK in fates:
+            reason = reasons[fates.index(Fate.BLOCK)]
+            if reason is Reason.KEY_UNKNOWN and self._renewer.reregister_key():
+                return _Step.RETRY
+            self._outbox.block(project, reason)
+            return _Step.DONE
+        if Fate.WAIT in fates:
+            del self._reconciled_s[project]  # An earlier event may be missing.
+            return _Step.DEFER
+        return _Step.PROGRESS if {None, Fate.PARK, Fate.ARRIVED} & set(fates) else _Step.RETRY
+
+    def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
+        """Return the verdicts and the service's time, or None if a smaller batch should be tried."""
+        body, started_s = b"\n".join(event.envelope for event in events), time.monotonic()
+        try:
+            response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+            verdicts = response.read_lines(_Verdict, len(events))
+        except NotCarried as error:
+            self.batcher.on_lost(events, len(body) + 1, error)
+            return None
+        for event, verdict in zip(events, verdicts, strict=True):
+            if verdict.outcome and verdict.event_identity != dsse.unwrap(event.envelope).identity.hex():
+                problem = "the response does not match the events that were sent"
+                raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
+        self.batcher.on_delivered(events, len(body) + 1, time.monotonic() - started_s)
+        return verdicts, response.now_ms or 0
+
+    def _send_unrecorded(self, stop: threading.Event) -> None:
+        """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
+        for stream in self._outbox.streams():
+            self.batcher.begin_round()
+            while not (stream.blocked or stop.is_set()):
+                if not (events := self.batcher.next(stream.project, self._unrecorded.get(stream.project, 0))):
+                    break
+                if result := self._post(events):
+                    verdicts, _ = result
+                    if any(each.retryable for each in verdicts) or not any(each.outcome for each in verdicts):
+                        break
+                    self._unrecorded[stream.project] = events[-1].sequence
+
+    def _reject_paused(self, project: str, report: SyncReport) -> bool:
+        """Give up on events that never reach the service, because their gap now stops all later events."""
+        refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
+        fates = self._outbox.settle([(event, refused) for event in self.batcher.paused_events(project)], 0)
+        _count(fates, report)
+        return Fate.PARK in fates
+
+
+def _count(fates: list[Fate | None], report: SyncReport) -> None:
+    report.acknowledged += fates.count(None) + fates.count(Fate.ARRIVED)
+    if rejected := fates.count(Fate.PARK):
+        report.rejected += rejected
+        condition_log.warning("%s", rejected_condition(rejected))
