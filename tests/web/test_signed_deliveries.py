@@ -119,7 +119,8 @@ def test_query_options_are_refused_with_a_json_body(sender: Mailer):
 @pytest.mark.parametrize("source", ["next-sequence", "conflict"])
 def test_reported_sequence_is_usable_after_a_restore(sender: Mailer, source: str):
     """The destination skips to a sequence that depends on the clock, so the skip must be committed."""
-    sender.send()
+    sender.also("other")
+    sender.send(delivery("other"))  # creates the first timeline without locking "orders"
     with as_owner(sender.site.access) as owner:
         owner.execute("INSERT INTO timelines (timeline, server) SELECT max(timeline) + 1, max(server) FROM timelines")
     if source == "conflict":

@@ -36,7 +36,7 @@ def seal(
         bool, Option("--delivery", help="Sign a delivery. The key must be one of the tenant's signing keys.")
     ] = False,
 ) -> None:
-    """Sign an event or a delivery and print its envelope, ready to be posted."""
+    """Sign an event or a delivery and print its envelope."""
     seed = _seed(key)
     parties = {"producer": "controlplane", "audience": device} if delivery else {"producer": device}
     payload = {

@@ -32,7 +32,7 @@ JSON: Final = "application/json"
 MAX_BODY_BYTES: Final = 16 * 1024
 
 Q = TypeVar("Q", bound=Struct)
-B = TypeVar("B", bound=Struct)
+B = TypeVar("B", bound=Struct | bytes)
 A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
 
@@ -138,10 +138,10 @@ class Reception:
     def change(
         self,
         path: str,
-        work: Callable[[Asked[Nothing, B]], Awaitable[A]],
+        work: Callable[[Asked[Nothing, Q]], Awaitable[A]],
         *,
         roles: tuple[Role, ...],
-        body: type[B],
+        body: type[Q],
         answer: type[A],
         status: int = 200,
         reasons: tuple[Reason, ...] = (),
@@ -165,13 +165,14 @@ class Reception:
     def answer(
         self,
         path: str,
-        work: Callable[[Asked[Nothing, B]], Awaitable[tuple[int, Struct]]],
+        work: Callable[[Asked[Q, B]], Awaitable[tuple[int, Struct]]],
         *,
         roles: tuple[Role, ...],
         takes: tuple[type[Struct], ...],
         decode: Callable[[bytes], B],
         cap_bytes: int,
         answers: Mapping[int, tuple[type[Struct], ...]],
+        query: type[Q] = Nothing,
         headers: type[Struct] = Nothing,
         reasons: tuple[Reason, ...] = (),
         is_signed: bool = False,
@@ -183,7 +184,7 @@ class Reception:
             work,
             lambda answered: json_response(answered[1], answered[0]),
             roles,
-            Nothing,
+            query,
             decode,
             takes=Content(JSON, takes),
             cap_bytes=cap_bytes,
@@ -222,7 +223,7 @@ class Reception:
             is_other = read_head(scope, self._proxies).media_type == takes.media_type.encode()
             await (other if is_other else call).handle(scope, receive, send)
 
-        return replace(call, handle=handle, query=query, reasons=call.reasons + reasons, also_takes=(takes,))
+        return replace(call, handle=handle, reasons=call.reasons + reasons, also_takes=(takes,))
 
     def trial(
         self,

@@ -185,6 +185,7 @@ class DeliveryCalls:
             DELIVERIES,
             self.enqueue,
             roles=SENDERS,
+            query=EnvelopeOptions,
             headers=KeyOfOne,
             takes=(NewDelivery, NewDeliveries),
             decode=_decode,
@@ -221,10 +222,10 @@ class DeliveryCalls:
             reception.order(f"{one}/cancel", self.cancel, roles=SENDERS, reasons=(Reason.CONFLICT,)),
         ]
 
-    async def enqueue(self, asked: Asked[Nothing, NewDelivery | NewDeliveries]) -> tuple[int, Struct]:
+    async def enqueue(self, asked: Asked[EnvelopeOptions, NewDelivery | NewDeliveries]) -> tuple[int, Struct]:
         """Enqueue one delivery, up to 100 deliveries, or one envelope that the sender has signed."""
         project = own_project(asked)
-        if any(name in asked.request.query_params for name in EnvelopeOptions.__struct_encode_fields__):
+        if asked.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
         if isinstance(asked.body, NewDeliveries):
             async with self._batches.place(asked.caller.tenant):
@@ -293,7 +294,7 @@ class DeliveryCalls:
         results = iter(await self._outbox.enqueue(caller.tenant, project, valid, caller.account) if valid else [])
         return [next(results) if isinstance(wish, DeliveryRequest) else wish for wish in wishes]
 
-    def _item(self, asked: Asked[Nothing, Any], result: Enqueued | NotEnqueued) -> Struct:
+    def _item(self, asked: Asked[Any, Any], result: Enqueued | NotEnqueued) -> Struct:
         if isinstance(result, Enqueued):
             return _sealed(result, _status(result))
         refusal = Refusal(result.reason, new_correlation_id(), result.detail)
