@@ -1,10 +1,12 @@
 """The supervisor and its child processes."""
 
+import asyncio
 import os
 import resource
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,7 @@ from wire import Client, get
 
 from family import Family, running_family
 from postseal.postgres.access import Access
-from postseal.web.server import METRICS_PREFIX, _remove_stale_metrics
+from postseal.web.server import METRICS_PREFIX, _FairAcceptor, _remove_stale_metrics, bind
 from until import until
 
 
@@ -71,3 +73,27 @@ def test_only_stale_metrics_folders_are_removed(tmp_path: Path) -> None:
         (folder / "counter.db").touch()
     _remove_stale_metrics(tmp_path)
     assert sorted(tmp_path.iterdir()) == sorted([living, strange])
+
+
+def test_burst_of_connections_is_shared_between_acceptors() -> None:
+    """The first process to wake took all 16 connections and left the other idle."""
+    accepted: list[str] = []
+
+    class Recorder(asyncio.Protocol):
+        def __init__(self, name: str) -> None:
+            accepted.append(name)
+
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            transport.close()
+
+    async def run() -> None:
+        with bind("127.0.0.1", 0) as listener, ExitStack() as stack:
+            for _ in range(16):
+                stack.enter_context(Client(listener.getsockname()[1]))
+            acceptors = [_FairAcceptor(listener.dup(), partial(Recorder, name)) for name in "ab"]
+            await asyncio.to_thread(until, lambda: len(accepted) == 16)
+            for acceptor in acceptors:
+                await acceptor.close()
+
+    asyncio.run(run())
+    assert accepted.count("a") == 8

@@ -44,6 +44,7 @@ GRACE_S = 6.0  # For requests in flight at shutdown.
 CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
 SHUTDOWN_S = 30.0  # Longer than GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
+ACCEPT_PAUSE_S = 0.002
 METRICS_PREFIX = "postseal-metrics-"
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 
@@ -75,9 +76,57 @@ class _EmbeddedServer(uvicorn.Server):
         yield
 
 
+class _FairAcceptor:
+    """Accepts from a shared socket in small batches, with pauses in which the other processes accept.
+
+    Otherwise the first process to wake takes a whole burst, and keep-alive makes the imbalance permanent.
+    """
+
+    def __init__(self, listener: socket.socket, make_protocol: Callable[[], asyncio.Protocol]) -> None:
+        self._listener = listener
+        self._make_protocol = make_protocol
+        self._loop = asyncio.get_running_loop()
+        self._connecting: set[asyncio.Task[None]] = set()
+        listener.settimeout(0)
+        self._timer = self._loop.call_soon(self._accept, 0)
+
+    async def close(self) -> None:
+        self._timer.cancel()
+        self._loop.remove_reader(self._listener.fileno())
+        self._listener.close()
+        await asyncio.gather(*self._connecting)
+
+    def _accept(self, accepted: int) -> None:
+        self._loop.remove_reader(self._listener.fileno())
+        # Batches grow while connections keep waiting, so the pauses barely limit the connection rate.
+        batch, pause_s = min(1 + accepted // 8, SPARE_DESCRIPTORS // 4), ACCEPT_PAUSE_S
+        try:
+            for _ in range(batch):
+                with suppress(ConnectionAbortedError):
+                    task = self._loop.create_task(self._connect(self._listener.accept()[0]))
+                    self._connecting.add(task)
+                    task.add_done_callback(self._connecting.discard)
+        except BlockingIOError:
+            self._loop.add_reader(self._listener.fileno(), self._accept, 0)
+            return
+        except OSError as error:
+            _log.error("cannot accept connections, retrying", error=error.strerror)
+            pause_s = RESTART_DELAY_S
+        self._timer = self._loop.call_later(pause_s, self._accept, accepted + batch)
+
+    async def _connect(self, client: socket.socket) -> None:
+        try:
+            await self._loop.connect_accepted_socket(self._make_protocol, client)
+        except OSError:
+            client.close()
+
+
 @asynccontextmanager
-async def listening(service: Service, listener: socket.socket) -> AsyncGenerator[None]:
-    """Serve HTTP during the block. On exit, close `listener` and give requests in flight GRACE_S to finish."""
+async def listening(service: Service, listener: socket.socket, *, is_shared: bool = False) -> AsyncGenerator[None]:
+    """Serve HTTP during the block. On exit, close `listener` and give requests in flight GRACE_S to finish.
+
+    Set `is_shared` if other processes accept from the same socket.
+    """
     guard = Guard(App(service), service.settings.receive_deadline_s, _max_connections(service.settings))
     config = uvicorn.Config(
         guard,
@@ -96,7 +145,9 @@ async def listening(service: Service, listener: socket.socket) -> AsyncGenerator
         timeout_graceful_shutdown=math.ceil(GRACE_S + CANCEL_S),
     )
     server = _EmbeddedServer(config)
-    serving = asyncio.create_task(server.serve([listener]))
+    serving = asyncio.create_task(server.serve([] if is_shared else [listener]))
+    make_protocol = partial(Connection, guard, config=config, server_state=server.server_state)
+    acceptor = _FairAcceptor(listener, make_protocol) if is_shared else None
     try:
         while not server.started:
             await asyncio.wait([serving], timeout=0.005)
@@ -104,6 +155,8 @@ async def listening(service: Service, listener: socket.socket) -> AsyncGenerator
                 serving.result()
         yield
     finally:
+        if acceptor:
+            await acceptor.close()
         server.should_exit = True
         service.waiting.end()
         service.pulling.end()
@@ -177,7 +230,9 @@ async def _run(
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)
         collect_rarely()
-        await serve(service, listener, stop=shutdown.requested, ready=ready)
+        async with listening(service, listener, is_shared=is_child):
+            ready()
+            await shutdown.requested.wait()
 
 
 class Supervisor:
