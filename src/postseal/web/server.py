@@ -37,7 +37,7 @@ from postseal.web.app import App
 from postseal.web.guard import IDLE_S, Connection, Guard
 from postseal.worker_service import running_worker, worker_files
 
-BACKLOG = 1024
+BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
 SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
 GRACE_S = 6.0  # For requests in flight at shutdown.
