@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from bench.rig import Site, peak_rss_mib, publish, site, workplace
+from postseal.database.pool import Database, Part
 from postseal.device import Device, Event
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
-from postseal.postgres.database import Database, Part
 from postseal.registry.devices import (
     NewInvitation,
     invite_device,

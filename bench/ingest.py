@@ -35,8 +35,8 @@ from bench.rig import (
     site,
     workplace,
 )
-from postseal.postgres.access import Access
-from postseal.postgres.postmaster import find_binaries
+from postseal.database.access import Access
+from postseal.database.postmaster import find_binaries
 
 PGBENCH_STREAMS = 64
 CONNECTIONS = 64

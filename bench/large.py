@@ -42,8 +42,8 @@ from bench.rig import (
     site,
     workplace,
 )
-from postseal.postgres.access import Access
-from postseal.postgres.ingest import bitmap_to_bytes
+from postseal.database.access import Access
+from postseal.ingest.store import bitmap_to_bytes
 from postseal.settings import Settings
 
 # The most that is expected to come in a second; signing more beforehand only costs time.

@@ -22,17 +22,17 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from bench.rig import HERE
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
+from postseal.delivery.push import Mail, Scheme, Secret, Sender
+from postseal.delivery.push.http import HttpSender
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
-from postseal.envelope import ed25519
 from postseal.garbage import collect_rarely
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part
-from postseal.rules.delivery import Attempted, Verdict
-from postseal.senders import Mail, Scheme, Secret, Sender
-from postseal.senders.http import HttpSender
+from postseal.rules.delivery import AttemptResult, Verdict
 from postseal.settings import Settings
 from postseal.signing.pem_folder import folder_of, write_key
+from postseal.wire import ed25519
 from postseal.worker_service import composed_worker, deployment_key, running_worker
 
 PROJECT = "main"
@@ -126,10 +126,10 @@ class ReturnsAtOnce:
 
     body = b""
 
-    async def send(self, mail: Mail) -> Attempted:
+    async def send(self, mail: Mail) -> AttemptResult:
         """See `Sender`."""
         self.body = mail.body
-        return Attempted()
+        return AttemptResult()
 
 
 class Outbound:

@@ -43,7 +43,7 @@ from psycopg.conninfo import conninfo_to_dict
 from bench.outbound import Outbound, Receiver, fresh, receiving
 from bench.peers import PEERS, Installed, Peer
 from bench.rig import database, median, publish, workplace
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 PAYLOAD_BYTES = 600
 BATCH = 1_000

@@ -15,19 +15,18 @@ import uvloop
 
 from bench.rig import TASK_STATUS, Device, database, enrolled, publish, sealed, workplace
 from postseal.correlation import new_correlation_id
-from postseal.envelope import dsse, ed25519, v1
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Part, connect
+from postseal.http import responses
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.inbound.judging import Arrival, Ledger
-from postseal.inbound.lane import Lane
+from postseal.ingest.judging import Arrival, Ledger
+from postseal.ingest.lane import Lane
+from postseal.ingest.store import LockedStream, LookupNames, OpenGroup, StreamKey
 from postseal.metrics import Metrics
-from postseal.outcomes import Outcome
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Part, connect
-from postseal.postgres.ingest import LockedStream, LookupNames, OpenGroup, StreamKey
+from postseal.outcomes import Outcome, Receipt
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor
-from postseal.verdicts import Receipt
-from postseal.web import responses
+from postseal.wire import dsse, ed25519, v1
 
 ENVELOPES = 2_000
 REPEATS = 7

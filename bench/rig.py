@@ -27,12 +27,12 @@ import psycopg
 import structlog
 
 from postseal import correlation
-from postseal.envelope import canonical, dsse, ed25519
-from postseal.envelope.credential import new_token
-from postseal.postgres.access import Access
-from postseal.postgres.database import conninfo_for
-from postseal.postgres.embedded import start_or_join
+from postseal.database.access import Access
+from postseal.database.embedded import start_or_join
+from postseal.database.pool import conninfo_for
 from postseal.settings import ENVIRONMENT_PREFIX
+from postseal.wire import canonical, dsse, ed25519
+from postseal.wire.credential import generate_credential
 
 HERE = Path(__file__).parent
 TASK_STATUS = "task-status"
@@ -181,7 +181,7 @@ def enrolled(access: Access, names: Iterable[str]) -> list[Device]:
     with psycopg.connect(access.owner) as owner:
         owner.execute("SET LOCAL search_path = postseal")
         for name in names:
-            seed, token = ed25519.generate(), new_token()
+            seed, token = ed25519.generate(), generate_credential()
             public_key = ed25519.public_key(seed)
             owner.execute("INSERT INTO devices (tenant, device, account) VALUES ('bench', %s, 'bench')", [name])
             owner.execute(

@@ -39,7 +39,7 @@ from bench.rig import (
     site,
     workplace,
 )
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
 
 EXPIRED = 1_000_000

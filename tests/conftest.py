@@ -18,11 +18,11 @@ from xdist.scheduler import LoadScopeScheduling
 from databases import copied, in_database
 from fleet import kept_connections
 from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
-from postseal.postgres.access import Access
-from postseal.postgres.database import conninfo_for
-from postseal.postgres.embedded import start_or_join
-from postseal.postgres.postmaster import BUFFERS_VARIABLE, Home, server_lives
-from postseal.senders.secrets import load_deployment_key
+from postseal.database.access import Access
+from postseal.database.embedded import start_or_join
+from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import BUFFERS_VARIABLE, Home, server_lives
+from postseal.delivery.push.secrets import load_deployment_key
 
 TEMPLATE = "template_postseal"
 CONFORMANCE = "tests/conformance/"

@@ -10,7 +10,7 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fleet import Owner, as_owner, kept_connections, let_go
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 ENDING_LOOKS, ENDING_PAUSE_S = 50, 0.002
 

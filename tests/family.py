@@ -11,14 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
 from until import until
 
 PROGRAM = """
 import sys, msgspec
 from postseal.settings import Settings
-from postseal.web import server
+from postseal.http import server
 server.MEMORY_FOLDER = sys.argv[2]
 settings = msgspec.json.decode(sys.argv[1], type=Settings)
 listener = server.bind("127.0.0.1", 0)

@@ -10,14 +10,14 @@ from uuid import UUID, uuid4
 
 import psycopg
 
-from postseal.envelope import canonical, dsse, ed25519, request_signature
-from postseal.envelope.credential import NewToken, new_token
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.inbound.inbox import Inbound
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
+from postseal.ingest.receive import Inbound
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
+from postseal.wire import canonical, dsse, ed25519, request_signature
+from postseal.wire.credential import PlainCredential, generate_credential
 
 PEER = "192.0.2.7"
 LIFETIME_S = 3600
@@ -34,7 +34,7 @@ class Device:
     name: str
     seed: bytes = field(repr=False)
     stream: int
-    token: NewToken = field(repr=False)
+    token: PlainCredential = field(repr=False)
 
     @property
     def keyid(self) -> str:
@@ -110,9 +110,11 @@ def enrol(
     return device
 
 
-def issue(access: Access, tenant: str, device: str | None, projects: list[str], role: str = "device") -> NewToken:
+def issue(
+    access: Access, tenant: str, device: str | None, projects: list[str], role: str = "device"
+) -> PlainCredential:
     """A credential of a device, or of another role where `device` is None."""
-    token = new_token()
+    token = generate_credential()
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at)"

@@ -10,20 +10,20 @@ from fleet import Device, as_owner, enrol
 from outgoing import Destination, new_destination, signing_key, wish
 from postseal.admin import destinations
 from postseal.admin.actor import Actor
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.dead_letters import redrive_one
+from postseal.delivery.deliveries import cancel
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, renew, settle
-from postseal.envelope.kinds import NO_KINDS
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.dead_letters import redrive_one
-from postseal.postgres.mail import cancel
+from postseal.outcomes import Receipt
 from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.verdicts import Receipt
+from postseal.wire.kinds import NO_KINDS
 
 ACCOUNT = "owner-1"
 LEASE_S = 3600.0

@@ -11,9 +11,9 @@ import psycopg
 import structlog
 from psycopg import sql
 
-from postseal.postgres.access import Access
-from postseal.postgres.database import conninfo_for
-from postseal.postgres.embedded import start_or_join
+from postseal.database.access import Access
+from postseal.database.embedded import start_or_join
+from postseal.database.pool import conninfo_for
 
 ROOT_VARIABLE = "POSTSEAL_TEST_ROOT"
 """Names the run's folder; the workers inherit it. pytest's own folders are 0700, and PostgreSQL must reach its data."""

@@ -8,10 +8,10 @@ from uuid import UUID, uuid4
 import msgspec
 
 from fleet import as_owner
+from postseal.database.access import Access
 from postseal.delivery.enqueue import DeliveryRequest
-from postseal.envelope import dsse, ed25519, v1
-from postseal.postgres.access import Access
 from postseal.signing.pem_folder import write_key
+from postseal.wire import dsse, ed25519, v1
 
 TENANT, PROJECT, DESTINATION = "acme", "apollo", "orders"
 URL = "https://receiver.example.net/hook"

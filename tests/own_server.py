@@ -13,10 +13,10 @@ import psycopg
 import structlog
 
 from made_home import ROLES, put_made_home
-from postseal.postgres.access import Access
-from postseal.postgres.database import conninfo_for
-from postseal.postgres.embedded import EmbeddedServer, start_or_join
-from postseal.postgres.postmaster import Home, recorded_pid, server_lives, stop_postmaster
+from postseal.database.access import Access
+from postseal.database.embedded import EmbeddedServer, start_or_join
+from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import Home, recorded_pid, server_lives, stop_postmaster
 
 
 @dataclass

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from fleet import Device, stored
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 ENVELOPE = "application/vnd.controlplane.envelope.v1+json"
 ANSWER_S = 20.0

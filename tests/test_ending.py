@@ -26,7 +26,7 @@ def run_program(program: str) -> tuple[int, list[str]]:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_is_deferred_to_the_end_of_the_block(number: signal.Signals) -> None:
     program = f"""
-with signals_held():
+with defer_signals():
     try:
         send_signal({number})
         print("step")
@@ -39,11 +39,11 @@ print("never")
 
 def test_deferred_signal_exits_at_a_safe_point() -> None:
     program = """
-with signals_held():
-    end_if_asked()
+with defer_signals():
+    exit_if_signalled()
     try:
         send_signal()
-        end_if_asked()
+        exit_if_signalled()
         print("never")
     finally:
         print("released")
@@ -53,7 +53,7 @@ with signals_held():
 
 def test_second_signal_exits_immediately() -> None:
     program = """
-with signals_held():
+with defer_signals():
     try:
         send_signal()
         print("step", flush=True)
@@ -75,10 +75,10 @@ async def flow():
     finally:
         await asyncio.sleep(0)
         print("released")
-with signals_held():
+with defer_signals():
     if {when == "before"}:
         send_signal()
-    run_until_asked(flow())
+    run_until_signal(flow())
 print("never")
 """
     assert run_program(program) == (143, ["released"])
@@ -88,8 +88,8 @@ def test_result_is_returned_and_handlers_are_restored() -> None:
     program = """
 async def flow():
     return 7
-with signals_held():
-    print(run_until_asked(flow()))
+with defer_signals():
+    print(run_until_signal(flow()))
 print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
 """
     assert run_program(program) == (0, ["7", "True"])
@@ -104,11 +104,11 @@ async def serve():
             send_signal()
         await shutdown.requested.wait()
         print("answered what was in flight")
-with signals_held():
+with defer_signals():
     if {when == "before"}:
         send_signal()
     asyncio.run(serve())
-    end_if_asked()
+    exit_if_signalled()
 print("ended")
 """
     assert run_program(program) == (0, ["answered what was in flight", "ended"])
@@ -121,7 +121,7 @@ async def serve():
         send_signal()
         await shutdown.requested.wait()
         await asyncio.Event().wait()
-with signals_held():
+with defer_signals():
     asyncio.run(serve())
 """
     done = subprocess.run(

@@ -13,18 +13,18 @@ from fleet import as_owner
 from healthy import Healthy, dump, populate
 from outgoing import wish
 from postseal.admin.actor import Actor
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
-from postseal.envelope.kinds import NO_KINDS
-from postseal.inbound.inbox import Inbound
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.recover import Recovery, recover
+from postseal.ingest.receive import Inbound
+from postseal.recovery.recover import Recovery, recover
+from postseal.recovery.verify import verify
 from postseal.rules.delivery import Verdict
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.verify import verify
+from postseal.wire.kinds import NO_KINDS
 
 ACTOR = Actor("os:operator")
 UNTOUCHED = (

@@ -17,19 +17,19 @@ from databases import copied
 from fleet import Device, as_owner, enrol
 from healthy import Healthy, dump, populate
 from outgoing import new_destination, signing_key, wish
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
-from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import StartupError
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part, connect
-from postseal.postgres.invariants import SET_BOUNDS, Breach, Invariant, open_snapshot
+from postseal.outcomes import Receipt
+from postseal.recovery.invariants import SET_BOUNDS, Breach, Invariant, open_snapshot
+from postseal.recovery.verify import MAX_NAMED, PROOFS, Report, Signatures, no_progress, prove, verify
 from postseal.rules.delivery import Verdict
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.verdicts import Receipt
-from postseal.verify import MAX_NAMED, PROOFS, Report, Signatures, no_progress, prove, verify
+from postseal.wire.kinds import NO_KINDS
 
 Found = tuple[str, str | None, str | None, int | None]
 """Invariant, tenant, producer or destination, sequence."""

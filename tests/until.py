@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from fleet import as_owner
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 PATIENCE_S = 40.0
 PAUSE_S = 0.01

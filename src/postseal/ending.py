@@ -39,8 +39,8 @@ _signals = _Signals()
 
 
 @contextmanager
-def signals_held() -> Generator[None]:
-    """Defer a signal until `end_if_asked` or the end of the block. Main thread only.
+def defer_signals() -> Generator[None]:
+    """Defer a signal until `exit_if_signalled` or the end of the block. Main thread only.
 
     The exit code is 128 plus the signal number. A second signal exits immediately.
     """
@@ -50,10 +50,10 @@ def signals_held() -> Generator[None]:
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
-    end_if_asked()
+    exit_if_signalled()
 
 
-def end_if_asked() -> None:
+def exit_if_signalled() -> None:
     """Raise SystemExit if a deferred signal is pending."""
     if _signals.pending is not None:
         sys.exit(128 + _signals.pending)
@@ -81,7 +81,7 @@ def handling_signals(on_signal: Callable[[int], None]) -> Generator[None]:
             signal.signal(number, handler)
 
 
-def run_until_asked(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:
+def run_until_signal(flow: Coroutine[Any, Any, T], run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run) -> T:
     """Run `flow` in a new event loop and return its result. A signal cancels it and raises SystemExit."""
     received: list[int] = []
 

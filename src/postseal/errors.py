@@ -14,7 +14,7 @@ PostsealError
     ├── HomeUnusable        the device's files cannot be used as they are; nothing in them was changed
     │   └── Repaired            the device's database was damaged, and is repaired; the same call can be made again
     └── Unreachable         the service gave no answer that counts; what waits, waits on
-        ├── NotCarried          the request was lost or refused on its way; a smaller one may pass
+        ├── RequestLost          the request was lost or refused on its way; a smaller one may pass
         └── Busy                another process of this device does the same
 
 No message of these errors carries a credential, a code, a key, a signature or a payload.
@@ -131,7 +131,7 @@ class Unreachable(DeviceError):
         self.retry_after_s = retry_after_s
 
 
-class NotCarried(Unreachable):
+class RequestLost(Unreachable):
     """The request got lost on its way, or was refused there. A smaller one may pass."""
 
 

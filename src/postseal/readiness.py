@@ -18,12 +18,12 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database.deployment_key import read_fingerprint
+from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
+from postseal.database.pool import Connection, Database, explained
 from postseal.errors import StartupError, Unavailable
-from postseal.inbound.commit import Committer
-from postseal.postgres.database import Connection, Database, explained
-from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.migrate import NOT_DURABLE, SETTINGS_OFF
-from postseal.service import Service
+from postseal.ingest.commit import Committer
+from postseal.service.compose import Service
 from postseal.signing.pem_folder import PemFolder
 from postseal.worker_service import deployment_key
 

@@ -9,16 +9,15 @@ from datetime import datetime
 from typing import Any, NoReturn
 from uuid import UUID
 
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import proves
+from postseal.database.pool import Connection, Database
 from postseal.errors import Refused
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import keys
-from postseal.postgres.database import Connection, Database
-from postseal.registry import credentials, devices
+from postseal.registry import credentials, devices, keys
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
+from postseal.wire import ed25519
+from postseal.wire.enrolment import proves
 
 
 @dataclass(frozen=True, slots=True)

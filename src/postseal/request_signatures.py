@@ -7,13 +7,13 @@ requests that does, or an envelope in it.
 from collections.abc import Mapping
 from typing import Final
 
-from postseal.envelope import request_signature
+from postseal.database.pool import Database
 from postseal.errors import Refused
 from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import keys
-from postseal.postgres.database import Database
+from postseal.registry import keys
 from postseal.rules.keys import KeyState
+from postseal.wire import request_signature
 
 _REFUSED: Final = {
     KeyState.VERIFY_ONLY: Reason.KEY_RETIRED,

@@ -137,7 +137,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ] = 0.1
     credential_days: Annotated[int, Meta(ge=1, le=3650, description="Days that a credential lives")] = 90
     invitation_minutes: Annotated[int, Meta(ge=1, le=10_080, description="Minutes that an enrolment code lives")] = 60
-    commit_lanes: Annotated[
+    commit_connections: Annotated[
         int, Meta(ge=1, le=16, description="Connections over which a process commits groups of envelopes")
     ] = 1
     max_waiting_reads: Annotated[

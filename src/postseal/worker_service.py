@@ -11,22 +11,22 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from postseal.database.access import Access
+from postseal.database.connections import worker_connections
+from postseal.database.deployment_key import read_fingerprint
+from postseal.database.embedded import home_of
+from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.push import Sender
+from postseal.delivery.push.addresses import read_networks
+from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.secrets import DeploymentKey, load_deployment_key
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
 from postseal.errors import Unavailable
-from postseal.kinds_folder import kinds_of
 from postseal.limits import Rate
-from postseal.postgres.access import Access
-from postseal.postgres.connections import worker_connections
-from postseal.postgres.database import Database, Part
-from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.embedded import home_of
-from postseal.senders import Sender
-from postseal.senders.addresses import read_networks
-from postseal.senders.http import HttpSender
-from postseal.senders.secrets import DeploymentKey, load_deployment_key
+from postseal.registry.kinds import kinds_of
 from postseal.settings import Settings
 from postseal.signing import SigningKeys
 from postseal.signing.pem_folder import PemFolder, folder_of

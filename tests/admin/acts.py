@@ -7,8 +7,8 @@ import psycopg
 from psycopg import sql
 
 from fleet import as_owner
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database
 
 T = TypeVar("T")
 

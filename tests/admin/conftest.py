@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from postseal.admin.actor import Actor
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from fleet import as_owner, enrol, local_operator
 from postseal.cli.operations import Pager
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.registry import audit
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.fields import milliseconds

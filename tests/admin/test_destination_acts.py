@@ -13,17 +13,17 @@ from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.admin.destinations import MAX_SKIPPED
 from postseal.admin.secrets import MAX_SECRETS, ShownSecret
-from postseal.envelope.canonical import MAX_INTEGER
+from postseal.database.access import Access
+from postseal.database.pool import Database
+from postseal.delivery.push import Scheme
+from postseal.delivery.push.secrets import DeploymentKey
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
-from postseal.senders import Scheme
-from postseal.senders.secrets import DeploymentKey
+from postseal.wire.canonical import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

@@ -11,12 +11,12 @@ from acts import counts, do, scalar, trail
 from fleet import as_owner, enrol, issue, local_operator
 from postseal.admin import keys
 from postseal.admin.actor import Actor
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
 from postseal.identity.tokens import TokenVerifier
 from postseal.identity.verified import Role
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.credentials import (
     CredentialName,

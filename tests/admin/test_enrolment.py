@@ -12,15 +12,12 @@ from acts import counts, do, scalar, trail
 from fleet import as_owner, local_operator
 from postseal.admin import keys
 from postseal.admin.actor import Actor
-from postseal.enrolment import Enrolled, enrol
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import prove
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.errors import Refused
 from postseal.identity.tokens import TokenVerifier
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
 from postseal.registry.credentials import (
     CredentialName,
     revoke_credential,
@@ -32,10 +29,13 @@ from postseal.registry.devices import (
     retire_device,
     withdraw_invitations,
 )
+from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
+from postseal.wire import ed25519
+from postseal.wire.enrolment import prove
 
 pytestmark = pytest.mark.anyio
 

@@ -10,20 +10,20 @@ from fleet import Device, as_owner, enrol, local_operator, payload_of
 from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.admin.removal import sentence
-from postseal.envelope import ed25519
+from postseal.database.access import Access
+from postseal.database.pool import Database
+from postseal.database.reading import list_keys
 from postseal.errors import AdminError
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.postgres.reading import list_keys
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
-from postseal.rules.keys import MAX_KEYS, ObstacleKind
-from postseal.service import running_service
+from postseal.rules.keys import MAX_KEYS, BlockerKind
+from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
@@ -49,7 +49,7 @@ async def states(database: Database) -> dict[str, str]:
     return {key.keyid: key.state for key in await do(database, keys.list_of_tenant, "acme", **WINDOW)}
 
 
-async def kinds(database: Database, keyid: str) -> list[ObstacleKind]:
+async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
     """What holds a key."""
     return [obstacle.kind for obstacle in await do(database, keys.obstacles, "acme", keyid, **WINDOW)]
 
@@ -166,25 +166,25 @@ async def test_a_device_has_a_bounded_number_of_keys(database: Database, access:
 async def test_each_condition_of_a_removal(database: Database, access: Access, device: Device) -> None:
     """One after the other holds alone, is named in the refusal, and ends; then the key goes."""
     keyid = device.keyid
-    assert await kinds(database, keyid) == [ObstacleKind.ACTIVE]
+    assert await kinds(database, keyid) == [BlockerKind.ACTIVE]
     await do(database, keys.rotate, ADA, "acme", "d1", new_key()[1], overlap_s=HOUR_S)
-    assert await kinds(database, keyid) == [ObstacleKind.RETIRING]
+    assert await kinds(database, keyid) == [BlockerKind.RETIRING]
     await do(database, keys.retire, ADA, "acme", keyid)
     assert await kinds(database, keyid) == []
 
     used(access, device, keyid, last="-23 hours")
-    assert await kinds(database, keyid) == [ObstacleKind.WINDOW]
+    assert await kinds(database, keyid) == [BlockerKind.WINDOW]
     with as_owner(access) as owner:
         owner.execute("UPDATE key_uses SET last_at = last_at - interval '2 hours', kept_until = now() + interval '1 h'")
-    assert await kinds(database, keyid) == [ObstacleKind.PAYLOAD]
+    assert await kinds(database, keyid) == [BlockerKind.PAYLOAD]
     with as_owner(access) as owner:
         owner.execute("UPDATE key_uses SET kept_until = clock_timestamp() - interval '3 minutes'")
     with_hole(access, device, b"\x02")
-    assert await kinds(database, keyid) == [ObstacleKind.HOLES]
+    assert await kinds(database, keyid) == [BlockerKind.HOLES]
 
     with_hole(access, device, b"")
     await place_hold(local_operator(database), NewHold("case-17", reason="a claim"))
-    assert await kinds(database, keyid) == [ObstacleKind.ON_HOLD]
+    assert await kinds(database, keyid) == [BlockerKind.ON_HOLD]
     with pytest.raises(AdminError, match="on hold"):
         await do(database, keys.remove, ADA, "acme", keyid, **WINDOW)
     await release_hold(local_operator(database), Release("case-17", reason="settled"))
@@ -203,10 +203,10 @@ async def test_a_refusal_names_everything_that_holds(database: Database, access:
         await do(database, keys.remove, ADA, "acme", device.keyid, **WINDOW)
     assert refused.value.reason is Reason.CONFLICT
     assert [obstacle.kind for obstacle in obstacles] == [
-        ObstacleKind.ACTIVE,
-        ObstacleKind.WINDOW,
-        ObstacleKind.PAYLOAD,
-        ObstacleKind.HOLES,
+        BlockerKind.ACTIVE,
+        BlockerKind.WINDOW,
+        BlockerKind.PAYLOAD,
+        BlockerKind.HOLES,
     ]
     assert all(sentence(obstacle) in str(refused.value) for obstacle in obstacles)
     assert "\n" not in str(refused.value)

@@ -6,9 +6,9 @@ import pytest
 from acts import counts
 
 from fleet import enrol, local_operator
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.errors import AdminError, Refused
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
 from postseal.registry.fields import ProjectFilter, Request
 from postseal.registry.operation import Operator, operation
 from postseal.settings import Settings

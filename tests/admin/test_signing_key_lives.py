@@ -10,14 +10,14 @@ from fleet import as_owner
 from outgoing import new_destination
 from postseal.admin import signing_keys
 from postseal.admin.actor import Actor
-from postseal.envelope import ed25519
+from postseal.database import keysets
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import keysets
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.postgres.signing_keys import find_active, list_signing, list_verifying
-from postseal.rules.keys import MAX_KEYS, ObstacleKind
+from postseal.registry.signing_keys import find_active, list_signing, list_verifying
+from postseal.rules.keys import MAX_KEYS, BlockerKind
+from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
@@ -49,7 +49,7 @@ async def states(database: Database) -> dict[str, str]:
     return {key.keyid: key.state for key in await do(database, signing_keys.list_of_tenant, "acme", **WINDOW)}
 
 
-async def kinds(database: Database, keyid: str) -> list[ObstacleKind]:
+async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
     """What holds a key."""
     return [obstacle.kind for obstacle in await do(database, signing_keys.obstacles, "acme", keyid, **WINDOW)]
 
@@ -162,11 +162,11 @@ async def test_rotations_that_come_at_once(database: Database, access: Access) -
 async def test_each_condition_of_a_removal(database: Database, access: Access) -> None:
     """It signs, it retires, it ended too lately, envelopes of it are kept: each holds alone; then it goes."""
     first = await do(database, signing_keys.create, ADA, "acme", public_key())
-    assert await kinds(database, first) == [ObstacleKind.ACTIVE]
+    assert await kinds(database, first) == [BlockerKind.ACTIVE]
     await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S)
-    assert await kinds(database, first) == [ObstacleKind.RETIRING]
+    assert await kinds(database, first) == [BlockerKind.RETIRING]
     age(access, first, "1 second")
-    assert await kinds(database, first) == [ObstacleKind.WINDOW]
+    assert await kinds(database, first) == [BlockerKind.WINDOW]
     age(access, first)
     assert await kinds(database, first) == []
 
@@ -176,12 +176,12 @@ async def test_each_condition_of_a_removal(database: Database, access: Access) -
     seal(access, first, 3, sealed="-3 days", expires=None)
     seal(access, "k" * 43, 4, sealed="-1 hour", expires=None)
     [obstacle] = await do(database, signing_keys.obstacles, "acme", first, **WINDOW)
-    assert (obstacle.kind, obstacle.place) == (ObstacleKind.ENVELOPE, "apollo/orders")
+    assert (obstacle.kind, obstacle.place) == (BlockerKind.ENVELOPE, "apollo/orders")
     with pytest.raises(AdminError, match="envelopes for apollo/orders that it signed are kept"):
         await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
     with as_owner(access) as owner:
         owner.execute("UPDATE payloads SET expires_at = clock_timestamp() + interval '1 hour' WHERE sequence = 3")
-    assert await kinds(database, first) == [ObstacleKind.ENVELOPE]
+    assert await kinds(database, first) == [BlockerKind.ENVELOPE]
     with as_owner(access) as owner:
         owner.execute("DELETE FROM payloads WHERE sequence = 3")
     await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
@@ -225,7 +225,7 @@ async def test_the_next_key_is_known_before_it_signs(database: Database) -> None
     second = await do(database, signing_keys.add_next, ADA, "acme", public_key())
     assert [key.keyid for key in await do(database, list_verifying, "acme")] == [first, second]
     assert (await do(database, find_active, "acme")).keyid == first
-    assert await kinds(database, second) == [ObstacleKind.NEXT]
+    assert await kinds(database, second) == [BlockerKind.NEXT]
     with pytest.raises(AdminError, match="has a next key"):
         await do(database, signing_keys.add_next, ADA, "acme", public_key())
     rotation = await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S)

@@ -11,19 +11,19 @@ from acts import do, scalar, trail
 from fleet import Device, as_owner, enrol, local_operator, locked_stream
 from postseal.admin import keys
 from postseal.admin.actor import Actor
-from postseal.envelope.canonical import MAX_INTEGER
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.errors import AdminError
+from postseal.ingest.store import bitmap_to_bytes
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.postgres.ingest import bitmap_to_bytes
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire.canonical import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

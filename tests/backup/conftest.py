@@ -7,7 +7,7 @@ import pytest
 from places import Target, new_target
 
 from postseal.admin.actor import Actor
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 
 @pytest.fixture

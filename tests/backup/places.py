@@ -12,8 +12,8 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner
-from postseal.postgres.access import Access
-from postseal.postgres.postmaster import find_binaries
+from postseal.database.access import Access
+from postseal.database.postmaster import find_binaries
 
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 

@@ -19,14 +19,14 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
-from postseal import backup
-from postseal.archive import read_manifest, require_whole
-from postseal.backup import back_up
+from postseal.database import tables
+from postseal.database.access import Access
+from postseal.database.migrate import migrations, read_passwords
+from postseal.database.postmaster import try_lock
 from postseal.errors import ArchiveError, StartupError
-from postseal.postgres import tables
-from postseal.postgres.access import Access
-from postseal.postgres.migrate import migrations, read_passwords
-from postseal.postgres.postmaster import try_lock
+from postseal.recovery import backup
+from postseal.recovery.archive import read_manifest, require_whole
+from postseal.recovery.backup import back_up
 from until import until, waits_for_lock
 
 

@@ -14,10 +14,10 @@ from places import Target
 
 from fleet import as_owner, enrol
 from postseal.admin.actor import Actor
-from postseal.archive import read_manifest, require_whole
-from postseal.backup import UNFINISHED, back_up
-from postseal.postgres.access import Access
-from postseal.restore import restore
+from postseal.database.access import Access
+from postseal.recovery.archive import read_manifest, require_whole
+from postseal.recovery.backup import UNFINISHED, back_up
+from postseal.recovery.restore import restore
 from until import until
 
 POSTSEAL = Path(sys.executable).with_name("postseal")

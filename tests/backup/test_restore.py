@@ -18,16 +18,16 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol
 from outgoing import new_destination
-from postseal import restore as module
 from postseal.admin.actor import Actor
-from postseal.archive import MANIFEST, read_manifest, stored_files, write_manifest
-from postseal.backup import back_up
+from postseal.database import tables
+from postseal.database.access import Access
+from postseal.database.migrate import migrations
+from postseal.database.tables import require_unused
 from postseal.errors import ArchiveError, StartupError
-from postseal.postgres import tables
-from postseal.postgres.access import Access
-from postseal.postgres.migrate import migrations
-from postseal.postgres.tables import require_unused
-from postseal.restore import restore
+from postseal.recovery import restore as module
+from postseal.recovery.archive import MANIFEST, read_manifest, stored_files, write_manifest
+from postseal.recovery.backup import back_up
+from postseal.recovery.restore import restore
 
 LATEST = migrations()[-1].version
 

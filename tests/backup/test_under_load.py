@@ -15,14 +15,13 @@ from places import Target
 
 from fleet import Device, enrol, stored
 from postseal.admin.actor import Actor
-from postseal.archive import Manifest
-from postseal.backup import back_up
-from postseal.outcomes import Outcome
-from postseal.postgres.access import Access
-from postseal.restore import restore
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.outcomes import Outcome, Receipt
+from postseal.recovery.archive import Manifest
+from postseal.recovery.backup import back_up
+from postseal.recovery.restore import restore
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 SETTINGS = Settings(window=8192, sync_burst=10**9)
 LINES = 7

@@ -9,10 +9,10 @@ from places import contents, new_target
 from fleet import enrol
 from own_server import own_server
 from postseal.admin.actor import Actor
-from postseal.backup import back_up
-from postseal.postgres.access import Access
-from postseal.postgres.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
-from postseal.restore import restore
+from postseal.database.access import Access
+from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.recovery.backup import back_up
+from postseal.recovery.restore import restore
 
 
 @pytest.mark.soak

@@ -9,7 +9,7 @@ from ran import Cli, Ran
 from typer.testing import CliRunner
 
 from postseal.cli.program import program
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from family import stat_of
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 POSTSEAL = Path(sys.executable).with_name("postseal")
 DEADLINE_S = 60

@@ -10,8 +10,8 @@ from psycopg.conninfo import make_conninfo
 from ran import Cli
 
 from fleet import as_owner, enrol
-from postseal.postgres.access import Access
-from postseal.postgres.migrate import migrations
+from postseal.database.access import Access
+from postseal.database.migrate import migrations
 
 VERSION = migrations()[-1].version
 

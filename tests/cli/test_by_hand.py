@@ -9,8 +9,8 @@ import pytest
 from ran import Cli
 
 from fleet import add_key, as_owner, enrol
-from postseal.envelope import dsse, ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire import dsse, ed25519
 
 WITHOUT_THE_SERVERS_HALF = """
 import sys

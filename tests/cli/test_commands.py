@@ -14,12 +14,12 @@ import pytest
 from ran import Cli
 
 from fleet import Device, as_owner, enrol
-from postseal.envelope import ed25519
-from postseal.postgres.access import Access
-from postseal.postgres.embedded import open_home
-from postseal.postgres.migrate import migrations
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.database.embedded import open_home
+from postseal.database.migrate import migrations
+from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire import ed25519
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 SECOND_MS = 1000

@@ -11,12 +11,12 @@ import pytest
 from ran import Cli
 from running import DEADLINE_S, started
 
-from postseal.envelope import canonical, dsse, ed25519
+from postseal.delivery.push import Mail, Scheme
+from postseal.delivery.push.addresses import read_networks
+from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.secrets import for_receiver, make_secret
 from postseal.rules.delivery import Code
-from postseal.senders import Mail, Scheme
-from postseal.senders.addresses import read_networks
-from postseal.senders.http import HttpSender
-from postseal.senders.secrets import for_receiver, make_secret
+from postseal.wire import canonical, dsse, ed25519
 
 SEED = bytes(range(32))
 SHARED, PAIR = make_secret(Scheme.V1), make_secret(Scheme.V1A)

@@ -5,8 +5,8 @@ from pathlib import Path
 from ran import Cli
 
 from outgoing import new_destination, require_whole, signing_key
-from postseal.envelope import ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire import ed25519
 
 
 def test_sign_and_enqueue(cli: Cli, on_database: Cli, access: Access, tmp_path: Path):

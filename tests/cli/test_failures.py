@@ -11,9 +11,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from ran import Cli
 
 from fleet import as_owner
-from postseal.postgres.access import Access
-from postseal.postgres.connections import connections_a_process
-from postseal.postgres.postmaster import MAX_CONNECTIONS
+from postseal.database.access import Access
+from postseal.database.connections import connections_a_process
+from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.settings import Settings
 
 CANARY = "c4nary-pa55word"
@@ -195,7 +195,7 @@ def test_more_processes_than_the_embedded_database_has_connections_for(
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(tmp_path / "home"))
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     why = cli("serve", "--port", "0", "--processes", 64).why
-    found = re.search(r"has connections for (\d+) processes with commit_lanes 1", why)
+    found = re.search(r"has connections for (\d+) processes with commit_connections 1", why)
     assert found
     assert int(found[1]) * connections_a_process(Settings()) < MAX_CONNECTIONS
     assert not (tmp_path / "home").exists()

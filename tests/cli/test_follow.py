@@ -10,10 +10,10 @@ from running import DEADLINE_S, on, started
 
 from fleet import Device, enrol
 from own_server import own_server
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.outcomes import Receipt
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 OUTAGE_S = 7.0
 """Long enough for a second failure: a connection is waited for for 5 s."""

@@ -9,10 +9,10 @@ from ran import Cli
 
 from fleet import Device, as_owner, enrol
 from outgoing import new_destination
-from postseal.envelope import base64url, ed25519
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.service.compose import running_service
 from postseal.settings import Settings
+from postseal.wire import base64url, ed25519
 
 DAY_MS = 86_400_000
 

@@ -15,14 +15,14 @@ from ran import Cli
 
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant, require_whole
-from postseal.envelope import ed25519
-from postseal.postgres import delivery_pages, pending
-from postseal.postgres.access import Access
-from postseal.postgres.backlog import OutboundBacklog, read_outbound_backlog
-from postseal.postgres.database import Database, Part
-from postseal.rules.delivery import Attempted
-from postseal.senders.http import classify_response
+from postseal.database import delivery_pages, pending
+from postseal.database.access import Access
+from postseal.database.backlog import OutboundBacklog, read_outbound_backlog
+from postseal.database.pool import Database, Part
+from postseal.delivery.push.http import classify_response
+from postseal.rules.delivery import AttemptResult
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import ed25519
 
 URL = "https://receiver.example.net/hook"
 
@@ -219,10 +219,10 @@ def test_a_test_of_a_destination(outbound: Cli) -> None:
 def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     """The code alone does not tell 401 from 404."""
 
-    async def send(*_: object) -> Attempted:
+    async def send(*_: object) -> AttemptResult:
         return classify_response(404, {}, 0.0)
 
-    monkeypatch.setattr("postseal.senders.http.HttpSender.send", send)
+    monkeypatch.setattr("postseal.delivery.push.http.HttpSender.send", send)
     outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "https://127.0.0.1:9/")
     assert "(status_4xx, HTTP 404)" in outbound("destination", "test", "acme", "apollo", "orders").err
 

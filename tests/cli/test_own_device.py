@@ -25,11 +25,11 @@ from running import DEADLINE_S, POSTSEAL, on, started
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
 from postseal.cli.own_device import COMMANDS
+from postseal.database.access import Access
 from postseal.device import Status, client
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.sync import SyncReport
-from postseal.postgres.access import Access
 
 Decide = Callable[..., dict[str, Any]]
 HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptimeMs": 5, "queueDepth": 0})

@@ -17,8 +17,8 @@ from test_commands import send
 
 from fleet import enrol
 from postseal.cli.program import NOUNS, VERBS
-from postseal.postgres.access import Access
-from postseal.postgres.postmaster import Home
+from postseal.database.access import Access
+from postseal.database.postmaster import Home
 
 
 def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

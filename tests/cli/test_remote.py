@@ -11,8 +11,8 @@ from ran import Cli
 from running import on, started
 
 from fleet import as_owner, enrol, issue
-from postseal.envelope.credential import new_token
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire.credential import generate_credential
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +91,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
     """The file takes precedence over the environment."""
     file = tmp_path / "credential"
     for credential, message in (
-        (new_token().reveal(), "rejected the credential"),
+        (generate_credential().reveal(), "rejected the credential"),
         (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "a sender credential"),
         ("ps_two\nlines", "credential is required"),
         ("", "credential is required"),

@@ -13,7 +13,7 @@ from ran import Cli
 from running import DEADLINE_S, POSTSEAL, on, started
 
 from fleet import Device, as_owner, enrol
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from until import until
 
 

@@ -11,7 +11,7 @@ import pytest
 from running import DEADLINE_S, on, started
 
 from fleet import enrol
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from sender import require_each_once, sending
 
 CUT_OFF = {"ConnectionRefusedError", "ConnectionResetError", "RemoteDisconnected", "BrokenPipeError"}

@@ -17,10 +17,10 @@ from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
 from family import cpu_s
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
+from postseal.database.access import Access
 from postseal.ending import FORCED_EXIT_CODE
-from postseal.postgres.access import Access
+from postseal.http.server import SHUTDOWN_S, shutdown_timeout_s
 from postseal.settings import Settings
-from postseal.web.server import SHUTDOWN_S, shutdown_timeout_s
 from sender import ENVELOPE, require_each_once, sending
 from until import until, waits_for_lock
 

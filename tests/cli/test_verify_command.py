@@ -16,8 +16,8 @@ from test_program import answers
 
 from fleet import as_owner, enrol
 from healthy import Healthy, populate
-from postseal.postgres.access import Access
-from postseal.verify import MAX_NAMED
+from postseal.database.access import Access
+from postseal.recovery.verify import MAX_NAMED
 
 
 @pytest.fixture

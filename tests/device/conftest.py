@@ -8,10 +8,10 @@ import pytest
 from plane import Opened, Plane, running_plane
 
 from postseal import renewal
+from postseal.database.access import Access
 from postseal.device import Device, http
+from postseal.http import device as web_device
 from postseal.limits import Rate
-from postseal.postgres.access import Access
-from postseal.web import device as web_device
 
 
 @pytest.fixture(scope="module")

@@ -16,14 +16,14 @@ from fleet import as_owner, local_operator
 from outgoing import signing_key, wish
 from postseal.admin import keys
 from postseal.admin.actor import Actor
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.envelope.kinds import NO_KINDS
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.transaction import Connection
+from postseal.http.server import bind, listening
 from postseal.registry.devices import (
     DeviceName,
     NewInvitation,
@@ -33,10 +33,10 @@ from postseal.registry.devices import (
 from postseal.registry.fields import Request
 from postseal.registry.operation import Operator
 from postseal.registry.streams import NewFloor, raise_floor
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.web.server import bind, listening
+from postseal.wire.kinds import NO_KINDS
 
 T = TypeVar("T")
 Opened = Callable[..., Device]

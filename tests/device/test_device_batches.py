@@ -11,7 +11,7 @@ from hostile import answer, between, listening
 from plane import Opened, Plane, beat
 
 from postseal.device import Device, Event, Received, Unreachable, client, http
-from postseal.envelope import dsse
+from postseal.wire import dsse
 from until import until
 
 PAGE = b"<html>Request Entity Too Large"

@@ -8,12 +8,12 @@ import pytest
 from plane import Opened, Plane, beat, require_once, running_plane
 
 from fleet import as_owner
+from postseal.database.access import Access
 from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment
 from postseal.device import home as place
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
-from postseal.postgres.access import Access
 
 SEND = HttpClient.send
 

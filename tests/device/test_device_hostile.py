@@ -16,7 +16,7 @@ from plane import Plane, beat
 from postseal.device import Device, DeviceError, NotEnrolled, Unreachable
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.envelope import dsse
+from postseal.wire import dsse
 
 LARGEST = 2**53 - 1
 BATCH, STREAM, CLAIM = "/v1/envelopes/batch", "/v1/projects/apollo/streams/sensor", "/v1/deliveries/claim"

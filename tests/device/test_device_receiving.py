@@ -23,9 +23,9 @@ from postseal.device import (
     receive,
 )
 from postseal.device.http import HttpClient, Response
-from postseal.envelope import ed25519
 from postseal.settings import Settings
 from postseal.signing.pem_folder import write_key
+from postseal.wire import ed25519
 
 SETTLE = "/v1/deliveries/settle"
 

@@ -11,10 +11,10 @@ from plane import PROJECT, Opened, Plane, beat, require_once, running_plane
 
 from databases import copied
 from fleet import as_owner
+from postseal.database.access import Access
 from postseal.device import Device, DeviceError, Received, outbox
 from postseal.errors import Unreachable
-from postseal.postgres.access import Access
-from postseal.web.server import bind
+from postseal.http.server import bind
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
 

@@ -14,7 +14,7 @@ from postseal.device.http import HttpClient, Response
 from postseal.device.sync import BATCH_EVENTS
 from postseal.errors import Refused
 from postseal.outcomes import Reason
-from postseal.rules.sending import Fate
+from postseal.rules.sending import RefusalAction
 
 OWN_KIND = "acme.thing"
 """The service has no schema of it, and refuses it for good."""
@@ -240,7 +240,7 @@ def test_an_answer_counts_once(device: Device, home: Path) -> None:
     send(device, 1)
     [event] = device.outbox.pending("apollo", 1)
     assert device.outbox.settle([(event, None)], 0) == [None]
-    assert device.outbox.settle([(event, Refused(Reason.PAYLOAD_INVALID))], 0) == [Fate.WAIT]
+    assert device.outbox.settle([(event, Refused(Reason.PAYLOAD_INVALID))], 0) == [RefusalAction.WAIT]
     assert counted(home) == [(0, 0, 0, 0)]
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import tables
 
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 BIN = Path(sys.executable).parent
 ENDED_S = 60

@@ -13,8 +13,8 @@ from programs import line_of, of_deployment, program, running
 
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination
-from postseal.envelope import ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire import ed25519
 
 CREDENTIAL = "a credential of the partner's"
 WAIT_FOR_ROW = """

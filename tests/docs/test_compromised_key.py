@@ -19,13 +19,13 @@ from typer.testing import CliRunner
 from fleet import Device, as_owner, enrol, issue
 from outgoing import Destination, new_destination, wish
 from postseal.cli.program import program
-from postseal.envelope import base64url, ed25519, keyset
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.outbound.keyset import Keysets
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.service import running_service
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import base64url, ed25519, keyset
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device|operator) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)

@@ -9,8 +9,8 @@ import tables
 from programs import of_deployment, serving
 from typed import Typed, blocks_of, commands, free_port, shell
 
-from postseal.postgres.access import Access
-from postseal.rules.delivery import Code, SealCode
+from postseal.database.access import Access
+from postseal.rules.delivery import Code, EnqueueCode
 
 PAGE = (tables.DOCS / "delivering.md").read_text()
 BLOCKS = blocks_of(PAGE)
@@ -48,7 +48,7 @@ def test_every_code_is_told():
         line.split(" | ")[0] for line in PAGE.splitlines() if line.startswith("| `") and line[2:8] != "`code`"
     )
     codes = set(re.findall(r"`([a-z0-9_]+)`", told)) - set(re.findall(r"`(postseal_[a-z_]+)", told))
-    assert codes == {*Code, *SealCode}
+    assert codes == {*Code, *EnqueueCode}
 
 
 def test_every_block_is_run():

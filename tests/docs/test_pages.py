@@ -16,8 +16,8 @@ import typer
 
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
-from postseal.envelope import dsse, ed25519, enrolment, request_signature, v1
-from postseal.postgres.migrate import BOUND_LOGINS
+from postseal.database.migrate import BOUND_LOGINS
+from postseal.wire import dsse, ed25519, enrolment, request_signature, v1
 
 PROTOCOL = (tables.DOCS / "protocol.md").read_text()
 GLOSSARY = (tables.DOCS / "glossary.md").read_text()

@@ -20,12 +20,12 @@ from programs import line_of, of_deployment, program, running, serving
 
 from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination, signing_key
-from postseal.envelope import canonical, dsse, ed25519
-from postseal.postgres.access import Access
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import PROBE, Mail, Scheme, Secret
-from postseal.senders.http import HttpSender
-from postseal.senders.secrets import for_receiver, make_secret, sign
+from postseal.database.access import Access
+from postseal.delivery.push import PROBE, Mail, Scheme, Secret
+from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.secrets import for_receiver, make_secret, sign
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.wire import canonical, dsse, ed25519
 
 SEED = bytes(range(32))
 ROUTE = {"tenant": "acme", "project": "apollo", "producer": "controlplane", "audience": "orders"}
@@ -62,11 +62,11 @@ class Pusher:
     url: str
     secrets: Sequence[Secret]
 
-    def push(self, body: bytes, *secrets: Secret, off_s: float = 0.0) -> Attempted:
+    def push(self, body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
         """How one attempt went; signed with `secrets`, else with the destination's, by a clock that is off."""
         mail = Mail(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
 
-        async def send() -> Attempted:
+        async def send() -> AttemptResult:
             loopback = [ip_network("127.0.0.0/8")]
             async with HttpSender(allowed=loopback, allow_http=True, now=lambda: time.time() + off_s) as sender:
                 return await sender.send(mail)
@@ -96,10 +96,10 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
     with running([sys.executable, file], settings(scheme, tmp_path), tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/hook", [SECRETS[scheme]])
-        first, taken, refused = envelope(1), Attempted(), Attempted(Code.STATUS_4XX, status=401)
+        first, taken, refused = envelope(1), AttemptResult(), AttemptResult(Code.STATUS_4XX, status=401)
         told: list[str] = []
 
-        def push(body: bytes, *secrets: Secret, off_s: float = 0.0) -> Attempted:
+        def push(body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
             attempted = pusher.push(body, *secrets, off_s=off_s)
             told.append(line_of(receiver))
             return attempted
@@ -109,7 +109,7 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
         assert push(envelope(2), make_secret(scheme)) == push(PROBE, make_secret(scheme)) == refused
         assert push(first, off_s=-310).code == push(first, off_s=310).code == refused.code
         assert push(envelope(2), make_secret(scheme), SECRETS[scheme]) == taken
-        invalid = Attempted(Code.STATUS_4XX, status=400)
+        invalid = AttemptResult(Code.STATUS_4XX, status=400)
         assert push(envelope(3, seed=bytes(32))) == push(envelope(3, audience="bills")) == invalid
         assert push(envelope(3, tenant="globex")) == push(envelope(1)) == push(b"{}") == invalid
         assert push(b"\xff").code is Code.STATUS_4XX
@@ -140,7 +140,7 @@ def test_a_receiver_without_room(tmp_path: Path):
     with running([sys.executable, file], environment, tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/", [SECRETS[Scheme.V1]])
-        assert pusher.push(envelope(1)) == Attempted(Code.STATUS_5XX, 30.0, status=503)
+        assert pusher.push(envelope(1)) == AttemptResult(Code.STATUS_5XX, 30.0, status=503)
 
 
 def ask(url: str, credential: str, document: object = None, **headers: str) -> Any:

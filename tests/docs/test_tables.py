@@ -2,10 +2,9 @@
 
 import tables
 
-from postseal.outcomes import Outcome, Reason
-from postseal.postgres.invariants import Invariant
-from postseal.verdicts import Receipt, Refusal
-from postseal.web import responses
+from postseal.http import responses
+from postseal.outcomes import Outcome, Reason, Receipt, Refusal
+from postseal.recovery.invariants import Invariant
 
 VERIFYING = list(tables.rows((tables.DOCS / "verifying.md").read_text()))
 SETTINGS = (tables.DOCS / "settings.md").read_text()

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from wire_samples import sample
 
-from postseal.envelope import v1
-from postseal.envelope.kinds import Kinds
 from postseal.errors import Refused, StartupError
-from postseal.kinds_folder import read_kinds
 from postseal.outcomes import Reason
+from postseal.registry.kinds import read_kinds
+from postseal.wire import v1
+from postseal.wire.kinds import Kinds
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 UUID_PATTERN = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$"
@@ -65,6 +65,6 @@ def is_taken(raw: bytes, kinds: Kinds) -> bool:
         if refused.reason is not Reason.PAYLOAD_INVALID:
             raise
         return False
-    assert isinstance(opened, v1.DeploymentPayload)
+    assert isinstance(opened, v1.CustomPayload)
     assert v1.encode_payload(opened, kinds) == raw
     return True

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from postseal.envelope import canonical
+from postseal.wire import canonical
 
 TABLE = [
     ("\b\t\n\f\r", rb'"\b\t\n\f\r"'),

@@ -21,7 +21,7 @@ from kind_samples import (
 )
 from wire_samples import UUID_TEXT
 
-from postseal.kinds_folder import MAX_SCHEMA_BYTES
+from postseal.registry.kinds import MAX_SCHEMA_BYTES
 
 # -- subschemas that are open, the place that is named (below the member x), and a word of the rule
 

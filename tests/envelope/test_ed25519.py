@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from postseal.envelope import ed25519
+from postseal.wire import ed25519
 
 P = 2**255 - 19
 GROUP_ORDER = 2**252 + 27742317777372353535851937790883648493

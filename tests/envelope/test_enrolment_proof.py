@@ -5,7 +5,7 @@ from itertools import count
 
 from nacl import bindings
 
-from postseal.envelope import ed25519, enrolment
+from postseal.wire import ed25519, enrolment
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from postseal.envelope import dsse
-from postseal.envelope.schema import envelope_schema
 from postseal.errors import Refused
+from postseal.wire import dsse
+from postseal.wire.kinds import envelope_schema
 
 SCHEMA = json.loads(envelope_schema())
 SEALED = dsse.seal(b"{}", bytes(range(32)))

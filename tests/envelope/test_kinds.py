@@ -14,11 +14,11 @@ from jsonschema import Draft202012Validator, ValidationError, validators
 from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_taken, read, refusal, rfc8785, schema_with
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
-from postseal.envelope import v1
-from postseal.envelope.schema import payload_schema
 from postseal.errors import Refused, StartupError
-from postseal.kinds_folder import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.outcomes import Reason
+from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
+from postseal.wire import v1
+from postseal.wire.kinds import payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
 
@@ -158,7 +158,7 @@ CANONICAL = canonical(sample() | {"data": task()})
 def test_the_canonical_form_opens():
     """The data comes back as it was; built-in kinds are read beside it as ever."""
     opened = v1.open_payload(CANONICAL, KINDS)
-    assert isinstance(opened, v1.DeploymentPayload)
+    assert isinstance(opened, v1.CustomPayload)
     assert opened.data == task()
     assert isinstance(v1.open_payload(canonical(sample()), KINDS), v1.Payload)
 
@@ -276,7 +276,7 @@ def test_both_directions():
 def test_encode_payload_holds_the_schema(value: object):
     """A payload built in Python that breaks its schema, or has a float, is a ValueError before it is signed."""
     opened = v1.open_payload(CANONICAL, KINDS)
-    assert isinstance(opened, v1.DeploymentPayload)
+    assert isinstance(opened, v1.CustomPayload)
     opened.data["progress"] = value
     with pytest.raises(ValueError, match="is invalid"):
         v1.encode_payload(opened, KINDS)

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from jsonschema import Draft202012Validator, ValidationError, validators
 from wire_samples import DIGEST, UUID_TEXT, canonical, payloads, sample
 
-from postseal.envelope import v1
-from postseal.envelope.schema import payload_schema
 from postseal.errors import Refused
+from postseal.wire import v1
+from postseal.wire.kinds import payload_schema
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:

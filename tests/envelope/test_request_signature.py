@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from postseal.envelope import ed25519, request_signature
+from postseal.wire import ed25519, request_signature
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)

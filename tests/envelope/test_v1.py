@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
-from postseal.envelope import v1
 from postseal.errors import Refused
 from postseal.outcomes import Reason
+from postseal.wire import v1
 
 TYPE_CONFUSIONS: tuple[Any, ...] = (None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})
 

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 import pytest
 
-from postseal.envelope import dsse, ed25519, enrolment, request_signature, v1
-from postseal.envelope.schema import payload_schema
+from postseal.wire import dsse, ed25519, enrolment, request_signature, v1
+from postseal.wire.kinds import payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
 FOUR_VALUES = {

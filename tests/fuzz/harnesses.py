@@ -17,18 +17,17 @@ from every_kind import JOB_FILE, KINDS, data_of, event
 from independent import is_event, is_version_1, read_json, rfc8785
 from securesystemslib.dsse import Envelope as DsseEnvelope
 
-from postseal.envelope import dsse, ed25519, enrolment, v1
-from postseal.envelope.kinds import Kinds
-from postseal.envelope.schema import payload_schema
 from postseal.errors import Refused, StartupError
+from postseal.http import enrolments
+from postseal.http.request import UNKNOWN_PEER, TrustedProxies, read_head
+from postseal.http.routing import decode_body
 from postseal.identity.codes import code_hash
-from postseal.inbound.inbox import MAX_BATCH_LINES, split_lines
-from postseal.kinds_folder import read_kinds
+from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.outcomes import Reason
-from postseal.web import enrolments
-from postseal.web.calls import decode_body
-from postseal.web.request import UNKNOWN_PEER, TrustedProxies, read_head
+from postseal.registry.kinds import read_kinds
+from postseal.wire import dsse, ed25519, enrolment, v1
+from postseal.wire.kinds import Kinds, payload_schema
 
 T = TypeVar("T")
 
@@ -113,7 +112,7 @@ def kind(raw: bytes) -> None:
             assert opened is None or v1.encode_payload(opened, kinds) == raw_probe == rfc8785(probe)
 
 
-def opened_or_invalid(raw: bytes, kinds: Kinds) -> v1.Payload | v1.DeploymentPayload | None:
+def opened_or_invalid(raw: bytes, kinds: Kinds) -> v1.Payload | v1.CustomPayload | None:
     """The event; None where it is `payload_invalid`. The names in a refusal are the schema's, whatever they are."""
     try:
         return v1.open_payload(raw, kinds)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from independent import rfc8785
 
-from postseal.envelope import canonical
+from postseal.wire import canonical
 
 TEXTS = st.text(st.characters(), max_size=10) | st.text(st.characters(max_codepoint=0x2F), max_size=10)
 EDGES = [2**53 - 1, 2**53, -(2**53) + 1, -(2**53), 2**63, 2**64, -(2**63) - 1, 10**400]

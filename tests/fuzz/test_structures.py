@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from independent import is_event, rfc8785
 
-from postseal.envelope import dsse, ed25519
 from postseal.errors import Refused
+from postseal.wire import dsse, ed25519
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)

@@ -11,12 +11,12 @@ import atheris
 # The parser of payloads is no Python, so the other reading of them has to show the fuzzer what it reaches.
 INSTRUMENTED = [
     "independent",
-    "postseal.envelope",
-    "postseal.inbound.inbox",
+    "postseal.wire",
+    "postseal.ingest.receive",
     "postseal.identity.codes",
-    "postseal.web.calls",
-    "postseal.web.enrolments",
-    "postseal.web.request",
+    "postseal.http.routing",
+    "postseal.http.enrolments",
+    "postseal.http.request",
 ]
 
 if __name__ == "__main__":

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from fleet import Device, enrol
-from postseal.postgres import ingest
-from postseal.postgres.access import Access
-from postseal.service import Service, running_service
+from postseal.database.access import Access
+from postseal.ingest import store
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 
 
@@ -33,4 +33,4 @@ async def service(access: Access) -> AsyncIterator[Service]:
 @pytest.fixture
 def long_lock_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a group wait for a locked stream long enough for the test to see it wait."""
-    monkeypatch.setattr(ingest, "GROUP_BEGINNING", ingest.BEGINNING)
+    monkeypatch.setattr(store, "GROUP_BEGINNING", store.BEGINNING)

@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from postseal import logs
+from postseal.database.access import Access
 from postseal.errors import Unavailable
-from postseal.inbound.inbox import Inbound
-from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.service import Service, running_service
+from postseal.ingest.receive import Inbound
+from postseal.outcomes import Reason, Receipt
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 LINES = 7
 """Envelopes a request; a device has two requests under way, so that some arrive out of order."""

@@ -19,17 +19,15 @@ from wire_proxy import Deed, WireProxy, proxied
 
 from fleet import Device, as_owner, enrol, locked_stream, stored
 from postseal import limits
+from postseal.database.access import Access
+from postseal.database.exchange import Statement
+from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.errors import Unavailable
-from postseal.inbound import commit, lane
-from postseal.inbound.hints import Hints
-from postseal.outcomes import Outcome, Reason
-from postseal.postgres import ingest
-from postseal.postgres.access import Access
-from postseal.postgres.exchange import Statement
-from postseal.postgres.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
-from postseal.service import Service, running_service
+from postseal.ingest import commit, lane, store
+from postseal.ingest.hints import Hints
+from postseal.outcomes import Outcome, Reason, Receipt, Verdict
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt, Verdict
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -162,7 +160,7 @@ def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
     changed = SET_BOUNDS_AND_PLANS.replace(f"'{bound}', '{from_}'", f"'{bound}', '150ms'")
     assert changed != SET_BOUNDS_AND_PLANS
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(ingest, "GROUP_BEGINNING", (BEGINNING[0], Statement(changed)()))
+        patched.setattr(store, "GROUP_BEGINNING", (BEGINNING[0], Statement(changed)()))
         yield
 
 

@@ -7,12 +7,11 @@ from typing import Any
 import pytest
 
 from fleet import Device, stored
+from postseal.database.access import Access
 from postseal.errors import StartupError
-from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.outcomes import Outcome, Reason, Receipt, Refusal
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt, Refusal
 
 pytestmark = pytest.mark.anyio
 

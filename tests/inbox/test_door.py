@@ -12,15 +12,15 @@ from triggers import raising, trigger
 from fleet import Device
 from postseal import limits
 from postseal.admin.actor import Actor
-from postseal.door import REMEMBERED_FOR_S, Door
+from postseal.database.access import Access
+from postseal.database.pool import FAILURES_IN_A_ROW, Connection
 from postseal.errors import Refused, Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import EventLoopTurn, Rate
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import FAILURES_IN_A_ROW, Connection
 from postseal.readiness import Readiness
-from postseal.service import running_service
+from postseal.registry.authentication import REMEMBERED_FOR_S, Authenticator
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 
 
@@ -42,7 +42,7 @@ class Strict:
 
 def test_an_outage_costs_its_callers_nothing():
     """Whoever cannot be verified for want of a database keeps their permit: the outage does not end in 429."""
-    door = Door(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
+    door = Authenticator(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask() -> None:
         for _ in range(10):
@@ -54,7 +54,7 @@ def test_an_outage_costs_its_callers_nothing():
 
 def test_wrong_credentials_use_up_the_peers_permits():
     """A peer that shows wrong credentials is limited, and only that peer."""
-    door = Door(Strict(), Rate(per_s=0.001, burst=3), lambda: 0.0)
+    door = Authenticator(Strict(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask(peer: str) -> Reason:
         with pytest.raises(Refused) as refused:
@@ -114,7 +114,7 @@ class Once:
 def test_a_flood_behind_an_address_keeps_no_known_device_out():
     """A credential that was valid here is verified again without a permit; once revoked it is charged as any other."""
     now_s, verifier = [0.0], Once()
-    door = Door(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
+    door = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
 
     async def story() -> None:
         await door.identify("192.0.2.1", "good")
@@ -137,7 +137,7 @@ def test_a_flood_behind_an_address_keeps_no_known_device_out():
 
 def test_a_bad_neighbour_costs_others_a_moment():
     """After a start no credential is known. Who is behind the address of a flood waits for a permit, and gets it."""
-    door = Door(Once(), Rate(per_s=100, burst=2), time.monotonic)
+    door = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)
 
     async def flood() -> None:
         for _ in range(6):
@@ -171,7 +171,7 @@ class OneAtATime:
 def test_many_requests_of_one_operator_use_one_connection():
     """They share a verification that began after they came, since a revoked operator is refused at once."""
     verifier = OneAtATime()
-    door = Door(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
+    door = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def story() -> None:
         await door.identify("192.0.2.1", "operator")
@@ -206,7 +206,7 @@ async def turns() -> None:
 def test_an_outage_is_waited_for_once(role: Role):
     """Requests with one credential that wait together are all answered when the first one is."""
     now_s, verifier = [0.0], Slow(role)
-    door = Door(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
+    door = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
 
     async def story() -> None:
         first = asyncio.create_task(door.identify("192.0.2.1", "known"))
@@ -227,7 +227,7 @@ def test_an_outage_is_waited_for_once(role: Role):
 def test_a_revoked_operator_gets_in_with_no_earlier_request():
     """A verification that began before the revocation does not count for a request that came after it."""
     verifier = Slow(Role.OPERATOR)
-    door = Door(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
+    door = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
 
     async def story() -> None:
         before = asyncio.create_task(door.identify("192.0.2.1", "operator"))

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from fleet import Device, as_owner, locked_stream
+from postseal.database.access import Access
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.service import Service
+from postseal.service.compose import Service
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

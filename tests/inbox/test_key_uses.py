@@ -7,13 +7,13 @@ import psycopg
 import pytest
 
 from fleet import Device, add_key, as_owner
-from postseal.envelope import ed25519
-from postseal.inbound.uses import NOTED_EVERY_S, NotedUses
+from postseal.database.access import Access
+from postseal.database.key_uses import KeyUse
+from postseal.ingest.store import LookupNames, RetainedRow, StreamKey
+from postseal.ingest.uses import NOTED_EVERY_S, NotedUses
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.postgres.ingest import LookupNames, RetainedRow, StreamKey
-from postseal.postgres.key_uses import KeyUse
-from postseal.service import Service
+from postseal.service.compose import Service
+from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 

@@ -21,11 +21,10 @@ import pytest
 
 from fleet import Device, enrol, stored
 from own_server import OwnServer, own_server
-from postseal.outcomes import Outcome
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.outcomes import Outcome, Receipt
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 pytestmark = pytest.mark.anyio
 

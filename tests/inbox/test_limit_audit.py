@@ -6,15 +6,14 @@ import pytest
 
 from fleet import Device, as_owner
 from postseal.correlation import text
-from postseal.door import RateLimited
-from postseal.envelope import dsse, ed25519
-from postseal.inbound.commit import Committer
-from postseal.inbound.judging import AuditOnly
-from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.ingest.commit import Committer
+from postseal.ingest.judging import AuditOnly
+from postseal.outcomes import Reason, Refusal
+from postseal.registry.authentication import RateLimited
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Refusal
+from postseal.wire import dsse, ed25519
 
 pytestmark = pytest.mark.anyio
 

@@ -16,15 +16,14 @@ import psycopg
 import pytest
 
 from fleet import PEER, Device, add_key, as_owner, enrol, issue
-from postseal.envelope import canonical, dsse, ed25519, v1
-from postseal.envelope.credential import NewToken, new_token
+from postseal.database.access import Access
 from postseal.errors import Refused
-from postseal.inbound.inbox import Inbound
-from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.service import Service, running_service
+from postseal.ingest.receive import Inbound
+from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
+from postseal.wire import canonical, dsse, ed25519, v1
+from postseal.wire.credential import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 
@@ -141,7 +140,7 @@ class Scene:
     owner: psycopg.Connection[tuple[Any, ...]]
     devices: dict[tuple[bool, str], Device]
     sent: dict[str, bytes]
-    operator: NewToken
+    operator: PlainCredential
     called: set[str]
 
     async def answer(self, draft: Draft) -> Outcome | Reason:
@@ -187,7 +186,7 @@ class Scene:
             case "device":
                 return self._device(draft).token.reveal()
             case _:
-                return new_token().reveal()
+                return generate_credential().reveal()
 
     def _drain(self, draft: Draft) -> str:
         device = self._device(draft)

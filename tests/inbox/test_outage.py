@@ -10,14 +10,13 @@ from psycopg_pool.base import AttemptWithBackoff
 
 from fleet import PEER, Device, enrol, stored
 from own_server import OwnServer, own_server
+from postseal.database import pool
 from postseal.errors import Unavailable
-from postseal.inbound import lane
-from postseal.inbound.inbox import Inbound
-from postseal.outcomes import Outcome, Reason
-from postseal.postgres import database
-from postseal.service import Service, running_service
+from postseal.ingest import lane
+from postseal.ingest.receive import Inbound
+from postseal.outcomes import Outcome, Reason, Receipt
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 pytestmark = pytest.mark.anyio
 
@@ -35,17 +34,17 @@ OUTAGE_S = 2.5
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """The same bounds, in seconds that a test has."""
-    monkeypatch.setattr(database, "POOL_WAIT_S", POOL_WAIT_S)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", POOL_WAIT_S)
     # An outage of minutes: the pool's own back-off has grown to this by then.
     monkeypatch.setattr(AttemptWithBackoff, "INITIAL_DELAY", 60.0)
-    monkeypatch.setitem(database.KEEPALIVE, "connect_timeout", str(CONNECT_TIMEOUT_S))
+    monkeypatch.setitem(pool.KEEPALIVE, "connect_timeout", str(CONNECT_TIMEOUT_S))
 
 
 @contextmanager
 def impatient() -> Generator[None]:
     """Exchanges are given up after DEADLINE_S until the block ends."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(database, "DATABASE_DEADLINE_S", DEADLINE_S)
+        patched.setattr(pool, "DATABASE_DEADLINE_S", DEADLINE_S)
         patched.setattr(lane, "DATABASE_DEADLINE_S", DEADLINE_S)
         yield
 

@@ -19,18 +19,17 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fleet import PEER, Device, as_owner, issue
 from postseal import logs
-from postseal.envelope import dsse, ed25519
-from postseal.envelope.credential import NewToken, new_token
+from postseal.database.access import Access
+from postseal.database.migrate import read_passwords
 from postseal.errors import Refused
-from postseal.inbound.commit import Committer
-from postseal.inbound.inbox import Inbound
-from postseal.inbound.judging import Entry
-from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason
-from postseal.postgres import ingest
-from postseal.postgres.access import Access
-from postseal.postgres.migrate import read_passwords
-from postseal.service import Service
-from postseal.verdicts import Verdict
+from postseal.ingest import store
+from postseal.ingest.commit import Committer
+from postseal.ingest.judging import Entry
+from postseal.ingest.receive import Inbound
+from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Verdict
+from postseal.service.compose import Service
+from postseal.wire import dsse, ed25519
+from postseal.wire.credential import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 
@@ -59,7 +58,7 @@ class Witnessed:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seen: list[str] = []
         self.bodies: list[bytes] = []
-        commit, close = Committer.commit, ingest.close_group
+        commit, close = Committer.commit, store.close_group
 
         async def noting_commit(committer: Committer, entries: list[Entry]) -> list[Verdict]:
             self.seen.append(repr(entries))
@@ -70,7 +69,7 @@ class Witnessed:
             await close(*args, **rows)
 
         monkeypatch.setattr(Committer, "commit", noting_commit)
-        monkeypatch.setattr("postseal.inbound.lane.close_group", noting_close)
+        monkeypatch.setattr("postseal.ingest.lane.close_group", noting_close)
 
     async def send(self, service: Service, credential: str, body: bytes) -> str:
         """Send one envelope; returns its outcome or reason."""
@@ -95,7 +94,7 @@ async def test_no_secret_is_ever_shown(
 ):
     """After every outcome and every reason that an envelope can meet, and a write that fails with its row."""
     witnessed = Witnessed(monkeypatch)
-    stranger, operator = new_token(), issue(access, "acme", None, ["apollo"], role="operator")
+    stranger, operator = generate_credential(), issue(access, "acme", None, ["apollo"], role="operator")
     told = await _everything(access, service, device, witnessed, stranger, operator)
     of_the_adapter = {Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT, Reason.UNSUPPORTED_MEDIA_TYPE}
     expected = set(REASONS_OF_ENVELOPES) - of_the_adapter
@@ -120,8 +119,8 @@ async def _everything(
     service: Service,
     device: Device,
     witnessed: Witnessed,
-    stranger: NewToken,
-    operator: NewToken,
+    stranger: PlainCredential,
+    operator: PlainCredential,
 ) -> set[str]:
     told: set[str] = set()
     token, told_before = device.token.reveal(), dict[str, Any](data=_data(), idempotencyKey=CANARY_KEY)
@@ -171,7 +170,7 @@ def _data() -> dict[str, Any]:
 
 
 def _canaries(
-    access: Access, device: Device, bodies: list[bytes], stranger: NewToken, operator: NewToken
+    access: Access, device: Device, bodies: list[bytes], stranger: PlainCredential, operator: PlainCredential
 ) -> Iterator[tuple[str, str]]:
     for token in (device.token, stranger, operator):
         yield "credential", token.reveal()[36:]

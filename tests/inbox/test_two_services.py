@@ -7,11 +7,10 @@ from collections import Counter
 import pytest
 
 from fleet import Device, enrol, stored
-from postseal.outcomes import Outcome
-from postseal.postgres.access import Access
-from postseal.service import Service, running_service
+from postseal.database.access import Access
+from postseal.outcomes import Outcome, Receipt, Verdict
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt, Verdict
 
 pytestmark = pytest.mark.anyio
 
@@ -21,8 +20,8 @@ SETTINGS = Settings(window=256, sync_burst=10**9)
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch, long_lock_wait: None) -> None:
     """A busy machine needs longer for these bursts than the service lets a request wait."""
-    monkeypatch.setattr("postseal.postgres.database.POOL_WAIT_S", 60.0)
-    monkeypatch.setattr("postseal.inbound.commit.MAX_WAIT_S", 60.0)
+    monkeypatch.setattr("postseal.database.pool.POOL_WAIT_S", 60.0)
+    monkeypatch.setattr("postseal.ingest.commit.MAX_WAIT_S", 60.0)
 
 
 async def send(service: Service, device: Device, bodies: list[bytes]) -> list[Verdict]:

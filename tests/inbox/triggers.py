@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from psycopg import sql
 
 from fleet import as_owner
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 WRITES = {"identities": "INSERT", "payloads": "INSERT", "audit_events": "INSERT", "streams": "UPDATE"}
 """What a group writes, in the order of its statement."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 CHUNK_BYTES = 1 << 16
 COMMIT = b"P\0\0\0\x0e\0COMMIT\0\0\0"

@@ -13,8 +13,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from fleet import as_owner
 from outgoing import DESTINATION, PROJECT, TENANT, decision
+from postseal.database.access import Access
 from postseal.intents import Intent, intent
-from postseal.postgres.access import Access
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from outgoing import Destination, new_destination, signing_key
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
-from postseal.envelope import ed25519
-from postseal.envelope.kinds import NO_KINDS
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import ed25519
+from postseal.wire.kinds import NO_KINDS
 
 ATTEMPT_LIMIT = 8
 

@@ -24,16 +24,16 @@ from outgoing import (
     signing_key,
     wish,
 )
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
-from postseal.envelope import ed25519
-from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import Unavailable
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.rules.delivery import SealCode, State
+from postseal.rules.delivery import EnqueueCode, State
 from postseal.signing import SigningFailed
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import ed25519
+from postseal.wire.kinds import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 
@@ -53,7 +53,7 @@ async def enqueued(outbox: Outbox, request: DeliveryRequest) -> Enqueued:
     return result
 
 
-def code(result: Enqueued | NotEnqueued) -> SealCode:
+def code(result: Enqueued | NotEnqueued) -> EnqueueCode:
     assert isinstance(result, NotEnqueued)
     return result.code
 
@@ -96,8 +96,8 @@ async def test_each_destination_is_numbered_in_request_order(outbox: Outbox, acc
     assert [result.sequence if isinstance(result, Enqueued) else result.code for result in results] == [
         1,
         1,
-        SealCode.DESTINATION_UNKNOWN,
-        SealCode.PAYLOAD_INVALID,
+        EnqueueCode.DESTINATION_UNKNOWN,
+        EnqueueCode.PAYLOAD_INVALID,
         2,
         2,
     ]
@@ -133,7 +133,7 @@ async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destin
     assert isinstance(made, Enqueued)
     assert isinstance(again, Enqueued)
     assert (made.new, again.new, again.delivery) == (True, False, made.delivery)
-    assert code(conflict) is SealCode.IDEMPOTENCY_CONFLICT
+    assert code(conflict) is EnqueueCode.IDEMPOTENCY_CONFLICT
     assert len(require_whole(destination, public_key)) == 1
 
 
@@ -154,7 +154,7 @@ async def test_key_reused_for_other_content_conflicts_per_destination(
     key = "order:0001"
     await enqueued(outbox, wish(idempotency_key=key))
     result = await enqueue_one(outbox, wish(idempotency_key=key))
-    assert (code(result), result.reason) == (SealCode.IDEMPOTENCY_CONFLICT, Reason.IDEMPOTENCY_CONFLICT)  # type: ignore[union-attr]
+    assert (code(result), result.reason) == (EnqueueCode.IDEMPOTENCY_CONFLICT, Reason.IDEMPOTENCY_CONFLICT)  # type: ignore[union-attr]
     assert (await enqueued(outbox, wish("parts", idempotency_key=key))).new
 
 
@@ -162,10 +162,10 @@ async def test_delivery_id_is_unique(outbox: Outbox, destination: Destination, p
     taken = uuid4()
     await enqueued(outbox, wish(delivery=taken))
     results = await outbox.enqueue(TENANT, PROJECT, [wish(delivery=taken), wish()], "owner-1")
-    assert code(results[0]) is SealCode.IDEMPOTENCY_CONFLICT
+    assert code(results[0]) is EnqueueCode.IDEMPOTENCY_CONFLICT
     twice = uuid4()
     results = await outbox.enqueue(TENANT, PROJECT, [wish(delivery=twice), wish(delivery=twice)], "owner-1")
-    assert code(results[1]) is SealCode.IDEMPOTENCY_CONFLICT
+    assert code(results[1]) is EnqueueCode.IDEMPOTENCY_CONFLICT
     assert len(require_whole(destination, public_key)) == 3
 
 
@@ -189,13 +189,13 @@ async def test_invalid_request_does_not_affect_the_batch(
     outbox: Outbox, destination: Destination, public_key: bytes, members: dict[str, object]
 ):
     results = await outbox.enqueue(TENANT, PROJECT, [wish(**members), wish()], "owner-1")
-    assert code(results[0]) is SealCode.PAYLOAD_INVALID
+    assert code(results[0]) is EnqueueCode.PAYLOAD_INVALID
     assert len(require_whole(destination, public_key)) == 1
 
 
 @pytest.mark.parametrize("name", ["", "Orders", "../orders", "orders\0", "orders\n", "x" * 64])
 async def test_malformed_destination_is_unknown(outbox: Outbox, public_key: bytes, name: str):
-    assert code(await enqueue_one(outbox, wish(name))) is SealCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, wish(name))) is EnqueueCode.DESTINATION_UNKNOWN
 
 
 async def test_nothing_crosses_tenants_or_projects(
@@ -203,17 +203,17 @@ async def test_nothing_crosses_tenants_or_projects(
 ):
     signing_key(access, folder)
     new_tenant(access, "beta", "apollo", "zeus")
-    assert code(await enqueue_one(outbox, wish(), tenant="beta")) is SealCode.DESTINATION_UNKNOWN
-    assert code(await enqueue_one(outbox, wish(), project="zeus")) is SealCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, wish(), tenant="beta")) is EnqueueCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, wish(), project="zeus")) is EnqueueCode.DESTINATION_UNKNOWN
     new_destination(access, tenant="beta")
     result = await enqueue_one(outbox, wish(), tenant="beta")
-    assert code(result) is SealCode.SIGNING_KEY_MISSING
+    assert code(result) is EnqueueCode.SIGNING_KEY_MISSING
     assert destination.highest() == 0
 
 
 async def test_expired_request_uses_no_sequence(outbox: Outbox, destination: Destination, public_key: bytes):
     results = await outbox.enqueue(TENANT, PROJECT, [wish(expires_at_ms=NOW_MS), wish()], "owner-1")
-    assert code(results[0]) is SealCode.EXPIRED
+    assert code(results[0]) is EnqueueCode.EXPIRED
     assert isinstance(results[1], Enqueued)
     assert results[1].sequence == 1
 
@@ -224,12 +224,12 @@ async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access
     results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
     assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
     assert results[2] == NotEnqueued(
-        requests[2].delivery, SealCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
+        requests[2].delivery, EnqueueCode.DESTINATION_FULL, "2 deliveries are pending for this destination", 2
     )
     assert not (await enqueued(outbox, requests[0])).new
     small.end(1, "delivered")
     assert (await enqueued(outbox, requests[2])).sequence == 3
-    assert code(await enqueue_one(outbox, wish("small"))) is SealCode.DESTINATION_FULL
+    assert code(await enqueue_one(outbox, wish("small"))) is EnqueueCode.DESTINATION_FULL
 
 
 @pytest.mark.parametrize(("mode", "lane"), [("push", "push"), ("pull", "pull")])
@@ -245,7 +245,7 @@ async def test_disabled_destination_still_accepts_deliveries(
 
 
 async def refuse() -> bytes:
-    raise SigningFailed(SealCode.SIGNING_FAILED, "not today")
+    raise SigningFailed(EnqueueCode.SIGNING_FAILED, "not today")
 
 
 async def hang() -> bytes:
@@ -280,7 +280,7 @@ async def test_failed_signature_uses_no_sequence(
         results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")
     assert [entry["event"] for entry in logs] == ["not_signed"]
     assert "hush" not in str(logs)
-    assert [code(result) for result in results] == [SealCode.SIGNING_FAILED] * 2
+    assert [code(result) for result in results] == [EnqueueCode.SIGNING_FAILED] * 2
     assert results[0].reason is Reason.SIGNING_UNAVAILABLE  # type: ignore[union-attr]
     assert destination.highest() == 0
     assert (await enqueued(outbox, wish())).sequence == 1
@@ -348,7 +348,7 @@ async def test_concurrent_enqueues_leave_no_gap(
                 reported.setdefault((request.destination, request.idempotency_key), set()).add(place)
                 new += answer.new
             else:
-                assert answer.code in (SealCode.PAYLOAD_INVALID, SealCode.DESTINATION_UNKNOWN)
+                assert answer.code in (EnqueueCode.PAYLOAD_INVALID, EnqueueCode.DESTINATION_UNKNOWN)
     assert all(len(places) == 1 for places in reported.values())
     kept = {
         (name, row.idempotency_key): {(row.sequence, row.event_identity)}

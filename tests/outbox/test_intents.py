@@ -16,8 +16,8 @@ from psycopg import errors
 
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant
+from postseal.database.access import Access
 from postseal.intents import Intent, intent
-from postseal.postgres.access import Access
 
 EXPIRES_AT = datetime(2090, 1, 2, 3, 4, 5, 678_000, tzinfo=UTC)
 

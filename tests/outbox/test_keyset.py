@@ -13,14 +13,14 @@ from fleet import as_owner
 from outgoing import signing_key
 from postseal.admin import signing_keys
 from postseal.admin.actor import Actor
-from postseal.envelope import canonical, ed25519, keyset
-from postseal.envelope.keyset import KeysetRefused, follow
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database, Part
 from postseal.errors import Refused
 from postseal.outbound.keyset import Keysets
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part
 from postseal.signing.pem_folder import PemFolder, path_of, write_key
+from postseal.wire import canonical, ed25519, keyset
+from postseal.wire.keyset import KeysetRefused, follow
 
 pytestmark = pytest.mark.anyio
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from postseal.envelope import ed25519
-from postseal.rules.delivery import SealCode
+from postseal.rules.delivery import EnqueueCode
 from postseal.signing import SigningFailed
 from postseal.signing.pem_folder import CACHE_TTL_S, PemFolder, path_of, write_key
+from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
@@ -55,9 +55,9 @@ def test_key_file_is_never_overwritten(folder: Path, file: Path, seed: bytes):
 async def test_other_tenants_key_is_unreachable(folder: Path, file: Path, keyid: str):
     keys = PemFolder(folder)
     for tenant in ("beta", "..", "../acme", "acme/../acme", "", "/"):
-        assert (await failure(keys, keyid, tenant)).code is SealCode.SIGNING_KEY_MISSING
+        assert (await failure(keys, keyid, tenant)).code is EnqueueCode.SIGNING_KEY_MISSING
     for name in ("", "..", f"../acme/{keyid}", "A" * 43):
-        assert (await failure(keys, name)).code is SealCode.SIGNING_KEY_MISSING
+        assert (await failure(keys, name)).code is EnqueueCode.SIGNING_KEY_MISSING
 
 
 def world_reads(file: Path) -> None:
@@ -89,7 +89,7 @@ async def test_unsafe_file_is_refused_without_logging_its_content(
     spoil(file)
     secret = file.read_text().splitlines()[1] if spoil in (world_reads, other_key) else "nothing\n"
     failed = await failure(PemFolder(folder), keyid)
-    assert failed.code is SealCode.SIGNING_FAILED
+    assert failed.code is EnqueueCode.SIGNING_FAILED
     printed = capsys.readouterr()
     assert secret not in str(failed) + repr(failed) + printed.out + printed.err
 
@@ -100,7 +100,7 @@ async def test_file_of_another_owner_is_refused(folder: Path, file: Path, keyid:
     owner = file.stat().st_uid
     monkeypatch.setattr("os.geteuid", lambda: owner + 1)
     failed = await failure(PemFolder(folder), keyid)
-    assert failed.code is SealCode.SIGNING_FAILED
+    assert failed.code is EnqueueCode.SIGNING_FAILED
     assert f"user id {owner}" in str(failed)
 
 
@@ -111,7 +111,7 @@ async def test_key_is_cached_briefly(folder: Path, file: Path, keyid: str):
     kept = file.rename(file.with_suffix(".kept"))
     await keys.sign("acme", keyid, MESSAGE)
     now_s = CACHE_TTL_S
-    assert (await failure(keys, keyid)).code is SealCode.SIGNING_KEY_MISSING
+    assert (await failure(keys, keyid)).code is EnqueueCode.SIGNING_KEY_MISSING
     kept.rename(path_of(folder, "acme", keyid))
     await keys.sign("acme", keyid, MESSAGE)
 

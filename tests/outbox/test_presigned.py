@@ -8,14 +8,14 @@ import pytest
 
 from fleet import as_owner, signed
 from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, register, require_whole, wish
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery.enqueue import Enqueued, Outbox
-from postseal.envelope import dsse, ed25519
-from postseal.envelope.kinds import NO_KINDS
 from postseal.errors import Refused
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import dsse, ed25519
+from postseal.wire.kinds import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

@@ -7,15 +7,15 @@ import pytest
 from fleet import as_owner, local_operator
 from outgoing import new_destination, new_tenant
 from postseal.admin.actor import Actor
-from postseal.enrolment import enrol
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import prove
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
 from postseal.registry.devices import (
     NewInvitation,
     invite_device,
 )
+from postseal.registry.enrolment import enrol
+from postseal.wire import ed25519
+from postseal.wire.enrolment import prove
 
 pytestmark = pytest.mark.anyio
 

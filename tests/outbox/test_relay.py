@@ -16,16 +16,16 @@ from psycopg import sql
 
 from fleet import as_owner
 from outgoing import Destination, audited, decision, new_destination, new_tenant, require_whole, signing_key
+from postseal.database.access import Access
+from postseal.database.pool import Database
+from postseal.database.timelines import notice_return
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.relay import Relay
-from postseal.envelope import ed25519
-from postseal.envelope.kinds import NO_KINDS
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.postgres.timelines import notice_return
-from postseal.rules.delivery import MAX_TRIES, SealCode
+from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.signing import SigningKeys
 from postseal.signing.pem_folder import PemFolder
+from postseal.wire import ed25519
+from postseal.wire.kinds import NO_KINDS
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -112,25 +112,25 @@ async def test_repeated_key_is_dropped_or_given_up(
     application.leave(first, again, other)
     assert await relay.once() == 3
     assert len(require_whole(destination, public_key)) == 1
-    assert waiting(access) == {other.delivery: (SealCode.IDEMPOTENCY_CONFLICT, 1)}
+    assert waiting(access) == {other.delivery: (EnqueueCode.IDEMPOTENCY_CONFLICT, 1)}
     assert given_up(access) == {other.delivery}
 
 
-POISON: dict[str, tuple[dict[str, Any], SealCode]] = {
-    "no object": ({"data": "[1]"}, SealCode.PAYLOAD_INVALID),
-    "null": ({"data": "null"}, SealCode.PAYLOAD_INVALID),
-    "no kind": ({"data": "{}"}, SealCode.PAYLOAD_INVALID),
-    "a depth bomb": ({"data": "[" * 4000 + "]" * 4000}, SealCode.PAYLOAD_INVALID),
-    "a deep member": ({"data": '{"kind":' + "[" * 3900 + "]" * 3900 + "}"}, SealCode.PAYLOAD_INVALID),
-    "half a surrogate": ({"data": '{"kind":"\\ud800"}'}, SealCode.PAYLOAD_INVALID),
-    "a NUL": ({"data": '{"kind":"\\u0000"}'}, SealCode.PAYLOAD_INVALID),
-    "a long number": ({"data": '{"kind":' + "9" * 8000 + "}"}, SealCode.PAYLOAD_INVALID),
-    "a great float": ({"data": '{"kind":1e999}'}, SealCode.PAYLOAD_INVALID),
-    "free text": ({"data": json.dumps(decision(note="x"))}, SealCode.PAYLOAD_INVALID),
-    "too much": ({"data": json.dumps(decision(note="x" * 7000))}, SealCode.PAYLOAD_INVALID),
-    "no destination": ({"destination": "nowhere"}, SealCode.DESTINATION_UNKNOWN),
-    "no project": ({"project": "nowhere"}, SealCode.DESTINATION_UNKNOWN),
-    "expired": ({"expires_at": "2020-01-01Z"}, SealCode.EXPIRED),
+POISON: dict[str, tuple[dict[str, Any], EnqueueCode]] = {
+    "no object": ({"data": "[1]"}, EnqueueCode.PAYLOAD_INVALID),
+    "null": ({"data": "null"}, EnqueueCode.PAYLOAD_INVALID),
+    "no kind": ({"data": "{}"}, EnqueueCode.PAYLOAD_INVALID),
+    "a depth bomb": ({"data": "[" * 4000 + "]" * 4000}, EnqueueCode.PAYLOAD_INVALID),
+    "a deep member": ({"data": '{"kind":' + "[" * 3900 + "]" * 3900 + "}"}, EnqueueCode.PAYLOAD_INVALID),
+    "half a surrogate": ({"data": '{"kind":"\\ud800"}'}, EnqueueCode.PAYLOAD_INVALID),
+    "a NUL": ({"data": '{"kind":"\\u0000"}'}, EnqueueCode.PAYLOAD_INVALID),
+    "a long number": ({"data": '{"kind":' + "9" * 8000 + "}"}, EnqueueCode.PAYLOAD_INVALID),
+    "a great float": ({"data": '{"kind":1e999}'}, EnqueueCode.PAYLOAD_INVALID),
+    "free text": ({"data": json.dumps(decision(note="x"))}, EnqueueCode.PAYLOAD_INVALID),
+    "too much": ({"data": json.dumps(decision(note="x" * 7000))}, EnqueueCode.PAYLOAD_INVALID),
+    "no destination": ({"destination": "nowhere"}, EnqueueCode.DESTINATION_UNKNOWN),
+    "no project": ({"project": "nowhere"}, EnqueueCode.DESTINATION_UNKNOWN),
+    "expired": ({"expires_at": "2020-01-01Z"}, EnqueueCode.EXPIRED),
 }
 
 
@@ -148,7 +148,7 @@ async def test_invalid_intents_do_not_block_valid_intents(
         application.leave(one)
     assert await relay.once() == 2 * len(order)
     assert waiting(access) == codes
-    assert given_up(access) == {delivery for delivery, (code, _) in codes.items() if code == SealCode.EXPIRED}
+    assert given_up(access) == {delivery for delivery, (code, _) in codes.items() if code == EnqueueCode.EXPIRED}
     assert {row.delivery for row in require_whole(destination, public_key)} == {one.delivery for one in good}
 
 
@@ -162,12 +162,12 @@ async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, de
 
 
 async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: Access, destination: Destination):
-    one, last = insert_raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[SealCode.PAYLOAD_INVALID]
+    one, last = insert_raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[EnqueueCode.PAYLOAD_INVALID]
     for tries in (1, last - 1, last):
         with as_owner(access) as owner:
             owner.execute("UPDATE intents SET tries = %s, due_at = clock_timestamp()", [tries - 1])
         assert await relay.once() == 1
-        assert waiting(access) == {one: (SealCode.PAYLOAD_INVALID, tries)}
+        assert waiting(access) == {one: (EnqueueCode.PAYLOAD_INVALID, tries)}
         assert given_up(access) == ({one} if tries == last else set())
     assert await relay.once() == 0
 
@@ -180,7 +180,7 @@ async def test_intent_that_the_database_rejects_is_isolated(
         owner.execute("ALTER TABLE deliveries ADD CHECK (idempotency_key <> 'poison:0001')")
     application.leave(before, bad, after)
     assert await relay.once() == 3
-    assert waiting(access) == {bad.delivery: (SealCode.PAYLOAD_INVALID, 1)}
+    assert waiting(access) == {bad.delivery: (EnqueueCode.PAYLOAD_INVALID, 1)}
     assert {row.delivery for row in require_whole(destination, public_key)} == {before.delivery, after.delivery}
 
 
@@ -192,9 +192,9 @@ async def test_refused_intent_is_retried_when_due(
     application.leave(first, second, third)
     assert await relay.once() == 3
     assert waiting(access) == {
-        first.delivery: (SealCode.SIGNING_KEY_MISSING, 1),
-        second.delivery: (SealCode.DESTINATION_UNKNOWN, 1),
-        third.delivery: (SealCode.SIGNING_KEY_MISSING, 1),
+        first.delivery: (EnqueueCode.SIGNING_KEY_MISSING, 1),
+        second.delivery: (EnqueueCode.DESTINATION_UNKNOWN, 1),
+        third.delivery: (EnqueueCode.SIGNING_KEY_MISSING, 1),
     }
     assert await relay.once() == 0
     public_key = ed25519.public_key(signing_key(access, folder))
@@ -203,7 +203,7 @@ async def test_refused_intent_is_retried_when_due(
     fourth = wanted("small")
     application.leave(fourth)
     assert await relay.once() == 4
-    assert waiting(access) == {fourth.delivery: (SealCode.DESTINATION_FULL, 1)}
+    assert waiting(access) == {fourth.delivery: (EnqueueCode.DESTINATION_FULL, 1)}
     assert [len(require_whole(each, public_key)) for each in (destination, small, later)] == [1, 1, 1]
 
 
@@ -266,7 +266,7 @@ async def test_broken_key_store_affects_one_tenant(
     assert await relay_with(database, HookedKeys(folder, break_down)).once() == 2
     assert len(require_whole(*others)) == 1
     assert destination.highest() == 0
-    assert waiting(access) == {mine.delivery: (SealCode.SIGNING_FAILED, 1)}
+    assert waiting(access) == {mine.delivery: (EnqueueCode.SIGNING_FAILED, 1)}
 
 
 async def test_database_error_affects_one_tenant(

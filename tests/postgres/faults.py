@@ -15,14 +15,13 @@ from structlog.testing import CapturingLogger
 
 from disks import mounted
 from fleet import Device, enrol, stored
+from postseal.database import postmaster
+from postseal.database.access import Access, open_access
+from postseal.database.postmaster import Home, living_pid
 from postseal.errors import Refused, Unavailable
-from postseal.outcomes import Reason
-from postseal.postgres import postmaster
-from postseal.postgres.access import Access, open_access
-from postseal.postgres.postmaster import Home, living_pid
-from postseal.service import Service, running_service
+from postseal.outcomes import Reason, Receipt
+from postseal.service.compose import Service, running_service
 from postseal.settings import load_settings
-from postseal.verdicts import Receipt
 
 WAIT_SECONDS = 40
 RETRY_SECONDS = 0.02

@@ -9,11 +9,11 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable
 
-from postseal.postgres import transaction
-from postseal.postgres.database import connect
-from postseal.postgres.exchange import Statement, exchange
-from postseal.postgres.session import Connection
-from postseal.postgres.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SET_BOUNDS
+from postseal.database import transaction
+from postseal.database.exchange import Statement, exchange
+from postseal.database.pool import connect
+from postseal.database.session import Connection
+from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SET_BOUNDS
 
 IDLE = f"'{IDLE_IN_TRANSACTION_TIMEOUT}'"
 

@@ -13,14 +13,14 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from postseal.postgres.embedded import EmbeddedServer, start_or_join
-from postseal.postgres.postmaster import Home, server_lives, stop_postmaster
+from postseal.database.embedded import EmbeddedServer, start_or_join
+from postseal.database.postmaster import Home, server_lives, stop_postmaster
 
 WAIT_SECONDS = 30
 
 HOLDER = """
 import pathlib, structlog, sys
-from postseal.postgres.embedded import start_or_join
+from postseal.database.embedded import start_or_join
 log = structlog.wrap_logger(structlog.PrintLogger(sys.stderr))
 server = start_or_join(pathlib.Path(sys.argv[1]), log=log)
 print("holding", flush=True)

@@ -10,12 +10,12 @@ from uuid import UUID, uuid4
 import psycopg
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Part, connect
+from postseal.database.transaction import Connection, in_transaction
+from postseal.delivery import destinations
 from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lane, Lease, Settlement, claim, settle
-from postseal.postgres import destinations
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part, connect
-from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict
 
 T = TypeVar("T")

@@ -10,9 +10,9 @@ import structlog
 from holders import own_folder
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from postseal.database.access import Access, open_access
+from postseal.database.embedded import home_of
 from postseal.errors import StartupError
-from postseal.postgres.access import Access, open_access
-from postseal.postgres.embedded import home_of
 from postseal.settings import PATHS, Settings, load_settings
 from postseal.signing.pem_folder import folder_of
 from postseal.worker_service import deployment_key_file

@@ -7,9 +7,9 @@ from faults import small_disk
 
 from disks import in_own_namespace
 from fleet import as_owner, enrol
-from postseal.backup import back_up
-from postseal.postgres.access import Access
-from postseal.postgres.postmaster import MIB
+from postseal.database.access import Access
+from postseal.database.postmaster import MIB
+from postseal.recovery.backup import back_up
 
 
 def test_a_disk_that_fills_up(access: Access, tmp_path: Path):

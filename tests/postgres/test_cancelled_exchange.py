@@ -8,8 +8,8 @@ import pytest
 import structlog
 
 from postseal import logs
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database, Part
 
 pytestmark = pytest.mark.anyio
 

@@ -19,17 +19,17 @@ from orders import (
 )
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.backlog import read_outbound_backlog
+from postseal.database.pool import Database, Part
+from postseal.database.transaction import Connection
+from postseal.delivery.destinations import Mode
 from postseal.delivery.enqueue import insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
-from postseal.envelope import dsse
 from postseal.errors import Unavailable
-from postseal.postgres.access import Access
-from postseal.postgres.backlog import read_outbound_backlog
-from postseal.postgres.database import Database, Part
-from postseal.postgres.destinations import Mode
-from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
+from postseal.wire import dsse
 
 
 @pytest.fixture

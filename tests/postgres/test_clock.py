@@ -9,12 +9,12 @@ from orders import empty, place, settled, transact
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.postgres import clock
-from postseal.postgres.access import Access
-from postseal.postgres.clock import START, Walk, follow_clock
-from postseal.postgres.database import Database, Part
-from postseal.postgres.timelines import watched_database
-from postseal.postgres.transaction import Connection
+from postseal.database import clock
+from postseal.database.access import Access
+from postseal.database.clock import START, Walk, follow_clock
+from postseal.database.pool import Database, Part
+from postseal.database.timelines import watched_database
+from postseal.database.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 from until import until_async
 

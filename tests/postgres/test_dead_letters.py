@@ -7,11 +7,11 @@ from uuid import UUID, uuid4
 import pytest
 from orders import Place, delivered, empty, moment, place, require_whole, settled, transact
 
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part
-from postseal.postgres.dead_letters import DeadFilter, DeadLetter, Position, count, page, redrive_one, redrive_some
-from postseal.postgres.destinations import Scope
-from postseal.postgres.transaction import Connection
+from postseal.database.access import Access
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
+from postseal.delivery.dead_letters import DeadFilter, DeadLetter, Position, count, page, redrive_one, redrive_some
+from postseal.delivery.destinations import Scope
 from postseal.rules.delivery import Code, Verdict
 
 

@@ -7,9 +7,8 @@ from orders import Place as Destination
 from orders import empty, moment, place, settled, transact
 from test_plans_outbound import rows_read
 
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part
-from postseal.postgres.delivery_pages import (
+from postseal.database.access import Access
+from postseal.database.delivery_pages import (
     MAX_LOOKED,
     PAGE,
     PAGE_BY_KEY,
@@ -21,7 +20,8 @@ from postseal.postgres.delivery_pages import (
     _statement,
     page,
 )
-from postseal.postgres.transaction import Connection
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
 from postseal.rules.delivery import Code, State, Verdict
 
 

@@ -9,11 +9,11 @@ from orders import URL, Place, empty, moment, place, settled, transact
 from psycopg import errors
 
 from fleet import as_owner, local_operator
-from postseal.postgres import destinations
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.destinations import Destination, EncryptedSecret, ListedSecret, Scope, TargetRow
-from postseal.postgres.transaction import Connection
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.database.transaction import Connection
+from postseal.delivery import destinations
+from postseal.delivery.destinations import Destination, EncryptedSecret, ListedSecret, Scope, TargetRow
 from postseal.registry.devices import DeviceName, retire_device
 from postseal.rules.delivery import Code, Verdict
 

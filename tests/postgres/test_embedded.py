@@ -16,12 +16,10 @@ from faults import short_steps
 from holders import WAIT_SECONDS, next_line, own_folder, process_on, query, start
 
 from made_home import put_made_home
-from postseal.device.home import Home as DeviceHome
-from postseal.errors import HomeUnusable, StartupError
-from postseal.postgres import postmaster
-from postseal.postgres.embedded import default_home, open_home
-from postseal.postgres.migrate import check_durability
-from postseal.postgres.postmaster import (
+from postseal.database import postmaster
+from postseal.database.embedded import default_home, open_home
+from postseal.database.migrate import check_durability
+from postseal.database.postmaster import (
     BUFFERS_VARIABLE,
     SETTINGS,
     Home,
@@ -32,6 +30,8 @@ from postseal.postgres.postmaster import (
     server_lives,
     stop_postmaster,
 )
+from postseal.device.home import Home as DeviceHome
+from postseal.errors import HomeUnusable, StartupError
 from until import until
 
 AS_ROOT = os.geteuid() == 0

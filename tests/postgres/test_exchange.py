@@ -14,11 +14,11 @@ from psycopg import errors
 
 from fleet import as_owner
 from own_server import own_server
-from postseal.postgres import arrays
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part, connect
-from postseal.postgres.exchange import Call, Statement, exchange
-from postseal.postgres.transaction import in_one_exchange
+from postseal.database import arrays
+from postseal.database.access import Access
+from postseal.database.exchange import Call, Statement, exchange
+from postseal.database.pool import Connection, Database, Part, connect
+from postseal.database.transaction import in_one_exchange
 from until import until, until_async
 
 pytestmark = pytest.mark.anyio

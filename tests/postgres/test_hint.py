@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.hint import MAX_HINT_BYTES, listen, tell
+from postseal.database.access import Access
+from postseal.database.hint import MAX_HINT_BYTES, listen, tell
+from postseal.database.pool import Database, Part
 
 pytestmark = pytest.mark.anyio
 

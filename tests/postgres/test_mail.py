@@ -9,12 +9,11 @@ from orders import Place, empty, moment, place, require_whole, seal, settled, tr
 
 from fleet import as_owner
 from postseal.admin.deliveries import why
-from postseal.delivery.relay import drop_intents, take_intents
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part
-from postseal.postgres.dead_letters import redrive_one
-from postseal.postgres.destinations import Scope
-from postseal.postgres.mail import (
+from postseal.database.access import Access
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
+from postseal.delivery.dead_letters import redrive_one
+from postseal.delivery.deliveries import (
     Cancelled,
     FailedAttempt,
     ShownDelivery,
@@ -24,7 +23,8 @@ from postseal.postgres.mail import (
     show,
     show_intent,
 )
-from postseal.postgres.transaction import Connection
+from postseal.delivery.destinations import Scope
+from postseal.delivery.relay import drop_intents, take_intents
 from postseal.rules.delivery import Code, State, Verdict
 
 

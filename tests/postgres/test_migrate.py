@@ -24,11 +24,9 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol
 from own_server import own_server
-from postseal.errors import StartupError
-from postseal.postgres import migrate as module
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part
-from postseal.postgres.migrate import (
+from postseal.database import migrate as module
+from postseal.database.access import Access
+from postseal.database.migrate import (
     Migration,
     migrate,
     migrations,
@@ -36,8 +34,10 @@ from postseal.postgres.migrate import (
     require_current_schema,
     schema_version,
 )
-from postseal.postgres.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
-from postseal.service import running_service
+from postseal.database.pool import Part
+from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.errors import StartupError
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import until, waits_for_lock
 

@@ -18,11 +18,11 @@ from structlog.testing import capture_logs
 from disks import build_sync_shim, in_own_namespace
 from fleet import as_owner
 from made_home import put_made_home
+from postseal.database import embedded, postmaster
+from postseal.database.access import Access
+from postseal.database.embedded import Disk, open_home
+from postseal.database.postmaster import MIB, Home, living_pid, server_lives
 from postseal.errors import StartupError, Unavailable
-from postseal.postgres import embedded, postmaster
-from postseal.postgres.access import Access
-from postseal.postgres.embedded import Disk, open_home
-from postseal.postgres.postmaster import MIB, Home, living_pid, server_lives
 from until import until
 
 FAILED = "embedded_database_failed"

@@ -8,6 +8,12 @@ import psycopg
 import pytest
 from orders import Place, empty, place, require_whole, seal, settled
 
+from postseal.database.access import Access
+from postseal.database.pool import Part, connect
+from postseal.database.transaction import Connection, in_transaction
+from postseal.delivery import destinations
+from postseal.delivery.dead_letters import DeadFilter, redrive_some
+from postseal.delivery.deliveries import cancel
 from postseal.delivery.enqueue import lock_destinations
 from postseal.delivery.queue import (
     ClaimLimit,
@@ -17,12 +23,6 @@ from postseal.delivery.queue import (
     renew,
     settle,
 )
-from postseal.postgres import destinations
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part, connect
-from postseal.postgres.dead_letters import DeadFilter, redrive_some
-from postseal.postgres.mail import cancel
-from postseal.postgres.transaction import Connection, in_transaction
 from postseal.rules.delivery import Code, Verdict
 
 

@@ -12,13 +12,13 @@ from orders import Place, delivered, empty, place, settled, transact
 from fleet import as_owner
 from postseal.admin.actor import Actor
 from postseal.admin.dead_letters import redrive
+from postseal.database.access import Access
+from postseal.database.payloads import Expired, Swept, date_ended, delete_expired, next_expired
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
+from postseal.delivery.dead_letters import DeadFilter, redrive_one, redrive_some
+from postseal.delivery.deliveries import Cancelled, cancel
 from postseal.errors import AdminError
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part
-from postseal.postgres.dead_letters import DeadFilter, redrive_one, redrive_some
-from postseal.postgres.mail import Cancelled, cancel
-from postseal.postgres.payloads import Expired, Swept, date_ended, delete_expired, next_expired
-from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 
 DAY_S = 86_400
@@ -217,9 +217,9 @@ def test_the_next_batch_goes_on_behind_the_last_tenant(access: Access, monkeypat
     """Whether as many shared it as may, or as many were looked at; at the end it begins anew."""
     for number in range(5):
         stock(access, f"tenant-{number}", 1)
-    monkeypatch.setattr("postseal.postgres.payloads.MAX_TENANTS", 2)
+    monkeypatch.setattr("postseal.database.payloads.MAX_TENANTS", 2)
     assert swept(access) == Swept(2, "tenant-1")
-    monkeypatch.setattr("postseal.postgres.payloads.MAX_WALKED", 1)
+    monkeypatch.setattr("postseal.database.payloads.MAX_WALKED", 1)
     assert swept(access) == Swept(0, "tenant-0")
     assert swept(access, after="tenant-1") == Swept(1, "tenant-2")
     assert swept(access, after="tenant-4") == Swept(0, "")

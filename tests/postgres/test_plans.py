@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from fleet import as_owner, enrol
-from postseal.postgres.access import Access
-from postseal.postgres.ingest import LOCK_STREAMS, LOOK_UP, READ_KEYS, WRITE
-from postseal.postgres.transaction import SET_BOUNDS_AND_PLANS
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS
+from postseal.ingest.store import LOCK_STREAMS, LOOK_UP, READ_KEYS, WRITE
+from postseal.outcomes import Receipt
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt
 
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, 100) AS n;

@@ -17,9 +17,9 @@ import pytest
 from faults import Log, loaded_service, missing
 from holders import own_folder, start, stop_servers_in
 
-from postseal.postgres import postmaster
-from postseal.postgres.database import conninfo_for
-from postseal.postgres.postmaster import Home, living_pid
+from postseal.database import postmaster
+from postseal.database.pool import conninfo_for
+from postseal.database.postmaster import Home, living_pid
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio]
 

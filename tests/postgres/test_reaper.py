@@ -9,9 +9,10 @@ import structlog
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.postgres import invariants, reaper, tables
-from postseal.postgres.access import Access, open_access
-from postseal.postgres.database import Part
+from postseal.database import reaper, tables
+from postseal.database.access import Access, open_access
+from postseal.database.pool import Part
+from postseal.recovery import invariants
 from postseal.settings import Settings
 from until import until
 

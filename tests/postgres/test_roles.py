@@ -8,10 +8,10 @@ import pytest
 from psycopg import errors
 
 from fleet import as_owner, enrol
-from postseal.postgres.access import Access
-from postseal.postgres.database import Part, connect
-from postseal.postgres.migrate import listed_grants, read_grants
-from postseal.postgres.transaction import in_transaction
+from postseal.database.access import Access
+from postseal.database.migrate import listed_grants, read_grants
+from postseal.database.pool import Part, connect
+from postseal.database.transaction import in_transaction
 
 DENIED = errors.InsufficientPrivilege
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from snapshots import require_same
 
 from fleet import as_owner
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 COLUMNS = """
 SELECT format('%s.%s %s%s%s%s', c.relname, a.attname, format_type(a.atttypid, a.atttypmod),

@@ -20,6 +20,9 @@ from orders import (
 from psycopg import errors
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.transaction import Connection
+from postseal.delivery.deliveries import cancel
 from postseal.delivery.enqueue import (
     DeliveryRow,
     Found,
@@ -31,10 +34,7 @@ from postseal.delivery.enqueue import (
     lock_destinations,
 )
 from postseal.errors import Unavailable
-from postseal.postgres.access import Access
-from postseal.postgres.mail import cancel
-from postseal.postgres.signing_keys import SigningKey, find_active, list_signing
-from postseal.postgres.transaction import Connection
+from postseal.registry.signing_keys import SigningKey, find_active, list_signing
 from postseal.rules.delivery import Code, State, Verdict
 
 

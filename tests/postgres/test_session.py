@@ -12,11 +12,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database import pool, session
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database, Part, connect
 from postseal.errors import Unavailable
-from postseal.postgres import database as database_module
-from postseal.postgres import session
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part, connect
 from until import until
 
 pytestmark = pytest.mark.anyio
@@ -43,7 +42,7 @@ async def test_connections_that_a_restart_ended_fail_no_call(
 ):
     """Also where the end of the connection has not arrived yet: the transaction begins anew on another one."""
     if looks_sound:
-        monkeypatch.setattr(database_module, "has_ended", lambda _connection: False)
+        monkeypatch.setattr(pool, "has_ended", lambda _connection: False)
     all_there = asyncio.Barrier(CONNECTIONS)
 
     async def meet(connection: Connection) -> int:
@@ -78,7 +77,7 @@ async def test_a_dead_first_host_delays_nobody(shared_access: Access):
 
 async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """The pool reports only a time-out. A later connection that works clears the cause."""
-    monkeypatch.setattr(database_module, "POOL_WAIT_S", 0.1)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.1)
     missing = make_conninfo(shared_access.owner, dbname="missing")
     with pytest.raises(psycopg.OperationalError):
         await connect(missing, prepare=True)

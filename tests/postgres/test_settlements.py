@@ -10,6 +10,9 @@ from orders import Place, delivered, empty, moment, place, require_whole, settle
 from psycopg import errors
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.database.transaction import Connection
 from postseal.delivery.queue import (
     ClaimLimit,
     Fence,
@@ -20,9 +23,6 @@ from postseal.delivery.queue import (
     renew,
     settle,
 )
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code, Verdict
 from until import until_async, waits_for_lock
 

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from fleet import enrol
-from postseal.envelope.credential import new_token
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.database.shares import STRANGERS, Shares
+from postseal.database.transaction import Connection
 from postseal.errors import Unavailable
 from postseal.identity.tokens import TokenVerifier
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.shares import STRANGERS, Shares
-from postseal.postgres.transaction import Connection
+from postseal.wire.credential import generate_credential
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -87,7 +87,7 @@ async def test_made_up_credentials_delay_no_known_caller(access: Access) -> None
         assert await verifier.verify(device.token.reveal()) is not None
         strangers = [asyncio.create_task(ingest.transact(gate.wait, tenant=STRANGERS)) for _ in range(2)]
         await until_async(lambda: gate.inside == 2)
-        guess = asyncio.create_task(verifier.verify(new_token().reveal()))
+        guess = asyncio.create_task(verifier.verify(generate_credential().reveal()))
         try:
             async with asyncio.timeout(1):
                 assert await verifier.verify(device.token.reveal()) is not None

@@ -10,6 +10,8 @@ from orders import empty, login_of_application, place, transact, transact_in_loo
 from psycopg import errors
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.transaction import Connection
 from postseal.delivery.relay import (
     RefusedIntent,
     WaitingIntent,
@@ -18,9 +20,7 @@ from postseal.delivery.relay import (
     take_intents,
     tenants_with_intents,
 )
-from postseal.postgres.access import Access
-from postseal.postgres.transaction import Connection
-from postseal.rules.delivery import SealCode
+from postseal.rules.delivery import EnqueueCode
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def test_a_refused_intent_waits_with_its_code(access: Access, application: str):
     waits: list[timedelta] = []
 
     async def refuse(connection: Connection) -> None:
-        await refuse_intents(connection, "acme", [RefusedIntent(delivery, SealCode.DESTINATION_FULL, "full")])
+        await refuse_intents(connection, "acme", [RefusedIntent(delivery, EnqueueCode.DESTINATION_FULL, "full")])
 
     for tries in range(1, 10):
         transact(access, refuse)
@@ -179,7 +179,7 @@ def test_an_intent_that_is_given_up_is_never_taken_again(access: Access, applica
     leave(application, delivery)
 
     async def give_up(connection: Connection) -> list[str]:
-        await refuse_intents(connection, "acme", [RefusedIntent(delivery, SealCode.EXPIRED, "late")])
+        await refuse_intents(connection, "acme", [RefusedIntent(delivery, EnqueueCode.EXPIRED, "late")])
         assert await take_intents(connection, "acme", only=delivery) == []
         return await tenants_with_intents(connection, ["acme"])
 

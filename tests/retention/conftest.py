@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from fleet import Device, enrol
-from postseal.postgres.access import Access
-from postseal.service import Service, running_service
+from postseal.database.access import Access
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 
 

@@ -12,19 +12,18 @@ from pathlib import Path
 import pytest
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
+from postseal.database import payloads as sql
+from postseal.database.access import Access
+from postseal.database.payloads import Swept
+from postseal.database.reading import EnvelopeRow
+from postseal.delivery.sweep import Counts, Sweeper, composed_sweep, running_sweep
 from postseal.errors import Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.inbound.reading import ClosedRange, read_page
-from postseal.outcomes import Outcome, Reason
-from postseal.postgres import payloads as sql
-from postseal.postgres.access import Access
-from postseal.postgres.payloads import Swept
-from postseal.postgres.reading import EnvelopeRow
+from postseal.ingest.read import ClosedRange, read_page
+from postseal.outcomes import Outcome, Reason, Receipt, Refusal
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
-from postseal.retention import Counts, Sweeper, composed_sweep, running_sweep
-from postseal.service import Service
+from postseal.service.compose import Service
 from postseal.settings import Settings
-from postseal.verdicts import Receipt, Refusal
 from until import until, until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
@@ -218,13 +217,13 @@ async def test_a_reader_beside_the_sweep_sees_each_envelope(
     service: Service, device: Device, access: Access, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whole or expired, none skipped, and never whole again once it was expired."""
-    monkeypatch.setattr("postseal.retention.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("postseal.delivery.sweep.LOOK_EVERY_S", 0.01)
     order = random.Random(seed)
     bodies = b"\n".join(device.envelope(sequence) for sequence in range(1, 101))
     await service.inbox.receive_batch(device.inbound(bodies))
     expired: set[int] = set()
     async with running_sweep(QUICK, access) as sweeper:
-        monkeypatch.setattr("postseal.retention.MAX_BATCH", 10)
+        monkeypatch.setattr("postseal.delivery.sweep.MAX_BATCH", 10)
         for first in range(1, 101, 20):
             with as_owner(access) as owner:
                 # None that the sweep is about to delete: it could not end while this thread waits for it.
@@ -245,7 +244,7 @@ async def test_a_failed_step_is_tried_again_with_half(
     device: Device, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A batch that a slow disk does not finish in time is halved until it is small enough; what failed is counted."""
-    monkeypatch.setattr("postseal.retention.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("postseal.delivery.sweep.LOOK_EVERY_S", 0.01)
     stock(access, device, 700)
     async with composed_sweep(QUICK, access) as sweeper:
         whole, asked = Sweeper._delete, list[int]()

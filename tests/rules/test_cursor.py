@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from postseal.postgres.ingest import bitmap_from_bytes, bitmap_to_bytes
+from postseal.ingest.store import bitmap_from_bytes, bitmap_to_bytes
 from postseal.rules.stream import Cursor
 
 SEQUENCES = st.integers(1, 60)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from postseal.rules.delivery import Attempted, Backoff, Code, Decision, SealCode, Verdict, decide, gives_up
+from postseal.rules.delivery import AttemptResult, Backoff, Code, Decision, EnqueueCode, Verdict, decide, gives_up
 
 BACKOFF = Backoff(base_s=5, factor=2, cap_s=3600, jitter=0.2)
 RETRIED = [code for code in Code if code not in {Code.REJECTED, Code.RATE_LIMITED}]
@@ -15,7 +15,7 @@ randoms = st.floats(0, 1, exclude_max=True)
 
 
 def after(
-    attempted: Attempted,
+    attempted: AttemptResult,
     *,
     attempt: int = 1,
     attempt_limit: int = 8,
@@ -36,20 +36,20 @@ def after(
 @given(attempts, attempts)
 def test_what_was_taken_is_delivered(attempt: int, attempt_limit: int):
     """Whichever attempt it was."""
-    assert after(Attempted(), attempt=attempt, attempt_limit=attempt_limit) == Decision(Verdict.DELIVERED)
+    assert after(AttemptResult(), attempt=attempt, attempt_limit=attempt_limit) == Decision(Verdict.DELIVERED)
 
 
 @pytest.mark.parametrize("code", RETRIED)
 def test_every_failure_but_a_rejection_is_tried_again_up_to_the_limit(code: Code):
     """A receiver that is gone too: its destination is disabled and holds the mail. The last attempt gives up."""
-    decisions = [after(Attempted(code), attempt=attempt, attempt_limit=3) for attempt in (1, 2, 3, 4)]
+    decisions = [after(AttemptResult(code), attempt=attempt, attempt_limit=3) for attempt in (1, 2, 3, 4)]
     assert [decision.verdict for decision in decisions] == [Verdict.RETRY] * 2 + [Verdict.DEAD] * 2
     assert {decision.code for decision in decisions} == {code}
 
 
 def test_a_rejection_is_final():
     """The device said that it never wants it."""
-    assert after(Attempted(Code.REJECTED)) == Decision(Verdict.DEAD, Code.REJECTED)
+    assert after(AttemptResult(Code.REJECTED)) == Decision(Verdict.DEAD, Code.REJECTED)
 
 
 @given(st.integers(1, 1000), st.integers(1, 100), randoms)
@@ -58,10 +58,10 @@ def test_faults_on_our_side_and_receivers_that_ask_for_time_cost_no_attempt(
 ):
     """The delivery is given back with its code, and waits as after a first failure; also when no attempt is left."""
     for attempted in (
-        Attempted(Code.SECRET_UNUSABLE, ours=True),
-        Attempted(Code.DNS_FAILED, ours=True),
-        Attempted(Code.RATE_LIMITED),
-        Attempted(Code.STATUS_5XX, 1.0),
+        AttemptResult(Code.SECRET_UNUSABLE, ours=True),
+        AttemptResult(Code.DNS_FAILED, ours=True),
+        AttemptResult(Code.RATE_LIMITED),
+        AttemptResult(Code.STATUS_5XX, 1.0),
     ):
         decision = after(attempted, attempt=attempt, attempt_limit=attempt_limit, random=random)
         assert decision == Decision(Verdict.RELEASE, attempted.code, BACKOFF.delay_s(1, random))
@@ -84,7 +84,7 @@ def test_jitter_shortens_by_at_most_its_share(attempt: int, random: float):
 @given(st.integers(0, 1000), attempts, randoms)
 def test_a_schedule_that_began_anew_waits_as_after_the_first_attempts(before: int, attempt: int, random: float):
     """However many attempts a delivery had before its redrive."""
-    failed = Attempted(Code.STATUS_5XX)
+    failed = AttemptResult(Code.STATUS_5XX)
     decision = after(failed, attempt=before + attempt, schedule_attempt=before, attempt_limit=10_000, random=random)
     assert decision.delay_s == BACKOFF.delay_s(attempt, random)
 
@@ -99,7 +99,7 @@ def test_retry_after_lengthens_within_the_cap_and_never_shortens(
     attempt: int, random: float, retry_after_s: float | None
 ):
     """A receiver can neither have itself hammered nor put its deliveries off for days."""
-    failed = Attempted(Code.DEFERRED, retry_after_s)
+    failed = AttemptResult(Code.DEFERRED, retry_after_s)
     decision = after(failed, attempt=attempt, attempt_limit=101, random=random)
     own_s = BACKOFF.delay_s(attempt, random)
     assert decision.verdict is Verdict.RETRY
@@ -107,8 +107,8 @@ def test_retry_after_lengthens_within_the_cap_and_never_shortens(
     assert math.isclose(decision.delay_s, max(own_s, min(retry_after_s or 0, BACKOFF.cap_s)))
 
 
-@pytest.mark.parametrize("code", SealCode)
-def test_an_intent_is_given_up_where_waiting_cannot_help(code: SealCode):
+@pytest.mark.parametrize("code", EnqueueCode)
+def test_an_intent_is_given_up_where_waiting_cannot_help(code: EnqueueCode):
     """What has expired or is another's key at once, what is not valid after three days, all others never."""
     tries = next((tries for tries in range(1, 1_000) if gives_up(code, tries)), None)
     assert tries == {"expired": 1, "idempotency_conflict": 1, "payload_invalid": 900}.get(code)

@@ -5,24 +5,24 @@ from random import Random
 
 import pytest
 
-from postseal.rules.delivery import Attempted, Code
+from postseal.rules.delivery import AttemptResult, Code
 from postseal.rules.flow import LONGEST_PAUSE_S, Flow, Pause
 
-THROTTLED = Attempted(Code.RATE_LIMITED, 5.0)
-REFUSED = Attempted(Code.CONNECT_FAILED)
+THROTTLED = AttemptResult(Code.RATE_LIMITED, 5.0)
+REFUSED = AttemptResult(Code.CONNECT_FAILED)
 
 
 class Receiver:
     """Takes `rate` requests in each second, and refuses the others."""
 
-    def __init__(self, rate: int, refusal: Attempted = THROTTLED) -> None:
+    def __init__(self, rate: int, refusal: AttemptResult = THROTTLED) -> None:
         self.rate = rate
         self.refusal = refusal
         self.taken = self.refused = 0
         self._second = -1
         self._in_second = 0
 
-    def answer(self, now_s: float) -> Attempted:
+    def answer(self, now_s: float) -> AttemptResult:
         """The answer to a request that arrives now."""
         if int(now_s) != self._second:
             self._second, self._in_second = int(now_s), 0
@@ -31,7 +31,7 @@ class Receiver:
             self.refused += 1
             return self.refusal
         self.taken += 1
-        return Attempted()
+        return AttemptResult()
 
 
 def send(flow: Flow, receiver: Receiver, number: int, *, latency_s: float = 0.01, until_s: float = 100_000.0) -> float:
@@ -63,20 +63,22 @@ def test_a_receiver_with_a_rate_limit_gets_nearly_its_rate(rate: int):
 def test_a_pause_lasts_as_long_as_the_receiver_asked():
     """At most an hour. Older requests that fail only make it longer."""
     flow = Flow(16, 0.0)
-    assert flow.record(Attempted(Code.STATUS_5XX, 120.0), began_s=0.0, now_s=1.0) == Pause(120.0, is_first=True)
+    assert flow.record(AttemptResult(Code.STATUS_5XX, 120.0), began_s=0.0, now_s=1.0) == Pause(120.0, is_first=True)
     assert flow.record(THROTTLED, began_s=0.5, now_s=2.0) == Pause(5.0, is_first=False)
     assert (flow.room(2.9, 0), flow.paused_until_s, flow.room(121.0, 0)) == (0, 121.0, 1)
-    assert flow.record(Attempted(Code.RATE_LIMITED, 1e6), began_s=121.0, now_s=121.0) == Pause(3600.0, is_first=False)
+    assert flow.record(AttemptResult(Code.RATE_LIMITED, 1e6), began_s=121.0, now_s=121.0) == Pause(
+        3600.0, is_first=False
+    )
 
 
 def test_a_pause_that_an_operator_ended_is_over_once_a_request_succeeds():
     """Until then one request tests the receiver. One that began before the pause says nothing."""
     flow = Flow(16, 0.0)
-    flow.record(Attempted(Code.RATE_LIMITED, 3600.0), began_s=0.0, now_s=1.0)
-    flow.record(Attempted(), began_s=0.5, now_s=2.0)
+    flow.record(AttemptResult(Code.RATE_LIMITED, 3600.0), began_s=0.0, now_s=1.0)
+    flow.record(AttemptResult(), began_s=0.5, now_s=2.0)
     assert (flow.room(10.0, 0), flow.room(10.0, 1)) == (1, 0)
     assert flow.begin(10.0) == 0.0
-    flow.record(Attempted(), began_s=10.0, now_s=11.0)
+    flow.record(AttemptResult(), began_s=10.0, now_s=11.0)
     assert flow.paused_until_s == 11.0
     assert flow.room(13.0, 1) > 0
 
@@ -92,15 +94,15 @@ def test_a_receiver_that_cannot_be_reached_is_tested_by_single_requests():
         assert flow.room(now_s, 0) == 1
     assert pauses == [1, 2, 4, 8, 16, LONGEST_PAUSE_S, LONGEST_PAUSE_S, LONGEST_PAUSE_S]
     for room in (2, 4, 8, 16, 16):
-        flow.record(Attempted(), began_s=now_s, now_s=now_s)
+        flow.record(AttemptResult(), began_s=now_s, now_s=now_s)
         assert flow.room(now_s, 0) == room
 
 
 def test_one_request_that_fails_beside_others_that_succeed_pauses_nothing():
     """A time-out of one request is no sign that the receiver is away."""
     flow = Flow(16, 0.0)
-    flow.record(Attempted(), began_s=0.0, now_s=10.0)
-    flow.record(Attempted(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=10.0)
+    flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
     assert flow.room(15.0, 0) == 16
 
 
@@ -108,18 +110,18 @@ def test_other_failures_pause_nothing():
     """They can be about single deliveries."""
     flow = Flow(16, 0.0)
     for code in (Code.STATUS_4XX, Code.STATUS_5XX, Code.GONE):
-        flow.record(Attempted(code), began_s=0.0, now_s=1.0)
+        flow.record(AttemptResult(code), began_s=0.0, now_s=1.0)
     assert flow.room(1.0, 0) == 16
 
 
 class FlakyReceiver(Receiver):
     """Has no limit, but refuses the requests with the given numbers."""
 
-    def __init__(self, numbers: Container[int], refusal: Attempted) -> None:
+    def __init__(self, numbers: Container[int], refusal: AttemptResult) -> None:
         super().__init__(10**9, refusal)
         self._numbers = numbers
 
-    def answer(self, now_s: float) -> Attempted:
+    def answer(self, now_s: float) -> AttemptResult:
         """The answer to a request that arrives now."""
         if self.taken + self.refused in self._numbers:
             self.refused += 1
@@ -130,20 +132,20 @@ class FlakyReceiver(Receiver):
 @pytest.mark.parametrize("pause_s", [1.0, 30.0])
 def test_one_refusal_slows_a_destination_for_seconds_only(pause_s: float):
     """A quiet destination stayed at one request a second for minutes."""
-    receiver = FlakyReceiver({1}, Attempted(Code.RATE_LIMITED, pause_s))
+    receiver = FlakyReceiver({1}, AttemptResult(Code.RATE_LIMITED, pause_s))
     assert send(Flow(16, 0.0), receiver, 600) < pause_s + 6
 
 
 @pytest.mark.parametrize(("pause_s", "least_rate"), [(None, 50), (1.0, 4)])
 def test_random_refusals_are_not_a_limit(pause_s: float | None, least_rate: int):
     """Each refusal lowered the rate further."""
-    receiver = FlakyReceiver(set(Random(1).sample(range(3000), 150)), Attempted(Code.RATE_LIMITED, pause_s))
+    receiver = FlakyReceiver(set(Random(1).sample(range(3000), 150)), AttemptResult(Code.RATE_LIMITED, pause_s))
     assert 2800 / send(Flow(16, 0.0), receiver, 2800) > least_rate
 
 
 def test_a_limit_that_answers_503_slows_the_destination():
     """As `limit_req` of nginx does."""
-    receiver = Receiver(10, Attempted(Code.STATUS_5XX, status=503))
+    receiver = Receiver(10, AttemptResult(Code.STATUS_5XX, status=503))
     assert send(Flow(16, 0.0), receiver, 600) < 90
     assert receiver.refused < 100
 
@@ -152,7 +154,7 @@ def test_one_delivery_that_always_gets_503_slows_nothing():
     """Even if no other request succeeds between its attempts."""
     flow = Flow(16, 0.0)
     for now_s in (0.0, 4.0, 12.0, 28.0):
-        flow.record(Attempted(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
+        flow.record(AttemptResult(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
         assert flow.room(now_s, 0) == 16
 
 
@@ -160,5 +162,5 @@ def test_many_deliveries_that_always_get_503_cause_no_long_pause():
     """Healthy deliveries waited up to 30 s behind them."""
     flow = Flow(16, 0.0)
     for now_s in range(0, 40, 2):
-        flow.record(Attempted(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
+        flow.record(AttemptResult(Code.STATUS_5XX, status=503), began_s=now_s, now_s=now_s)
         assert flow.room(now_s + 1, 0) > 0

@@ -6,23 +6,23 @@ import pytest
 
 from postseal.device.sync import BLOCKED, explain_blocked
 from postseal.outcomes import REASONS_OF_ENVELOPES, Reason
-from postseal.rules.sending import Fate, fate
+from postseal.rules.sending import RefusalAction, fate
 
 CASES = tuple(product((True, False), repeat=3))
 """Whether the key is current, the sequence overtaken, and the event a filler."""
 
 ALWAYS = {
-    Reason.REQUEST_TIMEOUT: Fate.WAIT,
-    Reason.UNSUPPORTED_MEDIA_TYPE: Fate.BLOCK,
-    Reason.PEER_RATE_LIMITED: Fate.WAIT,
-    Reason.UNAUTHENTICATED: Fate.BLOCK,
-    Reason.SYNC_RATE_LIMITED: Fate.WAIT,
-    Reason.ROLE_FORBIDDEN: Fate.BLOCK,
-    Reason.ROUTE_MISMATCH: Fate.BLOCK,
-    Reason.SCHEMA_VERSION_UNSUPPORTED: Fate.BLOCK,
-    Reason.STREAM_RETIRED: Fate.BLOCK,
-    Reason.SEQUENCE_BEYOND_WINDOW: Fate.WAIT,
-    Reason.UNAVAILABLE: Fate.WAIT,
+    Reason.REQUEST_TIMEOUT: RefusalAction.WAIT,
+    Reason.UNSUPPORTED_MEDIA_TYPE: RefusalAction.BLOCK,
+    Reason.PEER_RATE_LIMITED: RefusalAction.WAIT,
+    Reason.UNAUTHENTICATED: RefusalAction.BLOCK,
+    Reason.SYNC_RATE_LIMITED: RefusalAction.WAIT,
+    Reason.ROLE_FORBIDDEN: RefusalAction.BLOCK,
+    Reason.ROUTE_MISMATCH: RefusalAction.BLOCK,
+    Reason.SCHEMA_VERSION_UNSUPPORTED: RefusalAction.BLOCK,
+    Reason.STREAM_RETIRED: RefusalAction.BLOCK,
+    Reason.SEQUENCE_BEYOND_WINDOW: RefusalAction.WAIT,
+    Reason.UNAVAILABLE: RefusalAction.WAIT,
 }
 KEYS = {Reason.KEY_UNKNOWN, Reason.KEY_REVOKED, Reason.KEY_RETIRED}
 OWN_FAULTS = {
@@ -36,18 +36,18 @@ OWN_FAULTS = {
 PLACES = {Reason.SEQUENCE_CONFLICT, Reason.BELOW_REPLAY_FLOOR}
 
 
-def expected(reason: Reason, *, current: bool, overtaken: bool, fills: bool) -> Fate:
+def expected(reason: Reason, *, current: bool, overtaken: bool, fills: bool) -> RefusalAction:
     """The table, written down once more."""
     if reason in KEYS:
-        return Fate.BLOCK if current else Fate.SIGN_AGAIN
+        return RefusalAction.BLOCK if current else RefusalAction.SIGN_AGAIN
     if reason in OWN_FAULTS:
-        return Fate.BLOCK if fills else Fate.PARK
+        return RefusalAction.BLOCK if fills else RefusalAction.REJECT
     if reason is Reason.EVENT_CONFLICT:
-        return Fate.BLOCK if fills else Fate.ARRIVED
+        return RefusalAction.BLOCK if fills else RefusalAction.ARRIVED
     if reason in PLACES:
         if fills:
-            return Fate.DROP
-        return Fate.RENUMBER if overtaken or reason is Reason.BELOW_REPLAY_FLOOR else Fate.BLOCK
+            return RefusalAction.DROP
+        return RefusalAction.RENUMBER if overtaken or reason is Reason.BELOW_REPLAY_FLOOR else RefusalAction.BLOCK
     return ALWAYS[reason]
 
 
@@ -64,7 +64,10 @@ def test_nothing_is_let_go_for_an_unexpected_reason(reason: Reason) -> None:
     """A reason of another call never parks, renumbers or drops an event."""
     if reason not in REASONS_OF_ENVELOPES:
         for current, overtaken, fills in CASES:
-            assert fate(reason, key_is_current=current, overtaken=overtaken, fills=fills) in (Fate.WAIT, Fate.BLOCK)
+            assert fate(reason, key_is_current=current, overtaken=overtaken, fills=fills) in (
+                RefusalAction.WAIT,
+                RefusalAction.BLOCK,
+            )
 
 
 def test_advice_is_for_what_stops_a_stream() -> None:
@@ -72,7 +75,7 @@ def test_advice_is_for_what_stops_a_stream() -> None:
     stopping = {
         reason
         for reason in REASONS_OF_ENVELOPES
-        if fate(reason, key_is_current=True, overtaken=False, fills=False) is Fate.BLOCK
+        if fate(reason, key_is_current=True, overtaken=False, fills=False) is RefusalAction.BLOCK
     }
     assert BLOCKED.keys() <= stopping
     assert all(reason in explain_blocked("apollo", reason)[0] for reason in stopping - BLOCKED.keys())

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postseal.outcomes import Outcome, Reason
 from postseal.rules.keys import KeyState
-from postseal.rules.stream import Cursor, Judgement, Matches, judge
+from postseal.rules.stream import Cursor, Matches, StreamDecision, judge
 
 WINDOW = 8
 EVENT, OTHER_EVENT = b"e" * 16, b"o" * 16
@@ -30,7 +30,7 @@ class Case:
     retired: bool = False
     key: KeyState = KeyState.ACTIVE
 
-    def judged(self) -> Judgement:
+    def judged(self) -> StreamDecision:
         """What becomes of it."""
         return judge(
             self.cursor,
@@ -71,7 +71,7 @@ PAIRS = [(earlier, later) for earlier, later in combinations(FAULTS, 2) if FAULT
 def test_each_rule_alone_gives_its_answer_and_leaves_the_cursor(answer: Outcome | Reason):
     """Refusals and duplicates change nothing."""
     case = FAULTS[answer][1](Case())
-    assert case.judged() == Judgement(answer, case.cursor)
+    assert case.judged() == StreamDecision(answer, case.cursor)
     assert not case.judged().is_new
 
 
@@ -119,5 +119,5 @@ def test_the_idempotency_key_of_the_same_event_is_no_conflict():
 def test_what_is_new_moves_the_cursor(cursor: Cursor, sequence: int, outcome: Outcome, after: Cursor):
     """Accepted, gap and reordered as protocol section 5 defines them; the window's last sequence is still inside."""
     judged = Case(cursor, sequence).judged()
-    assert judged == Judgement(outcome, after)
+    assert judged == StreamDecision(outcome, after)
     assert judged.is_new

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from postseal.senders import addresses
+from postseal.delivery.push import addresses
 
 
 @pytest.fixture

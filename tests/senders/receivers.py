@@ -11,17 +11,17 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from postseal.rules.delivery import Attempted
-from postseal.senders import Mail, Scheme, Secret
-from postseal.senders.http import HttpSender
-from postseal.senders.secrets import make_secret
+from postseal.delivery.push import Mail, Scheme, Secret
+from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.secrets import make_secret
+from postseal.rules.delivery import AttemptResult
 
 LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 PAIR = make_secret(Scheme.V1A)
 MAIL = Mail(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
-DELIVERED = Attempted()
+DELIVERED = AttemptResult()
 
 Script = bytes | Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 """The response to a request, or a function that handles it."""
@@ -123,11 +123,11 @@ def to(url: str, **changes: Any) -> Mail:
     return replace(MAIL, url=url, **changes)
 
 
-async def push(url: str, **options: Any) -> Attempted:
+async def push(url: str, **options: Any) -> AttemptResult:
     async with local_sender(**options) as sender:
         return await sender.send(to(url))
 
 
-async def attempt(script: Script, **options: Any) -> Attempted:
+async def attempt(script: Script, **options: Any) -> AttemptResult:
     async with receiving(script) as receiver:
         return await push(receiver.url, **options)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from postseal.delivery.push import Scheme, Secret
+from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, load_deployment_key, make_secret
 from postseal.errors import StartupError
-from postseal.senders import Scheme, Secret
-from postseal.senders.secrets import DeploymentKey, SecretUnusable, load_deployment_key, make_secret
 
 KEY = DeploymentKey(bytes(range(32)))
 SHARED = make_secret(Scheme.V1)

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, response, to
 
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import addresses, http
-from postseal.senders.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
+from postseal.delivery.push import addresses, http
+from postseal.delivery.push.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -109,9 +109,9 @@ async def test_second_address_is_tried(dns: dict[str, Any]):
 async def test_failed_lookup_costs_no_attempt(dns: dict[str, Any]):
     for result in ([], socket.gaierror(), OSError(), UnicodeError(), TimeoutError()):
         dns["a.example"] = result
-        assert await push("http://a.example/") == Attempted(Code.DNS_FAILED, ours=True)
+        assert await push("http://a.example/") == AttemptResult(Code.DNS_FAILED, ours=True)
     dns["a.example"] = OSError(errno.EMFILE, "")
-    assert await push("http://a.example/") == Attempted(Code.SENDER_FAILED, ours=True)
+    assert await push("http://a.example/") == AttemptResult(Code.SENDER_FAILED, ours=True)
 
 
 @pytest.mark.parametrize("proxy", [None, "http://127.0.0.1:9"])

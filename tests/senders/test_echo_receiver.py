@@ -14,13 +14,13 @@ from uuid import UUID, uuid4
 import pytest
 from receivers import PAIR, SHARED, close_after, receiving, response
 
-from postseal import echo
-from postseal.echo import Echo, Result, listen
-from postseal.envelope import base64url, canonical, dsse, ed25519
-from postseal.key_set import EnvelopeKeys, KeysUnreadable, fetch_key_set, parse_key_set
-from postseal.kinds_folder import load_kinds
-from postseal.senders import PROBE
-from postseal.senders.secrets import Verifier, for_receiver, sign
+from postseal.delivery.push import PROBE
+from postseal.delivery.push.secrets import Verifier, for_receiver, sign
+from postseal.receiver import echo
+from postseal.receiver.echo import Echo, Result, listen
+from postseal.receiver.key_set import EnvelopeKeys, KeysUnreadable, fetch_key_set, parse_key_set
+from postseal.registry.kinds import load_kinds
+from postseal.wire import base64url, canonical, dsse, ed25519
 
 pytestmark = pytest.mark.anyio
 

@@ -27,10 +27,10 @@ from receivers import (
 )
 from standardwebhooks import Webhook
 
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import http
-from postseal.senders.http import MAX_RETRY_AFTER_S, classify_error
-from postseal.senders.secrets import Verifier, for_receiver
+from postseal.delivery.push import http
+from postseal.delivery.push.http import MAX_RETRY_AFTER_S, classify_error
+from postseal.delivery.push.secrets import Verifier, for_receiver
+from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
@@ -82,7 +82,7 @@ async def test_retry_has_the_same_id_a_new_timestamp_and_no_cookie():
 
 async def test_nothing_is_sent_unsigned_or_without_tls():
     async with receiving(NO_CONTENT) as receiver, local_sender() as sender:
-        assert await sender.send(to(receiver.url, secrets=())) == Attempted(Code.SECRET_UNUSABLE, ours=True)
+        assert await sender.send(to(receiver.url, secrets=())) == AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         result = await push(receiver.url, allow_http=False)
     assert (result.code, result.ours, receiver.connections) == (Code.ADDRESS_REFUSED, True, 0)
     assert "allow_http" in str(result.advice)
@@ -90,13 +90,13 @@ async def test_nothing_is_sent_unsigned_or_without_tls():
 
 @pytest.mark.parametrize(("status", "code"), STATUSES.items())
 async def test_status_decides_the_code(status: int, code: Code | None):
-    assert await attempt(response(status)) == Attempted(code, status=status if code else None)
+    assert await attempt(response(status)) == AttemptResult(code, status=status if code else None)
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 async def test_redirects_are_not_followed(status: int):
     async with receiving(response(status, "Location: /elsewhere")) as receiver:
-        assert await push(receiver.url) == Attempted(Code.STATUS_3XX, status=status)
+        assert await push(receiver.url) == AttemptResult(Code.STATUS_3XX, status=status)
     assert len(receiver.requests) == 1
 
 
@@ -145,15 +145,15 @@ async def test_clock_skew_is_reported_and_never_used_for_signing(skew_s: int):
 @pytest.mark.parametrize("script", [*GARBAGE, close_after(), close_after(b"HTTP/1.1 200 OK\r\nContent-Le")])
 async def test_invalid_response_fails_and_closes_the_connection(script: Script):
     async with receiving(script) as receiver, local_sender() as sender:
-        assert await sender.send(to(receiver.url)) == Attempted(Code.ANSWER_INVALID)
+        assert await sender.send(to(receiver.url)) == AttemptResult(Code.ANSWER_INVALID)
         assert not sender._pool.open
 
 
 async def test_interim_responses_are_skipped_and_heads_are_bounded():
     hint = b"HTTP/1.1 103 Early Hints\r\nRetry-After: 5\r\n\r\n"
-    assert await attempt(hint * 2 + response(429)) == Attempted(Code.RATE_LIMITED, status=429)
+    assert await attempt(hint * 2 + response(429)) == AttemptResult(Code.RATE_LIMITED, status=429)
     for head in (hint * 1000, response(200, "X: " + "a" * 65_536), b"HTTP/1.1 200 OK\r\nX: " + b"a" * 65_536):
-        assert await attempt(head) == Attempted(Code.ANSWER_TOO_LARGE)
+        assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
 
 
 async def test_hanging_or_dripping_receiver_times_out():
@@ -167,7 +167,7 @@ async def test_hanging_or_dripping_receiver_times_out():
         async with receiving(NO_CONTENT, script) as receiver, local_sender() as sender:
             await sender.send(to(receiver.url))  # Connect without time pressure.
             sender._timeout_s = 0.5
-            assert await sender.send(to(receiver.url)) == Attempted(Code.SEND_TIMEOUT)
+            assert await sender.send(to(receiver.url)) == AttemptResult(Code.SEND_TIMEOUT)
 
 
 @pytest.mark.parametrize("status", [200, 410, 503])
@@ -180,7 +180,7 @@ async def test_status_counts_although_the_body_hangs_or_breaks(status: int):
 async def test_closed_port():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        assert await push(f"http://127.0.0.1:{unused.getsockname()[1]}/") == Attempted(Code.CONNECT_FAILED)
+        assert await push(f"http://127.0.0.1:{unused.getsockname()[1]}/") == AttemptResult(Code.CONNECT_FAILED)
 
 
 def test_missing_route_is_our_fault():
@@ -195,7 +195,7 @@ async def test_local_failure_is_logged_without_its_message(
 ):
     monkeypatch.setattr("aiohappyeyeballs.start_connection", Mock(side_effect=error))
     monkeypatch.setattr(http, "_log", log := Mock())
-    assert await push("http://127.0.0.1:9/?hush") == Attempted(Code.SENDER_FAILED, ours=ours)
+    assert await push("http://127.0.0.1:9/?hush") == AttemptResult(Code.SENDER_FAILED, ours=ours)
     assert log.error.call_args.args == ("push_failed",)
     assert "hush" not in str(log.mock_calls)
 
@@ -204,7 +204,7 @@ async def test_local_failure_after_sending_costs_the_attempt(monkeypatch: pytest
     async with receiving(NO_CONTENT, close_after()) as receiver, local_sender() as sender:
         assert await sender.send(to(receiver.url)) == DELIVERED
         monkeypatch.setattr("aiohappyeyeballs.start_connection", Mock(side_effect=OSError(errno.EMFILE, "")))
-        assert await sender.send(to(receiver.url)) == Attempted(Code.SENDER_FAILED)
+        assert await sender.send(to(receiver.url)) == AttemptResult(Code.SENDER_FAILED)
 
 
 async def test_logs_have_no_url_or_response(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):

@@ -19,8 +19,8 @@ from receivers import (
     to,
 )
 
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import connections
+from postseal.delivery.push import connections
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -131,7 +131,7 @@ async def test_connect_timeout_leaks_no_socket(timeout: str):
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
         files = len(list(Path("/proc/self/fd").iterdir()))
         url = f"http://127.0.0.1:{full.getsockname()[1]}/"
-        assert await push(url, **{timeout: 0.2}) == Attempted(Code.CONNECT_TIMEOUT)
+        assert await push(url, **{timeout: 0.2}) == AttemptResult(Code.CONNECT_TIMEOUT)
         await until_async(lambda: len(list(Path("/proc/self/fd").iterdir())) <= files)
 
 

@@ -22,10 +22,10 @@ from receivers import (
 )
 
 from certificates import Authority, make_authority
+from postseal.delivery.push import connections
+from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import connections
-from postseal.senders.http import classify_error
+from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
@@ -85,8 +85,8 @@ async def test_server_without_tls():
     async with receiving(response(400), close_after(), hang, parse=False) as receiver:
         url = f"https://127.0.0.1:{receiver.port}/"
         assert "does not use TLS" in str((await push(url)).advice)
-        assert await push(url) == Attempted(Code.CONNECT_FAILED)
-        assert await push(url, connect_timeout_s=0.2) == Attempted(Code.CONNECT_TIMEOUT)
+        assert await push(url) == AttemptResult(Code.CONNECT_FAILED)
+        assert await push(url, connect_timeout_s=0.2) == AttemptResult(Code.CONNECT_TIMEOUT)
 
 
 def test_expired_certificate_is_explained():

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from served import Site, running_site
 
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
 
 

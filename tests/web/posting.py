@@ -13,9 +13,9 @@ from wire import Answer, get, request
 
 from fleet import issue
 from outgoing import Destination, decision, new_destination, signing_key
-from postseal.envelope import ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
+from postseal.wire import ed25519
 
 JSON = "application/json"
 

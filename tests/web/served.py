@@ -10,10 +10,10 @@ import uvloop
 from wire import Answer, Client
 
 from fleet import Device, as_owner, enrol
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.database.access import Access
+from postseal.http.server import bind, listening
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.web.server import bind, listening
 
 STARTED_S = 30.0
 

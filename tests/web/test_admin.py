@@ -11,9 +11,9 @@ from test_enrolments import base64url
 from wire import Answer, get, post, request
 
 from fleet import Device, as_owner, enrol, issue
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import prove
-from postseal.web.calls import MAX_BODY_BYTES
+from postseal.http.routing import MAX_BODY_BYTES
+from postseal.wire import ed25519
+from postseal.wire.enrolment import prove
 
 ADMIN = "/v1/admin"
 

@@ -15,8 +15,8 @@ from served import Site
 from wire import Answer
 
 from fleet import as_owner, enrol
-from postseal.postgres.access import Access
-from postseal.senders.secrets import SignatureInvalid, Verifier
+from postseal.database.access import Access
+from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
 DEAD_LETTERS = "/v1/admin/projects/apollo/dead-letters"

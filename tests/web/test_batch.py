@@ -10,10 +10,10 @@ from served import Site, running_site
 from wire import NDJSON, Answer, post_batch, request
 
 from fleet import Device, as_owner, enrol
-from postseal.envelope import dsse
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.http.guard import MAX_HEAD_BYTES
 from postseal.settings import Settings
-from postseal.web.guard import MAX_HEAD_BYTES
+from postseal.wire import dsse
 from until import until
 
 BURST = 200

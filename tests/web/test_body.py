@@ -12,9 +12,9 @@ from served import Site, running_site
 from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, request
 
 from fleet import enrol
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.http.request import BodyBudget
 from postseal.settings import Settings
-from postseal.web.request import HeldBytes
 from until import until
 
 DEADLINE_S = 0.5
@@ -235,7 +235,7 @@ def test_unread_body_is_freed_without_garbage_collection(site: Site) -> None:
 
 
 def test_holder_is_limited_to_its_share():
-    held = HeldBytes(64 << 20)
+    held = BodyBudget(64 << 20)
     evil, good = held.of("evil"), held.of("good")
     assert evil.take(held.share_bytes)
     assert not evil.take(1)
@@ -256,7 +256,7 @@ def test_exhausted_budget_gets_503_without_audit_event(patient: Site) -> None:
 
 def test_one_caller_cannot_use_the_whole_tenant_share(site: Site) -> None:
     """Eight unfinished batches of one device stopped its whole tenant."""
-    held = HeldBytes(64 << 20)
+    held = BodyBudget(64 << 20)
     greedy, other = (held.of_caller(enrol(site.access, name).inbound(b"").caller) for name in ("greedy", "modest"))
     assert [greedy.take(1 << 20) for _ in range(8)] == [True] * 6 + [False] * 2
     assert other.take(2 << 20)

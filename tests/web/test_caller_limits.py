@@ -11,10 +11,10 @@ from served import Site
 from wire import get, request
 
 from fleet import as_owner
-from postseal import door
-from postseal.inbound import refusal_audit
+from postseal.database.access import Access
+from postseal.ingest import refusal_audit
 from postseal.limits import Rate
-from postseal.postgres.access import Access
+from postseal.registry import authentication
 from until import until
 
 
@@ -28,7 +28,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def site(shared_access: Access, folder: Path) -> Iterator[Site]:
     """A server on which a caller has 50 permits, and refusals are summed up for half a second."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(door, "CALLS", Rate(per_s=0.001, burst=50))
+        patch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=50))
         patch.setattr(refusal_audit, "WINDOW_S", 0.5)
         with signing_site(shared_access, folder) as site:
             yield site

@@ -14,7 +14,7 @@ from wire import Answer, request
 
 from fleet import as_owner, issue
 from outgoing import decision, new_destination, require_whole
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 NOW_MS = 1_000
 DATA = decision()

@@ -12,13 +12,13 @@ from test_enrolments import base64url
 from wire import Answer, get, post, request
 
 from fleet import Device, add_key, as_owner, enrol, issue
-from postseal.envelope import ed25519
-from postseal.envelope.credential import NewToken, new_token
-from postseal.envelope.enrolment import prove
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.http.device import RATE
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
-from postseal.web.device import RATE
+from postseal.wire import ed25519
+from postseal.wire.credential import PlainCredential, generate_credential
+from postseal.wire.enrolment import prove
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 OVERLAP_H = 2
@@ -150,14 +150,14 @@ def test_a_device_has_a_bounded_number_of_keys(site: Site, device: Device) -> No
     assert (answer.status, answer.reason) == (409, "conflict")
 
 
-def next_of(token: NewToken) -> dict[str, str]:
+def next_of(token: PlainCredential) -> dict[str, str]:
     """The body that asks for that credential."""
     return {"credentialId": str(token.credential_id), "secretHash": base64url(token.secret_hash)}
 
 
 def renew(site: Site, device: Device, *, credential: str | None = None) -> str:
     """The device's next credential."""
-    token = new_token()
+    token = generate_credential()
     answer = ask(site, device, CREDENTIAL, next_of(token), credential=credential)
     assert answer.status == 200, answer.body
     return token.reveal()
@@ -174,7 +174,7 @@ def lifetimes(site: Site, device: Device) -> dict[UUID, float]:
 def test_a_renewal_leaves_the_old_credential_as_it_was(site: Site, device: Device) -> None:
     """Also when the new one is used: the device may have lost what it wrote down. The trail names both by id."""
     before = lifetimes(site, device)[device.token.credential_id]
-    token = new_token()
+    token = generate_credential()
     answer = ask(site, device, CREDENTIAL, next_of(token))
     assert answer.status == 200, answer.body
     assert 89.9 < (answer.document["expiresAtMs"] / 1000 - time.time()) / 86_400 < 90.1
@@ -192,7 +192,7 @@ def test_a_renewal_leaves_the_old_credential_as_it_was(site: Site, device: Devic
 
 def test_a_renewal_whose_answer_was_lost_is_asked_for_again(site: Site, device: Device) -> None:
     """The same request brings the same answer, with the old credential or with the new one, and makes nothing more."""
-    token = new_token()
+    token = generate_credential()
     answers = [
         ask(site, device, CREDENTIAL, next_of(token), credential=credential)
         for credential in (None, None, token.reveal())
@@ -207,7 +207,7 @@ def test_a_device_takes_no_credential_of_another(site: Site, device: Device) -> 
     answer = ask(site, device, CREDENTIAL, next_of(neighbour.token))
     assert (answer.status, answer.reason) == (409, "conflict")
     assert send(site, neighbour, 1, neighbour.seed) == "accepted"
-    token = new_token()
+    token = generate_credential()
     assert ask(site, device, CREDENTIAL, next_of(token)).status == 200
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE credential_id = %s", [token.credential_id])
@@ -218,7 +218,7 @@ def test_a_credential_without_the_key_changes_nothing(site: Site, device: Device
     """Whoever has it cannot renew, replace or add anything of the device's."""
     thief = ed25519.generate()
     credential = device.token.reveal()
-    for path, document in ((CREDENTIAL, next_of(new_token())), (KEYS, further(device, thief, by=thief))):
+    for path, document in ((CREDENTIAL, next_of(generate_credential())), (KEYS, further(device, thief, by=thief))):
         assert ask(site, device, path, document, by=thief).reason == "key_unknown"
         body = json.dumps(document).encode()
         unsigned = site.ask(request("POST", path, body, credential=credential, content_type=JSON))
@@ -244,16 +244,16 @@ def test_a_thief_does_not_outrun_an_operator(site: Site, device: Device) -> None
         line.append(renew(site, device, credential=line[-1]))
     line.append(renew(site, device, credential=line[1]))
     revoke(site, device, device.token.credential_id)
-    body = next_of(new_token())
+    body = next_of(generate_credential())
     assert {ask(site, device, CREDENTIAL, body, credential=each).status for each in line} <= {401, 404}
 
 
 def test_a_device_does_not_go_on_with_the_credential_before(site: Site, device: Device) -> None:
     """An operator revokes the newest credential and expects that the device is locked out."""
-    token = new_token()
+    token = generate_credential()
     assert ask(site, device, CREDENTIAL, next_of(token)).status == 200
     revoke(site, device, token.credential_id)
-    assert ask(site, device, CREDENTIAL, next_of(new_token())).status in {401, 404}
+    assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status in {401, 404}
 
 
 def test_a_credential_that_ended_takes_none_along(site: Site, device: Device) -> None:
@@ -272,12 +272,12 @@ def test_what_is_over_renews_nothing(site: Site, device: Device) -> None:
     assert site.ask(get("/v1/projects/apollo/streams", device.token.reveal())).status == 200
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE device = %s", [device.name])
-    assert ask(site, device, CREDENTIAL, next_of(new_token())).status in (401, 404)
+    assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status in (401, 404)
     retired = enrol(site.access, f"retired-{uuid4()}")
     with as_owner(site.access) as owner:
         owner.execute("UPDATE devices SET retired_at = now() WHERE device = %s", [retired.name])
     body = further(retired, ed25519.generate())
-    renewal = next_of(new_token())
+    renewal = next_of(generate_credential())
     for answer in (ask(site, retired, KEYS, body), ask(site, retired, CREDENTIAL, renewal)):
         assert (answer.status, answer.reason) == (403, "enrolment_refused")
 
@@ -293,9 +293,9 @@ def test_only_devices(site: Site, path: str) -> None:
 
 def test_a_device_has_few_permits(site: Site, device: Device) -> None:
     """Every key and credential is a row that stays; another device's calls go on."""
-    body = next_of(new_token())
+    body = next_of(generate_credential())
     answers = [ask(site, device, CREDENTIAL, body) for _ in range(RATE.burst + 2)]
     limited = answers[-1]
     assert (answers[RATE.burst - 1].status, limited.status, limited.reason) == (200, 429, "sync_rate_limited")
     assert int(limited.headers["retry-after"]) >= 1
-    assert ask(site, enrol(site.access, f"other-{uuid4()}"), CREDENTIAL, next_of(new_token())).status == 200
+    assert ask(site, enrol(site.access, f"other-{uuid4()}"), CREDENTIAL, next_of(generate_credential())).status == 200

@@ -12,11 +12,11 @@ from served import Site, running_site
 from wire import Answer, get, request
 
 from fleet import as_owner
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import prove
+from postseal.database.access import Access
 from postseal.identity.codes import new_code
-from postseal.postgres.access import Access
 from postseal.settings import Settings
+from postseal.wire import ed25519
+from postseal.wire.enrolment import prove
 
 BURST = 8
 

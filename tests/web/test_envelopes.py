@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 from wire import Answer, get, post, post_batch
 
 from fleet import Device, add_key, as_owner, enrol, issue
-from postseal.envelope import dsse, ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
+from postseal.wire import dsse, ed25519
 
 
 def send(site: Site, device: Device, body: bytes) -> Answer:
@@ -186,7 +186,7 @@ def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: p
 @pytest.fixture
 def forgetful(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """A server that remembers no caller, as one does whose answer took longer than it remembers callers."""
-    monkeypatch.setattr("postseal.door.REMEMBERED_FOR_S", 0.0)
+    monkeypatch.setattr("postseal.registry.authentication.REMEMBERED_FOR_S", 0.0)
     limits = Settings(sync_burst=3, sync_permits_per_s=0.001)
     with running_site(site.access, limits, device=site.device) as forgetful:
         yield forgetful

@@ -13,9 +13,9 @@ from served import Site, running_site
 from wire import ENVELOPE, Client, get, post, request
 
 from fleet import as_owner, enrol
+from postseal.http import guard, responses
+from postseal.http.guard import MAX_HEAD_BYTES, MAX_HEADERS
 from postseal.settings import Settings
-from postseal.web import guard, responses
-from postseal.web.guard import MAX_HEAD_BYTES, MAX_HEADERS
 
 DEADLINE_S = 0.5
 
@@ -101,7 +101,7 @@ def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytes
 
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
     """Run another server on the same database with a connection limit."""
-    monkeypatch.setattr("postseal.web.server._max_connections", lambda _settings: connections)
+    monkeypatch.setattr("postseal.http.server._max_connections", lambda _settings: connections)
     return running_site(site.access, Settings(), device=site.device)
 
 

@@ -19,14 +19,14 @@ from wire import Answer, Client, get, post, post_batch
 
 from family import running_family
 from fleet import Device, as_owner, enrol
-from postseal import door
-from postseal.envelope.credential import new_token
+from postseal.database.access import Access
+from postseal.http import health, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.access import Access
-from postseal.sampler import Sampler
+from postseal.registry import authentication
+from postseal.service.status import Sampler
 from postseal.settings import Settings
-from postseal.web import health, responses
+from postseal.wire.credential import generate_credential
 from until import until
 
 Series = dict[str, float]
@@ -39,13 +39,13 @@ LOG_LINES_PER_S = 2
 def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each scrape is made anew, and reads the database."""
     monkeypatch.setattr(health, "CACHE_S", 0.0)
-    monkeypatch.setattr("postseal.sampler.BACKLOG_FOR_S", 0.0)
+    monkeypatch.setattr("postseal.service.status.BACKLOG_FOR_S", 0.0)
 
 
 @pytest.fixture
 def fresh(access: Access, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """A server that has done nothing yet, and remembers callers for longer than any test takes."""
-    monkeypatch.setattr(door, "REMEMBERED_FOR_S", 1000.0)
+    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 1000.0)
     limits = Settings(sync_burst=100, sync_permits_per_s=0.001, peer_burst=5, peer_permits_per_s=0.001)
     with running_site(access, limits) as site:
         yield site
@@ -107,7 +107,7 @@ def test_counters_are_exact(fresh: Site) -> None:
     assert fresh.ask(post_batch(token, heartbeats(device, range(5, 100)))).status == 429
     assert fresh.ask(get("/nowhere")).status == 404
     assert fresh.ask(b"NO\n\n").status == 400
-    assert [fresh.ask(post(new_token().reveal(), first)).status for _ in range(7)] == [401] * 5 + [429] * 2
+    assert [fresh.ask(post(generate_credential().reveal(), first)).status for _ in range(7)] == [401] * 5 + [429] * 2
     after = scrape(fresh.port)
 
     assert moved(before, after, "postseal_envelopes_total") == {
@@ -182,7 +182,7 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
         owner.execute("UPDATE payloads SET expires_at = now() + interval '1 minute' WHERE sequence = 5")
         owner.execute("UPDATE identities SET accepted_at = now() - interval '1 hour' WHERE sequence = 5")
     found = scrape(fresh.port)
-    assert found["postseal_streams_read"] == found["postseal_streams_with_holes"] == 2
+    assert found["postseal_streams_read"] == found["postseal_streams_with_gaps"] == 2
     assert found["postseal_missing_sequences"] == 2 + 3 + 2
     assert found["postseal_expired_payloads"] == 1
     assert 420 <= found["postseal_expired_payload_age_seconds"] < 450
@@ -195,12 +195,12 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
     on_hold = scrape(fresh.port)
     assert on_hold["postseal_tenants_on_hold"] == 1
     assert on_hold["postseal_expired_payloads"] == on_hold["postseal_expired_payload_age_seconds"] == 0
-    monkeypatch.setattr("postseal.postgres.backlog.MAX_STREAMS", 1)
+    monkeypatch.setattr("postseal.database.backlog.MAX_STREAMS", 1)
     assert scrape(fresh.port)["postseal_streams_read"] == 1
 
 
 def test_slow_database_does_not_block_the_scrape(fresh: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postseal.sampler.BACKLOG_DEADLINE_S", 0.2)
+    monkeypatch.setattr("postseal.service.status.BACKLOG_DEADLINE_S", 0.2)
     before = scrape(fresh.port)
     with as_owner(fresh.access) as owner, owner.transaction():
         owner.execute("LOCK TABLE streams")
@@ -257,7 +257,7 @@ def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_each_refusal_is_logged_without_secrets(fresh: Site) -> None:
-    device, token, stranger = fresh.device, fresh.device.token.reveal(), new_token().reveal()
+    device, token, stranger = fresh.device, fresh.device.token.reveal(), generate_credential().reveal()
     with capture_logs() as events:
         fresh.ask(post_batch(token, b"{}\n" + device.envelope(9000) + b"\n[]"))
         fresh.ask(post_batch(token, heartbeats(device, range(1, 101))))

@@ -17,10 +17,10 @@ import pytest
 from served import Site, running_site
 from wire import ANSWER_S, get, post, post_batch
 
-from postseal.inbound.inbox import MAX_BATCH_BYTES
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.http.server import bind
+from postseal.ingest.receive import MAX_BATCH_BYTES
 from postseal.settings import Settings
-from postseal.web.server import bind
 
 CONFIG = Path(__file__).parents[2] / "deploy" / "nginx.conf"
 CREATE_CERTIFICATE = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout key.pem -out fullchain.pem"

@@ -42,15 +42,15 @@ from wire import NDJSON, get, post, request
 
 from fleet import Device, enrol, issue
 from outgoing import new_destination, signing_key
-from postseal import door
-from postseal.envelope import ed25519, request_signature
-from postseal.envelope.credential import new_token
+from postseal.database.access import Access
+from postseal.http.app import App
 from postseal.limits import Rate
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.service import running_service
+from postseal.registry import authentication
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.web.app import App
+from postseal.wire import ed25519, request_signature
+from postseal.wire.credential import generate_credential
 
 CHECKS = [
     not_a_server_error,
@@ -97,7 +97,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def site(shared_access: Access, folder: Path) -> Iterator[Site]:
     """A server that can sign, and that takes any number of calls and wrong credentials."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(door, "CALLS", Rate(per_s=1e6, burst=10**9))
+        patch.setattr(authentication, "CALLS", Rate(per_s=1e6, burst=10**9))
         with signing_site(shared_access, folder, peer_burst=100_000) as site:
             yield site
 
@@ -245,7 +245,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     """The same for what a device renews by itself."""
     yield "POST /v1/device/keys", "device", {"body": further(world.device, ed25519.generate())}
-    yield "POST /v1/device/credential", "device", {"body": next_of(new_token())}
+    yield "POST /v1/device/credential", "device", {"body": next_of(generate_credential())}
 
 
 def good_deliveries(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:

@@ -23,8 +23,8 @@ from wire import get, post, request
 
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, signing_key
-from postseal.envelope import ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire import ed25519
 from until import until, waits_for_lock
 
 ADMIN = "/v1/admin"

@@ -6,10 +6,10 @@ import pytest
 from served import Site, running_site
 from wire import post
 
+from postseal.database.access import Access
 from postseal.errors import StartupError
-from postseal.postgres.access import Access
+from postseal.http.request import UNKNOWN_PEER, TrustedProxies
 from postseal.settings import Settings
-from postseal.web.request import UNKNOWN_PEER, TrustedProxies
 
 PROXIES = ("10.0.0.0/8", "fd00::/8", "127.0.0.1/32")
 

@@ -13,8 +13,8 @@ import pytest
 from wire import Client, get
 
 from family import Family, running_family
-from postseal.postgres.access import Access
-from postseal.web.server import METRICS_PREFIX, _FairAcceptor, _remove_stale_metrics, bind
+from postseal.database.access import Access
+from postseal.http.server import METRICS_PREFIX, _FairAcceptor, _remove_stale_metrics, bind
 from until import until
 
 

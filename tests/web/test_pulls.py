@@ -19,12 +19,12 @@ from wire import Answer, request
 
 from fleet import Device, as_owner, enrol
 from outgoing import Destination, register
-from postseal import door
+from postseal.database.access import Access
+from postseal.delivery import pull
+from postseal.delivery.pull import Pulling
 from postseal.delivery.queue import Lease
-from postseal.envelope import dsse, ed25519, v1
-from postseal.outbound import pulling
-from postseal.outbound.pulling import Pulling
-from postseal.postgres.access import Access
+from postseal.registry import authentication
+from postseal.wire import dsse, ed25519, v1
 from until import until
 
 CLAIM, SETTLE = "/v1/deliveries/claim", "/v1/deliveries/settle"
@@ -212,7 +212,7 @@ def test_how_many(puller: Puller) -> None:
 
 def test_a_claim_that_waits_is_woken(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By what is enqueued in the same process, where it looks for itself only after a minute."""
-    monkeypatch.setattr(pulling, "LOOK_EVERY_S", 60.0)
+    monkeypatch.setattr(pull, "LOOK_EVERY_S", 60.0)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
         waiting.send(puller.request(CLAIM, {"wait": 30}))
@@ -226,7 +226,7 @@ def test_a_device_that_left_claims_nothing(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch, requests: int
 ) -> None:
     """Its claim ends with its connection, and what comes then is leased to the next claim, at the first attempt."""
-    monkeypatch.setattr(pulling, "LOOK_EVERY_S", 60.0)
+    monkeypatch.setattr(pull, "LOOK_EVERY_S", 60.0)
     looked, look = queue.Queue[Pulling](), Pulling._claim
 
     async def claim(self: Pulling, *arguments: Any) -> list[Lease]:
@@ -255,7 +255,7 @@ def test_an_empty_claim_waits_as_long_as_it_was_told(puller: Puller) -> None:
 
 def test_who_was_revoked_gets_nothing(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A credential that is revoked while its claim waits is told so, and shown no mail."""
-    monkeypatch.setattr(door, "REMEMBERED_FOR_S", 0.2)
+    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 0.2)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
         assert puller.claim() == []

@@ -14,12 +14,12 @@ from fleet import as_owner
 from outgoing import signing_key
 from own_server import own_server
 from postseal import readiness
+from postseal.database import pool, timelines
+from postseal.database.access import Access
+from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
-from postseal.inbound.lane import Lane
+from postseal.ingest.lane import Lane
 from postseal.metrics import Metrics
-from postseal.postgres import database, timelines
-from postseal.postgres.access import Access
-from postseal.senders.secrets import load_deployment_key
 from postseal.settings import Settings
 from until import until
 
@@ -94,7 +94,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
         owner.execute("RESET ROLE")
         owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on'.encode())
     lane = Lane(
-        lambda: database.connect(access.of(database.Part.INGEST), prepare=False),
+        lambda: pool.connect(access.of(pool.Part.INGEST), prepare=False),
         window=1,
         default_retention_s=1,
         metrics=Metrics(),
@@ -108,7 +108,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
 def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests only timed out."""
     monkeypatch.setattr(timelines, "CHECK_EVERY_S", 0.1)
-    monkeypatch.setattr(database, "DATABASE_DEADLINE_S", 1.0)
+    monkeypatch.setattr(pool, "DATABASE_DEADLINE_S", 1.0)
     with (
         own_server() as server,
         running_site(server.access, Settings()) as site,

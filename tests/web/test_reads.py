@@ -9,11 +9,11 @@ from served import Site
 from wire import Answer, get, post
 
 from fleet import Device, as_owner, enrol, issue
-from postseal.envelope import dsse, ed25519
-from postseal.inbound import reading
-from postseal.postgres.ingest import StreamKey
+from postseal.ingest import read as reading
+from postseal.ingest.store import StreamKey
 from postseal.registry.streams import Stream, describe_page
 from postseal.rules.stream import Cursor
+from postseal.wire import dsse, ed25519
 
 STREAMS = "/v1/projects/apollo/streams"
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-from postseal.door import RateLimited
+from postseal.http import responses
 from postseal.limits import Quota
-from postseal.outcomes import Outcome, Reason
-from postseal.verdicts import Refusal
-from postseal.web import responses
+from postseal.outcomes import Outcome, Reason, Refusal
+from postseal.registry.authentication import RateLimited
 
 CORRELATION_ID = bytes(16)
 

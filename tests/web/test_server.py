@@ -13,15 +13,15 @@ from served import Site, running_site
 from wire import ENVELOPE, get, post
 
 from fleet import Device, as_owner, enrol, issue
+from postseal.database.access import Access
+from postseal.database.reading import read_contiguous
+from postseal.database.transaction import Connection
 from postseal.errors import StartupError
-from postseal.inbound import waiting
-from postseal.postgres.access import Access
-from postseal.postgres.ingest import StreamKey
-from postseal.postgres.reading import read_contiguous
-from postseal.postgres.transaction import Connection
-from postseal.service import running_service
+from postseal.http.server import address_of, bind, serve
+from postseal.ingest import waiting
+from postseal.ingest.store import StreamKey
+from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.web.server import address_of, bind, serve
 from until import until, waits_for_lock
 
 PATIENCE_S = 20.0

@@ -12,8 +12,8 @@ from wire import Answer
 
 from fleet import as_owner, signed
 from outgoing import decision, require_whole
-from postseal.envelope import dsse, ed25519
-from postseal.postgres.access import Access
+from postseal.database.access import Access
+from postseal.wire import dsse, ed25519
 
 NEXT = "/v1/projects/apollo/destinations/orders/next-sequence"
 

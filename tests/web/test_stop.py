@@ -8,11 +8,11 @@ from served import running_site
 from wire import get, post
 
 from fleet import as_owner, enrol, stored
+from postseal.database.access import Access
 from postseal.delivery import worker
+from postseal.http import server
 from postseal.open_files import allow_open_files
-from postseal.postgres.access import Access
 from postseal.settings import Settings
-from postseal.web import server
 from postseal.worker_service import worker_files
 
 REQUESTS = 30

@@ -15,16 +15,16 @@ from served import Site, running_site
 from wire import Client, get, post
 
 from fleet import Device, as_owner, enrol, issue
-from postseal import door
-from postseal.inbound import hints, waiting
-from postseal.postgres.access import Access
-from postseal.postgres.hint import channel_of
-from postseal.postgres.ingest import StreamKey
-from postseal.postgres.migrate import read_passwords
-from postseal.postgres.reading import read_contiguous
-from postseal.postgres.transaction import Connection
+from postseal.database.access import Access
+from postseal.database.hint import channel_of
+from postseal.database.migrate import read_passwords
+from postseal.database.reading import read_contiguous
+from postseal.database.transaction import Connection
+from postseal.http import streams
+from postseal.ingest import hints, waiting
+from postseal.ingest.store import StreamKey
+from postseal.registry import authentication
 from postseal.settings import Settings
-from postseal.web import streams
 from until import until
 
 POLL_S = 60.0
@@ -235,7 +235,7 @@ def test_a_revoked_credential_ends_a_wait(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Within the seconds for which a credential is remembered, and nothing that comes later is shown."""
-    monkeypatch.setattr(door, "REMEMBERED_FOR_S", 0.2)
+    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 0.2)
     monkeypatch.setattr(streams, "IDENTIFY_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)

@@ -23,11 +23,11 @@ from outgoing import wish
 from own_server import OwnServer
 from postseal.admin import deliveries, destinations
 from postseal.admin.actor import Actor
+from postseal.database.pool import Database
+from postseal.delivery.deliveries import Cancelled
 from postseal.delivery.enqueue import MAX_ENQUEUED, NotEnqueued, Outbox
 from postseal.errors import AdminError, Unavailable
-from postseal.postgres.database import Database
-from postseal.postgres.mail import Cancelled
-from postseal.rules.delivery import SealCode
+from postseal.rules.delivery import EnqueueCode
 
 T = TypeVar("T")
 
@@ -159,7 +159,7 @@ class Chaos:
         wishes = [wish(box.name, **self._options()) for _ in range(count)]
         for each in await _until_done(lambda: self.outbox.enqueue(box.tenant, box.project, wishes, "owner-1")):
             if isinstance(each, NotEnqueued):  # the database was away until then
-                assert each.code is SealCode.EXPIRED
+                assert each.code is EnqueueCode.EXPIRED
             else:
                 self.sealed[each.delivery] = box
 

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 import pytest
 from mailing import StillClock, delivering
 
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery import worker
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
 from until import PATIENCE_S
 
 

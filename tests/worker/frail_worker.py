@@ -14,8 +14,8 @@ import psycopg
 
 from postseal import worker_service
 from postseal.cli import main
-from postseal.postgres import exchange
-from postseal.postgres.transaction import Connection
+from postseal.database import exchange
+from postseal.database.transaction import Connection
 from postseal.rules.delivery import Backoff
 
 LEASES_S = (1.0, 3.0)

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.push import Mail, Scheme, Secret, Sender
+from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import Targets, Worker, WorkerConfig
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.rules.delivery import Attempted
-from postseal.senders import Mail, Scheme, Secret, Sender
-from postseal.senders.secrets import DeploymentKey
+from postseal.rules.delivery import AttemptResult
 
 KEY = DeploymentKey(bytes(range(32)))
 SHARED = Secret(Scheme.V1, bytes(range(32)))
@@ -126,7 +126,7 @@ def make_all_due(access: Access) -> None:
 class FakeSender:
     """A sender without a network: what it was given, and what it answers."""
 
-    answer: Callable[[Mail], Awaitable[Attempted]]
+    answer: Callable[[Mail], Awaitable[AttemptResult]]
     begun: list[Mail] = field(default_factory=list[Mail])
     ended: list[Mail] = field(default_factory=list[Mail])
     cut: list[Mail] = field(default_factory=list[Mail])
@@ -134,7 +134,7 @@ class FakeSender:
     """What is on its way, by destination."""
     most: Counter[str] = field(default_factory=Counter[str])
 
-    async def send(self, mail: Mail) -> Attempted:
+    async def send(self, mail: Mail) -> AttemptResult:
         """One attempt."""
         self.begun.append(mail)
         self.now[mail.destination] += 1
@@ -150,8 +150,8 @@ class FakeSender:
         return attempted
 
 
-async def _deliver(_mail: Mail) -> Attempted:
-    return Attempted()
+async def _deliver(_mail: Mail) -> AttemptResult:
+    return AttemptResult()
 
 
 def at_once() -> FakeSender:
@@ -159,10 +159,10 @@ def at_once() -> FakeSender:
     return FakeSender(_deliver)
 
 
-def answering(attempted: Attempted) -> FakeSender:
+def answering(attempted: AttemptResult) -> FakeSender:
     """Always answers so."""
 
-    async def answer(_mail: Mail) -> Attempted:
+    async def answer(_mail: Mail) -> AttemptResult:
         return attempted
 
     return FakeSender(answer)
@@ -171,9 +171,9 @@ def answering(attempted: Attempted) -> FakeSender:
 def while_closed(gate: asyncio.Event) -> FakeSender:
     """Delivers once the gate is open."""
 
-    async def answer(_mail: Mail) -> Attempted:
+    async def answer(_mail: Mail) -> AttemptResult:
         await gate.wait()
-        return Attempted()
+        return AttemptResult()
 
     return FakeSender(answer)
 

@@ -24,17 +24,17 @@ from mailing import (
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import schedule, worker
+from postseal.delivery.destinations import resume
+from postseal.delivery.push import Mail
+from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import Counts, Target, Targets
 from postseal.errors import Unavailable
 from postseal.limits import Rate
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database, Part
-from postseal.postgres.destinations import resume
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail
-from postseal.senders.http import HttpSender
-from postseal.senders.secrets import DeploymentKey
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -106,9 +106,9 @@ async def test_all_batches_share_the_concurrency_limit_of_a_destination(access: 
     for box in boxes:
         fill(access, box, 120)
 
-    async def after_a_moment(_mail: Mail) -> Attempted:
+    async def after_a_moment(_mail: Mail) -> AttemptResult:
         await asyncio.sleep(0.002)
-        return Attempted()
+        return AttemptResult()
 
     sender = FakeSender(after_a_moment)
     async with make_worker(database, sender, destination_concurrency=8, cycles=6):
@@ -167,10 +167,10 @@ async def test_one_slow_receiver_does_not_hold_up_the_settlement_of_others(acces
     fill(access, quick, 9)
     gate = asyncio.Event()
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.destination == "slow":
             await gate.wait()
-        return Attempted()
+        return AttemptResult()
 
     turn = asyncio.create_task(make_worker(database, FakeSender(answer)).run_once())
     await until_async(lambda: stages(access, quick) == {"delivered": 9})
@@ -447,14 +447,14 @@ async def test_a_wrong_deployment_key_costs_no_attempt(access: Access, database:
     assert [entry["event"] for entry in logs] == ["secrets_not_opened", "destinations_failing"]
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM attempts").fetchall() == []
-    assert await run_batch(make_worker(database, answering(Attempted(Code.STATUS_5XX)))) == Counts(
+    assert await run_batch(make_worker(database, answering(AttemptResult(Code.STATUS_5XX)))) == Counts(
         claimed=2, dead=2
     )  # the one attempt that there was to be
 
 
 async def test_a_fault_on_our_side_costs_no_attempt(access: Access, database: Database):
     fill(access, make_box(access), 1, limit=1)
-    short = answering(Attempted(Code.SENDER_FAILED, ours=True))
+    short = answering(AttemptResult(Code.SENDER_FAILED, ours=True))
     assert await run_batch(make_worker(database, short)) == Counts(claimed=1, released=1)
     row = row_of(access, 1)
     assert (row["attempt_limit"], row["code"], row["waits"]) == (2, Code.SENDER_FAILED, True)
@@ -462,8 +462,8 @@ async def test_a_fault_on_our_side_costs_no_attempt(access: Access, database: Da
 
 async def test_network_faults_cost_attempts_after_three_days(access: Access, database: Database):
     fill(access, make_box(access), 1, limit=1)
-    unreachable = answering(Attempted(Code.DNS_FAILED, ours=True))
-    short = answering(Attempted(Code.SENDER_FAILED, ours=True))
+    unreachable = answering(AttemptResult(Code.DNS_FAILED, ours=True))
+    short = answering(AttemptResult(Code.SENDER_FAILED, ours=True))
     for days, sender, expected in ((2, unreachable, "released"), (4, short, "released"), (4, unreachable, "dead")):
         with as_owner(access) as owner:
             owner.execute("UPDATE destination_health SET failing_since = now() - make_interval(days => %s)", [days])
@@ -474,9 +474,9 @@ async def test_network_faults_cost_attempts_after_three_days(access: Access, dat
 async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: Access, database: Database):
     box, clock = make_box(access), Clock()
     fill(access, box, 1)
-    answers = [Attempted(), Attempted(Code.RATE_LIMITED, 3600.0)]
+    answers = [AttemptResult(), AttemptResult(Code.RATE_LIMITED, 3600.0)]
 
-    async def answer(_mail: Mail) -> Attempted:
+    async def answer(_mail: Mail) -> AttemptResult:
         return answers.pop()
 
     told, other = make_worker(database, FakeSender(answer), clock=clock), make_worker(database, at_once())
@@ -492,7 +492,7 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: 
 async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 1, limit=3)
-    sender = answering(Attempted(Code.STATUS_5XX))
+    sender = answering(AttemptResult(Code.STATUS_5XX))
     for attempt in (1, 2):
         assert await run_batch(make_worker(database, sender)) == Counts(claimed=1, retried=1)
         assert row_of(access, 1) == {
@@ -516,7 +516,7 @@ async def test_three_days_of_410_disable_a_destination(access: Access, database:
     fill(access, box, 50)
     fill(access, other, 4)
     fail_for_days(access)
-    sender = answering(Attempted(Code.GONE))
+    sender = answering(AttemptResult(Code.GONE))
     one = make_worker(database, sender, destination_concurrency=10)
     report = await one.run_once()
     assert report is not None
@@ -532,7 +532,7 @@ async def test_three_days_of_410_disable_a_destination(access: Access, database:
 async def test_a_single_410_does_not_disable_a_destination(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 2)
-    await make_worker(database, answering(Attempted(Code.GONE))).run_once()
+    await make_worker(database, answering(AttemptResult(Code.GONE))).run_once()
     make_all_due(access)
     await make_worker(database, at_once()).run_once()
     assert stages(access, box) == {"delivered": 2}
@@ -571,10 +571,10 @@ async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
     fill(access, slow, 3)
     fill(access, quick, 3)
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.destination == "slow":
             await asyncio.Event().wait()
-        return Attempted()
+        return AttemptResult()
 
     sender = FakeSender(answer)
     one = make_worker(database, sender)
@@ -605,14 +605,14 @@ async def test_a_sender_that_ignores_cancellation_does_not_block_the_batch(
     fill(access, box, 1)
     gate, begun = asyncio.Event(), asyncio.Event()
 
-    async def deaf(_mail: Mail) -> Attempted:
+    async def deaf(_mail: Mail) -> AttemptResult:
         begun.set()
         while not gate.is_set():
             try:
                 await gate.wait()
             except asyncio.CancelledError:
                 continue
-        return Attempted()
+        return AttemptResult()
 
     one = make_worker(database, FakeSender(deaf))
     turn = asyncio.create_task(one.run_once())
@@ -656,7 +656,7 @@ async def test_days_without_attempts_are_not_days_of_failure(
     with as_owner(access) as owner:
         owner.execute("UPDATE destination_health SET failing_since = now() - interval '5 days'")
         owner.execute("UPDATE destination_health SET last_failure_at = failing_since")
-    for sender in (answering(Attempted(code)), answering(Attempted(code)), at_once()):
+    for sender in (answering(AttemptResult(code)), answering(AttemptResult(code)), at_once()):
         await make_worker(database, sender).run_once()
         make_all_due(access)
         with as_owner(access) as owner:
@@ -669,7 +669,7 @@ async def test_a_refused_address_is_our_fault_for_three_days(access: Access, dat
     """A missing `allowed_cidrs` or `allow_http` made dead letters at once."""
 
     class Redirected(HttpSender):
-        async def send(self, mail: Mail) -> Attempted:
+        async def send(self, mail: Mail) -> AttemptResult:
             return await super().send(msgspec.structs.replace(mail, url=url))
 
     fill(access, make_box(access), 1, limit=1)

@@ -9,11 +9,11 @@ import pytest
 from mailing import FakeSender, at_once, fill, make_all_due, make_box, make_worker, stages
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery import schedule
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail
+from postseal.delivery.push import Mail
+from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
@@ -68,10 +68,10 @@ async def run_cancelled_batch(
     box = make_box(access, f"box-{at}-{again}")
     fill(access, box, 6)
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         await asyncio.sleep(0.002 * (mail.attempt % 3))
         number = len(sender.begun) % 3
-        return Attempted((None, Code.STATUS_5XX, Code.CONNECT_FAILED)[number])
+        return AttemptResult((None, Code.STATUS_5XX, Code.CONNECT_FAILED)[number])
 
     sender = FakeSender(answer)
     one = make_worker(database, sender)

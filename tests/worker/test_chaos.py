@@ -19,11 +19,11 @@ from worker_process import Setting, make_key
 
 from outgoing import signing_key
 from own_server import own_server
+from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
-from postseal.envelope.kinds import NO_KINDS
-from postseal.postgres.database import Database, Part
+from postseal.recovery.verify import verify
 from postseal.signing.pem_folder import PemFolder
-from postseal.verify import verify
+from postseal.wire.kinds import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

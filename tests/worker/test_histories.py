@@ -19,13 +19,13 @@ import pytest
 from mailing import Box, FakeSender, at_once, delivering, fill, make_all_due, make_box, make_worker
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule, worker
+from postseal.delivery.push import Mail
 from postseal.delivery.worker import BatchReport, Counts, Worker
 from postseal.errors import Unavailable
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -36,7 +36,13 @@ STEPS = 80
 WORKERS = 3
 LIMIT = 4
 TENANTS = count()
-RESULTS = (Attempted(), Attempted(), Attempted(Code.STATUS_5XX), Attempted(Code.SEND_TIMEOUT), Attempted(Code.REJECTED))
+RESULTS = (
+    AttemptResult(),
+    AttemptResult(),
+    AttemptResult(Code.STATUS_5XX),
+    AttemptResult(Code.SEND_TIMEOUT),
+    AttemptResult(Code.REJECTED),
+)
 
 Place = tuple[int, int]
 """Stream and sequence."""
@@ -90,7 +96,7 @@ class Player:
     database: Frail
     turn: asyncio.Task[BatchReport | None]
     sender: FakeSender
-    out: list[tuple[Mail, asyncio.Future[Attempted]]] = field(default_factory=list)
+    out: list[tuple[Mail, asyncio.Future[AttemptResult]]] = field(default_factory=list)
 
     @property
     def rests(self) -> bool:
@@ -190,9 +196,9 @@ class History:
         # The look, the claim, the look-up of addresses, and then the settlements.
         frail = Frail(self.database, self.chance.choice([None, None, 1, 2, 2, 3]))
 
-        async def send(mail: Mail) -> Attempted:
+        async def send(mail: Mail) -> AttemptResult:
             self.model.sent[mail.delivery] += 1
-            answer: asyncio.Future[Attempted] = asyncio.get_running_loop().create_future()
+            answer: asyncio.Future[AttemptResult] = asyncio.get_running_loop().create_future()
             player.out.append((mail, answer))
             try:
                 return await answer
@@ -307,7 +313,7 @@ class History:
                 for mail, answer in player.out:
                     if not answer.done():
                         self.model.received.add(mail.delivery)
-                        answer.set_result(Attempted())
+                        answer.set_result(AttemptResult())
             await asyncio.sleep(0.001)
         sender = at_once()
         last = make_worker(self.database, sender, destination_concurrency=100)

@@ -23,7 +23,7 @@ from worker_process import (
 )
 
 from fleet import as_owner
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 from postseal.settings import Settings
 from postseal.worker_service import worker_files
 from until import until_async, waits_for_lock

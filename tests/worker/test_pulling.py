@@ -10,14 +10,14 @@ from mailing import Box, fill, make_all_due, make_box, stages
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database
+from postseal.delivery.pull import Pulling, PullSettle, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
-from postseal.door import RateLimited
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Rate
-from postseal.outbound.pulling import Pulling, PullSettle, PullVerdict
 from postseal.outcomes import Reason
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database
+from postseal.registry.authentication import RateLimited
 from until import PATIENCE_S, until_async
 
 pytestmark = pytest.mark.anyio
@@ -212,7 +212,7 @@ async def test_a_waiting_device_is_answered_when_mail_comes(
         assert len(await asyncio.wait_for(waiting, PATIENCE_S / 2)) == 1
 
     await comes(woken=False)
-    monkeypatch.setattr("postseal.outbound.pulling.LOOK_EVERY_S", PATIENCE_S)
+    monkeypatch.setattr("postseal.delivery.pull.LOOK_EVERY_S", PATIENCE_S)
     await comes(woken=True)
 
 
@@ -306,7 +306,7 @@ async def test_a_claim_does_not_end_mail_without_end(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """It is bounded in time; the next one goes on where it was."""
-    monkeypatch.setattr("postseal.outbound.pulling.ENDING_S", 0.0)
+    monkeypatch.setattr("postseal.delivery.pull.ENDING_S", 0.0)
     box = pull_box(access)
     fill(access, box, 250)
     expire(access)
@@ -324,7 +324,7 @@ async def test_many_projects_are_one_question(access: Access, database: Database
         asked.append(len(wanted))
         return await claim(connection, tenant, wanted, **options)
 
-    monkeypatch.setattr("postseal.outbound.pulling.claim", count)
+    monkeypatch.setattr("postseal.delivery.pull.claim", count)
     boxes = [pull_box(access, project=f"project-{n:02}") for n in range(40)]
     device = caller(boxes[0], *(box.project for box in boxes))
     pulling = pulling_on(database)

@@ -7,12 +7,12 @@ from mailing import FakeSender, answering, fill, make_all_due, make_box, make_wo
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery import worker
+from postseal.delivery.push import Mail
 from postseal.delivery.worker import OutageDetector, Reports
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail
+from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -41,7 +41,7 @@ async def test_each_change_of_a_destination_is_logged(access: Access, database: 
     box = make_box(access)
     fill(access, box, 10, limit=2)
     lines: list[tuple[object, ...]] = []
-    for attempted in (Attempted(Code.STATUS_5XX), Attempted(Code.STATUS_5XX), Attempted()):
+    for attempted in (AttemptResult(Code.STATUS_5XX), AttemptResult(Code.STATUS_5XX), AttemptResult()):
         with capture_logs() as logs:
             await make_worker(database, answering(attempted)).run_once()
         lines += [(entry["event"], entry.get("deliveries"), entry["examples"]) for entry in logs]
@@ -63,14 +63,14 @@ async def test_dead_letters_found_by_a_claim_are_logged(access: Access, database
             "UPDATE queue SET attempt = 5000, attempt_limit = 5000, stage = 'leased', token = gen_random_uuid()"
         )
     with capture_logs() as logs:
-        await make_worker(database, answering(Attempted())).run_once()
+        await make_worker(database, answering(AttemptResult())).run_once()
     assert [(entry["event"], entry["codes"]) for entry in logs] == [("deliveries_dead", {"attempts_exhausted": 3})]
 
 
 async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access, database: Database):
     box = make_box(access)
     fill(access, box, 10, limit=1)
-    throttled = answering(Attempted(Code.RATE_LIMITED, 3600.0))
+    throttled = answering(AttemptResult(Code.RATE_LIMITED, 3600.0))
     with capture_logs() as logs:
         one = make_worker(database, throttled, destination_concurrency=4)
         await one.run_once()
@@ -82,7 +82,7 @@ async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access,
     assert "dead" not in stages(access, box)
     with as_owner(access) as owner:
         owner.execute("UPDATE destination_health SET paused_until = NULL")
-    await make_worker(database, answering(Attempted())).run_once()
+    await make_worker(database, answering(AttemptResult())).run_once()
     assert stages(access, box) == {"delivered": 10}
 
 
@@ -95,7 +95,7 @@ async def test_a_destination_that_recovers_gets_its_waiting_retries(
     fill(access, box, 1)
     with as_owner(access) as owner:
         owner.execute("UPDATE destination_health SET failing_since = clock_timestamp() - interval '2 minutes'")
-    async with make_worker(database, answering(Attempted())):
+    async with make_worker(database, answering(AttemptResult())):
         await until_async(lambda: stages(access, box) == {"delivered": 51})
 
 
@@ -104,9 +104,9 @@ async def test_attempts_are_free_from_the_third_unreachable_host(access: Access,
     for box in boxes:
         fill(access, box, 1, limit=10)
 
-    async def refuse(_mail: Mail) -> Attempted:
+    async def refuse(_mail: Mail) -> AttemptResult:
         await asyncio.sleep(0)
-        return Attempted(Code.CONNECT_TIMEOUT)
+        return AttemptResult(Code.CONNECT_TIMEOUT)
 
     report = await make_worker(database, FakeSender(refuse)).run_once()
     assert report is not None
@@ -114,8 +114,8 @@ async def test_attempts_are_free_from_the_third_unreachable_host(access: Access,
 
 
 def test_any_response_ends_an_outage():
-    outage, refused = OutageDetector(), Attempted(Code.CONNECT_FAILED)
-    for answer in (Attempted(), Attempted(Code.STATUS_5XX)):
+    outage, refused = OutageDetector(), AttemptResult(Code.CONNECT_FAILED)
+    for answer in (AttemptResult(), AttemptResult(Code.STATUS_5XX)):
         assert [outage.classify(refused, f"https://{host}.example/").ours for host in "aabbcd"] == [False] * 4 + [
             True
         ] * 2
@@ -125,4 +125,4 @@ def test_any_response_ends_an_outage():
 
 def test_a_failed_proxy_is_our_fault_with_a_single_receiver():
     """The count of unreachable hosts overruled the sender, so the attempt counted."""
-    assert OutageDetector().classify(Attempted(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours
+    assert OutageDetector().classify(AttemptResult(Code.CONNECT_FAILED, ours=True), "https://a.example/").ours

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from mailing import Box, StillClock, fill, make_box
 
+from postseal.database.access import Access
+from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule
 from postseal.delivery.schedule import (
     Concurrency,
@@ -18,8 +20,6 @@ from postseal.delivery.schedule import (
     Turn,
     find_due,
 )
-from postseal.postgres.access import Access
-from postseal.postgres.database import Connection, Database
 
 pytestmark = pytest.mark.anyio
 

@@ -7,11 +7,11 @@ from mailing import KEY, NOWHERE, SHARED, Box, delivering, make_box
 from structlog.testing import capture_logs
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import TARGET_TTL_S, Target, Targets
-from postseal.postgres.access import Access
 from postseal.private_files import write_private
 from postseal.rules.delivery import Code
-from postseal.senders.secrets import DeploymentKey
 
 pytestmark = pytest.mark.anyio
 

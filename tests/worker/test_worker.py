@@ -22,14 +22,14 @@ from structlog.testing import capture_logs
 
 from fleet import as_owner
 from own_server import own_server
+from postseal.database import pool
+from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.delivery import schedule, worker
+from postseal.delivery.push import Mail
 from postseal.delivery.schedule import HasRoom, RoundRobin, Turn
 from postseal.limits import Rate
-from postseal.postgres import database as pools
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Mail
+from postseal.rules.delivery import AttemptResult, Code
 from until import PATIENCE_S, until_async
 
 pytestmark = pytest.mark.anyio
@@ -90,10 +90,10 @@ async def assert_other_tenant_is_served(access: Access, rows: int) -> None:
     alive = make_box(access, "alive", tenant="globex")
     fill(access, alive, 1)
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.tenant == "acme":
             await asyncio.Event().wait()
-        return Attempted()
+        return AttemptResult()
 
     sender = FakeSender(answer)
     async with delivering(access) as database:
@@ -131,10 +131,10 @@ async def test_hanging_receivers_do_not_block_a_healthy_receiver_of_the_same_ten
         fill(access, make_box(access, f"dead-{n}"), 20)
     alive = make_box(access, "alive")
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.destination != "alive":
             await asyncio.Event().wait()
-        return Attempted()
+        return AttemptResult()
 
     async with make_worker(database, FakeSender(answer), cycles=1, stop_grace_s=0.0) as one:
         await until_async(lambda: one.in_flight >= worker.PUSHES_PER_CYCLE // 2)
@@ -149,11 +149,11 @@ async def test_a_tenant_that_fails_fast_gets_only_every_second_turn(access: Acce
 
     turns: list[int] = []
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.tenant == "acme":
-            return Attempted(Code.STATUS_5XX)
+            return AttemptResult(Code.STATUS_5XX)
         turns.append(one.turns)
-        return Attempted()
+        return AttemptResult()
 
     sender = FakeSender(answer)
     async with make_worker(database, sender, cycles=1) as one:
@@ -166,10 +166,10 @@ async def test_many_hanging_tenants_leave_room_for_another(access: Access, datab
         fill(access, make_box(access, tenant=f"tenant-{n}"), 40)
     alive = make_box(access, tenant="zzz")
 
-    async def answer(mail: Mail) -> Attempted:
+    async def answer(mail: Mail) -> AttemptResult:
         if mail.tenant != "zzz":
             await asyncio.Event().wait()
-        return Attempted()
+        return AttemptResult()
 
     sender = FakeSender(answer)
     async with make_worker(database, sender, cycles=2, stop_grace_s=0.0) as one:
@@ -334,7 +334,7 @@ async def test_a_failed_batch_affects_no_other_batch_and_logs_no_row(access: Acc
 
 
 async def test_the_worker_survives_a_database_restart(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(pools, "POOL_WAIT_S", 0.5)
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.5)
     monkeypatch.setattr(worker, "DATABASE_RETRY_S", 0.2)
     with own_server() as server, capture_logs() as logs:
         box = make_box(server.access)
@@ -359,7 +359,7 @@ async def test_the_workers_clock_does_not_decide_what_is_due(access: Access, dat
     fill(access, box, 20)
     fill(access, box, 1, due_in_s=1800)
     for ahead_s in (-time.monotonic() - 3600.0, 3600.0):
-        sender = answering(Attempted(Code.STATUS_5XX))
+        sender = answering(AttemptResult(Code.STATUS_5XX))
         report = await make_worker(database, sender, clock=Clock(ahead_s)).run_once()
         assert report is not None
         assert report.counts.retried == (16 if ahead_s < 0 else 4)

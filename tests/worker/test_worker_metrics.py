@@ -11,11 +11,11 @@ from mailing import answering, at_once, fill, make_all_due, make_box
 from worker_process import Setting, make_key, receiving
 
 from fleet import as_owner
+from postseal.database.access import Access
+from postseal.delivery.push import Sender
 from postseal.delivery.worker import Worker
-from postseal.postgres.access import Access
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import Sender
-from postseal.service import Service, running_service
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.worker_service import running_worker
 from until import until_async
@@ -50,7 +50,7 @@ async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: 
     box, failing = make_box(access), make_box(access, "failing")
     fill(access, failing, 2, stage="retry", limit=2)
     fill(access, failing, 3)
-    sender = answering(Attempted(Code.STATUS_5XX))
+    sender = answering(AttemptResult(Code.STATUS_5XX))
     async with serving(access, tmp_path, sender) as (service, worker):
         await until_async(lambda: worker.totals.retried + worker.totals.dead == 5 and worker.in_flight == 0)
         for _ in range(2):
@@ -64,9 +64,9 @@ async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: 
         assert shown(service, "deliveries_total", became="delivered") == 3
         await until_async(lambda: worker.in_flight == 0)
 
-        async def wait(_mail: object) -> Attempted:
+        async def wait(_mail: object) -> AttemptResult:
             await gate.wait()
-            return Attempted()
+            return AttemptResult()
 
         sender.answer = wait
         fill(access, box, 4)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from postseal.postgres.access import Access
+from postseal.database.access import Access
 
 POSTSEAL = Path(sys.executable).with_name("postseal")
 READY_WITHIN_S = 60.0

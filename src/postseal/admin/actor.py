@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from postseal.postgres.transaction import Connection
+from postseal.database.transaction import Connection
 from postseal.registry.operation import record_event
 
 

@@ -9,13 +9,13 @@ from uuid import UUID
 
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_code, require_projects, require_scope
+from postseal.database.pool import Database
+from postseal.database.transaction import Connection
+from postseal.delivery import dead_letters, deliveries
+from postseal.delivery.dead_letters import MAX_CHANGED, MAX_PAGE_ROWS, DeadFilter, DeadLetter, Position
+from postseal.delivery.destinations import Scope
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import dead_letters, mail
-from postseal.postgres.database import Database
-from postseal.postgres.dead_letters import MAX_CHANGED, MAX_PAGE_ROWS, DeadFilter, DeadLetter, Position
-from postseal.postgres.destinations import Scope
-from postseal.postgres.transaction import Connection
 from postseal.rules.delivery import Code
 from postseal.settings import MAX_ATTEMPTS
 
@@ -149,7 +149,7 @@ async def _require(connection: Connection, scope: Scope, wanted: DeadFilter) -> 
 
 async def _not_dead(connection: Connection, tenant: str, project: str, delivery: UUID) -> AdminError:
     """Why nothing was done with a dead letter."""
-    found = await mail.show(connection, tenant, delivery)
+    found = await deliveries.show(connection, tenant, delivery)
     if found is None or found.project != project:
         return AdminError(
             Reason.NOT_FOUND, f"project {project!r} has no such dead letter: see `postseal dead-letter list`"

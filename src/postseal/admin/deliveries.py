@@ -12,16 +12,17 @@ from uuid import UUID
 from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_code, require_projects, require_scope, require_tenant
+from postseal.database import delivery_pages, pending
+from postseal.database.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Page, Place
+from postseal.database.pending import Pending, Step
+from postseal.database.pool import Database
+from postseal.database.transaction import Connection
+from postseal.delivery import deliveries
+from postseal.delivery.deliveries import Cancelled, ShownDelivery, ShownIntent
+from postseal.delivery.destinations import Scope
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import delivery_pages, mail, pending
-from postseal.postgres.database import Database
-from postseal.postgres.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Page, Place
-from postseal.postgres.destinations import Scope
-from postseal.postgres.mail import Cancelled, ShownDelivery, ShownIntent
-from postseal.postgres.pending import Pending, Step
-from postseal.postgres.transaction import Connection
-from postseal.rules.delivery import Code, SealCode, State
+from postseal.rules.delivery import Code, EnqueueCode, State
 
 MAX_COUNTED = 100_000
 """Pending deliveries are counted up to here."""
@@ -61,20 +62,22 @@ THROTTLED = {Code.RATE_LIMITED, Code.STATUS_5XX}
 """The codes with which a receiver asks for fewer requests. An attempt that ends so is given back."""
 
 _SEALING = {
-    SealCode.DESTINATION_UNKNOWN: "its project has no such destination, or the device is retired",
-    SealCode.DESTINATION_FULL: "as much as may be is pending for its destination",
-    SealCode.IDEMPOTENCY_CONFLICT: "its idempotency key was used for other content",
-    SealCode.PAYLOAD_INVALID: "its data is not valid",
-    SealCode.SIGNING_KEY_MISSING: "the tenant has no signing key, or its private half is not there",
-    SealCode.SIGNING_FAILED: "the tenant's signing key cannot be used",
-    SealCode.EXPIRED: "its expiry had passed before it was sealed",
+    EnqueueCode.DESTINATION_UNKNOWN: "its project has no such destination, or the device is retired",
+    EnqueueCode.DESTINATION_FULL: "as much as may be is pending for its destination",
+    EnqueueCode.IDEMPOTENCY_CONFLICT: "its idempotency key was used for other content",
+    EnqueueCode.PAYLOAD_INVALID: "its data is not valid",
+    EnqueueCode.SIGNING_KEY_MISSING: "the tenant has no signing key, or its private half is not there",
+    EnqueueCode.SIGNING_FAILED: "the tenant's signing key cannot be used",
+    EnqueueCode.EXPIRED: "its expiry had passed before it was sealed",
 }
 
 
 async def show(connection: Connection, tenant: str, delivery: UUID) -> ShownDelivery | ShownIntent:
     """A delivery by its id, or the intent that is not sealed under it. AdminError: no such tenant or delivery."""
     await require_tenant(connection, tenant)
-    found = await mail.show(connection, tenant, delivery) or await mail.show_intent(connection, tenant, delivery)
+    found = await deliveries.show(connection, tenant, delivery) or await deliveries.show_intent(
+        connection, tenant, delivery
+    )
     if found is None:
         raise _unknown(tenant)
     return found
@@ -124,15 +127,15 @@ async def full_page(
 async def list_intents(connection: Connection, scope: Scope, *, code: str | None, limit: int) -> list[ShownIntent]:
     """At most `limit` intents that are not sealed, oldest first. AdminError: no such tenant, project or code."""
     await _require_scope_of_intents(connection, scope)
-    require_code(code, SealCode)
-    return await mail.list_intents(connection, scope, code=code, limit=limit)
+    require_code(code, EnqueueCode)
+    return await deliveries.list_intents(connection, scope, code=code, limit=limit)
 
 
 async def count_intents(connection: Connection, scope: Scope, *, code: str | None) -> list[tuple[str, str, int]]:
     """Tenant, project and number of the intents that are not sealed. AdminError: no such tenant, project or code."""
     await _require_scope_of_intents(connection, scope)
-    require_code(code, SealCode)
-    return await mail.count_intents(connection, scope, code=code)
+    require_code(code, EnqueueCode)
+    return await deliveries.count_intents(connection, scope, code=code)
 
 
 async def _require_scope_of_intents(connection: Connection, scope: Scope) -> None:
@@ -149,7 +152,7 @@ async def cancel_intents(database: Database, actor: Actor, scope: Scope, *, code
 
     async def step(connection: Connection, tenant: str, project: str, limit: int) -> int:
         part = Scope(tenant, [project], scope.destination)
-        number = await mail.cancel_intents(connection, part, code=code, limit=min(limit, pending.MAX_STEP_ROWS))
+        number = await deliveries.cancel_intents(connection, part, code=code, limit=min(limit, pending.MAX_STEP_ROWS))
         if number:
             detail = {"destination": scope.destination, "code": code, "intents": number}
             await actor.acted(connection, "intent.cancel", tenant=tenant, project=project, **detail)
@@ -208,10 +211,10 @@ async def cancel(connection: Connection, actor: Actor, tenant: str, project: str
     or has ended otherwise. One that was cancelled before is cancelled.
     """
     await require_projects(connection, tenant, [project])
-    found = await mail.show(connection, tenant, delivery)
+    found = await deliveries.show(connection, tenant, delivery)
     if found is not None and found.project == project and found.state is State.CANCELLED:
         return Cancelled.CANCELLED
-    ended = await mail.cancel(connection, tenant, project, delivery)
+    ended = await deliveries.cancel(connection, tenant, project, delivery)
     match ended:
         case Cancelled.UNKNOWN:
             raise _unknown(tenant)
@@ -221,7 +224,7 @@ async def cancel(connection: Connection, actor: Actor, tenant: str, project: str
                 "the delivery is being sent and cannot be taken back: if this attempt fails, cancel it then",
             )
         case Cancelled.SETTLED:
-            found = await mail.show(connection, tenant, delivery)
+            found = await deliveries.show(connection, tenant, delivery)
             state = "ended" if found is None else found.state
             advice = "`postseal dead-letter dismiss` cancels it" if state == State.DEAD else "nothing is left to cancel"
             raise AdminError(Reason.CONFLICT, f"the delivery is {state} already: {advice}")
@@ -332,8 +335,8 @@ def _why_busy(code: str, at: str) -> Why:
 def _why_unsealed(intent: ShownIntent) -> Why:
     if intent.code is None:
         return Why(Wait.NOT_SEALED, "It is about to be sealed.")
-    detail = f": {intent.detail}" if intent.code == SealCode.PAYLOAD_INVALID and intent.detail else ""
-    why = f"{_SEALING[SealCode(intent.code)]} ({intent.code}{detail})"
+    detail = f": {intent.detail}" if intent.code == EnqueueCode.PAYLOAD_INVALID and intent.detail else ""
+    why = f"{_SEALING[EnqueueCode(intent.code)]} ({intent.code}{detail})"
     if intent.due_at is None:
         return Why(Wait.SEALING_GIVEN_UP, f"It is never sealed: {why}. It stays until it is cancelled.")
     return Why(Wait.SEALING_FAILED, f"It cannot be sealed: {why}.")

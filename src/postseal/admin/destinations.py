@@ -7,19 +7,20 @@ from typing import Final
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_id, require_projects, require_reason, require_scope
 from postseal.admin.secrets import MAX_OVERLAP_S, ShownSecret, add_secret, replace_secrets, told
-from postseal.envelope.canonical import MAX_INTEGER
+from postseal.database import pending
+from postseal.database.pool import Database
+from postseal.database.transaction import Connection
+from postseal.delivery import dead_letters, deliveries, destinations
+from postseal.delivery.dead_letters import DeadFilter
+from postseal.delivery.destinations import FIRST, SKIPPED, Destination, Mode, Name, Scope, Standing
+from postseal.delivery.push import Scheme
+from postseal.delivery.push.addresses import check_url
+from postseal.delivery.push.secrets import DeploymentKey
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import dead_letters, destinations, mail, pending
-from postseal.postgres.database import Database
-from postseal.postgres.dead_letters import DeadFilter
-from postseal.postgres.destinations import FIRST, SKIPPED, Destination, Mode, Name, Scope, Standing
-from postseal.postgres.transaction import Connection
 from postseal.registry import streams
 from postseal.rules.delivery import Code
-from postseal.senders import Scheme
-from postseal.senders.addresses import check_url
-from postseal.senders.secrets import DeploymentKey
+from postseal.wire.canonical import MAX_INTEGER
 
 MAX_SKIPPED = 1_000_000_000
 """Sequences that one act passes over, so that no slip uses up all that there are."""
@@ -221,7 +222,7 @@ async def delete(database: Database, actor: Actor, tenant: str, project: str, de
         # Intents are locked before their destination, as by the worker that signs them. Otherwise both could wait for
         # each other.
         scope = Scope(tenant, [project], destination)
-        intents = await mail.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
+        intents = await deliveries.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
         found = await _lock(connection, tenant, project, destination)
         ended = await pending.cancel(connection, tenant, found.stream, through=found.highest)
         dismissed = await dead_letters.dismiss_some(connection, tenant, project, DeadFilter(destination))

@@ -10,16 +10,16 @@ from datetime import datetime, timedelta
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_tenant
 from postseal.admin.removal import require_no_obstacles
-from postseal.envelope import ed25519
+from postseal.database import key_uses
+from postseal.database.page import WHOLE, ListPart
+from postseal.database.transaction import Connection
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import key_uses, keys, signing_keys
-from postseal.postgres.keys import RegisteredKey
-from postseal.postgres.page import WHOLE, ListPart
-from postseal.postgres.transaction import Connection
-from postseal.registry import devices, retention
+from postseal.registry import devices, keys, retention, signing_keys
 from postseal.registry.devices import lock_with_streams
-from postseal.rules.keys import MAX_KEYS, KeyState, Obstacle, Use, free_at, may_become, obstacles_of_device_key
+from postseal.registry.keys import RegisteredKey
+from postseal.rules.keys import MAX_KEYS, Blocker, KeyState, Use, can_transition, find_device_key_blockers, free_at
+from postseal.wire import ed25519
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class ListedKey:
     """A key as administrators see it; `age_s` is the whole seconds since it was registered.
 
     `last_accepted_at` is as it was noted, which is done once a minute. `obstacles` says what keeps it from being
-    removed (`rules.keys.ObstacleKind`), and `free_at` when all of that ends, as things stand; None if that cannot be
+    removed (`rules.keys.BlockerKind`), and `free_at` when all of that ends, as things stand; None if that cannot be
     told.
     """
 
@@ -115,7 +115,7 @@ async def revoke(connection: Connection, actor: Actor, tenant: str, keyid: str) 
     await _fall(connection, actor, tenant, keyid, "key.revoke", KeyState.REVOKED)
 
 
-async def obstacles(connection: Connection, tenant: str, keyid: str, *, window_s: int) -> list[Obstacle]:
+async def obstacles(connection: Connection, tenant: str, keyid: str, *, window_s: int) -> list[Blocker]:
     """All that keeps a key from being removed. AdminError: no such key, or it is removed."""
     return await _obstacles(connection, tenant, await _require_key(connection, tenant, keyid), window_s)
 
@@ -152,7 +152,7 @@ async def _add(connection: Connection, tenant: str, device: str, public_key: byt
 async def _fall(connection: Connection, actor: Actor, tenant: str, keyid: str, action: str, to: KeyState) -> None:
     await lock_with_streams(connection, tenant, (await _require_key(connection, tenant, keyid)).device)
     key = await _require_key(connection, tenant, keyid)
-    if not may_become(key.state, to):
+    if not can_transition(key.state, to):
         raise AdminError(Reason.CONFLICT, f"the key is {key.state} already")
     await _set(connection, actor, tenant, key, action, to)
 
@@ -165,18 +165,18 @@ async def _set(
     await actor.acted(connection, action, tenant=tenant, **names, **{"from": key.state, "to": to})
 
 
-async def _obstacles(connection: Connection, tenant: str, key: RegisteredKey, window_s: int) -> list[Obstacle]:
+async def _obstacles(connection: Connection, tenant: str, key: RegisteredKey, window_s: int) -> list[Blocker]:
     if key.state is KeyState.REMOVED:
         raise AdminError(Reason.CONFLICT, "the key is removed already")
     uses = await key_uses.read(connection, tenant, [key.keyid])
     return _obstacles_of(key, uses[key.keyid], window_s, on_hold=await retention.is_on_hold(connection, tenant))
 
 
-def _obstacles_of(key: RegisteredKey, uses: list[Use], window_s: int, *, on_hold: bool) -> list[Obstacle]:
+def _obstacles_of(key: RegisteredKey, uses: list[Use], window_s: int, *, on_hold: bool) -> list[Blocker]:
     if key.state is KeyState.REMOVED:
         return []
     window = timedelta(seconds=window_s)
-    return obstacles_of_device_key(key.state, key.accept_until, uses, on_hold=on_hold, window=window, now=key.read_at)
+    return find_device_key_blockers(key.state, key.accept_until, uses, on_hold=on_hold, window=window, now=key.read_at)
 
 
 def _listed(key: RegisteredKey, uses: list[Use], window_s: int, *, on_hold: bool) -> ListedKey:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_projects, require_tenant
+from postseal.database import logins
+from postseal.database.logins import AllowedLogin
+from postseal.database.transaction import Connection
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import logins
-from postseal.postgres.logins import AllowedLogin
-from postseal.postgres.transaction import Connection
 
 MAX_LOGIN_BYTES = 63
 """PostgreSQL's own bound of a role's name."""

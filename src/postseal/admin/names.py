@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from enum import StrEnum
 
 from postseal.broken_rules import PATTERNS
-from postseal.envelope.names import ID
+from postseal.database.transaction import Connection
+from postseal.delivery import destinations
+from postseal.delivery.destinations import Scope
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import destinations
-from postseal.postgres.destinations import Scope
-from postseal.postgres.transaction import Connection
+from postseal.wire.names import ID
 
 MAX_PROJECTS = 1_000
 """Projects that one invitation or credential can name."""

@@ -9,13 +9,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from postseal.admin.actor import Actor
+from postseal.database.transaction import Connection
+from postseal.delivery.destinations import Scope
 from postseal.errors import AdminError, Refused
 from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.postgres import keys
-from postseal.postgres.destinations import Scope
-from postseal.postgres.transaction import Connection
-from postseal.registry import devices
+from postseal.registry import devices, keys
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,33 +5,33 @@ from datetime import UTC, datetime
 
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.rules.keys import Obstacle, ObstacleKind
+from postseal.rules.keys import Blocker, BlockerKind
 
 
-def require_no_obstacles(obstacles: Sequence[Obstacle]) -> None:
+def require_no_obstacles(obstacles: Sequence[Blocker]) -> None:
     """AdminError `conflict`, which names everything that holds the key, unless nothing does."""
     if obstacles:
         raise AdminError(Reason.CONFLICT, f"the key cannot be removed yet: {'; '.join(map(sentence, obstacles))}")
 
 
-def sentence(obstacle: Obstacle) -> str:
+def sentence(obstacle: Blocker) -> str:
     """One obstacle, and what ends it."""
     match obstacle.kind:
-        case ObstacleKind.NEXT:
+        case BlockerKind.NEXT:
             return "it signs from the next rotation on (revoke it first)"
-        case ObstacleKind.ACTIVE:
+        case BlockerKind.ACTIVE:
             return "it is active (rotate, retire or revoke it first)"
-        case ObstacleKind.RETIRING:
+        case BlockerKind.RETIRING:
             return f"it brings something new until {_time(obstacle.until)} (retire or revoke it to end that now)"
-        case ObstacleKind.WINDOW:
+        case BlockerKind.WINDOW:
             return f"its last envelope is too recent until {_time(obstacle.until)}"
-        case ObstacleKind.PAYLOAD:
+        case BlockerKind.PAYLOAD:
             return f"payloads in project {obstacle.place} that it signed are kept until {_time(obstacle.until)}"
-        case ObstacleKind.HOLES:
+        case BlockerKind.HOLES:
             return f"sequences are missing in its stream in project {obstacle.place} (see `postseal stream show`)"
-        case ObstacleKind.ON_HOLD:
+        case BlockerKind.ON_HOLD:
             return "its tenant's payloads are on hold (see `postseal hold list`)"
-        case ObstacleKind.ENVELOPE:
+        case BlockerKind.ENVELOPE:
             return f"envelopes for {obstacle.place} that it signed are kept (see `postseal retention show`)"
 
 

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from typing import Literal
 from uuid import UUID, uuid4
 
+from postseal.database.deployment_key import record_fingerprint
+from postseal.database.transaction import Connection
+from postseal.delivery import destinations
+from postseal.delivery.push import Scheme
+from postseal.delivery.push.secrets import DeploymentKey, for_receiver, make_secret
 from postseal.errors import AdminError, Unavailable
 from postseal.outcomes import Reason
-from postseal.postgres import destinations
-from postseal.postgres.deployment_key import record_fingerprint
-from postseal.postgres.transaction import Connection
-from postseal.senders import Scheme
-from postseal.senders.secrets import DeploymentKey, for_receiver, make_secret
 
 MAX_OVERLAP_S = 30 * 86_400
 """How long an older secret may go on signing beside a new one."""

@@ -15,22 +15,22 @@ from datetime import datetime, timedelta
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_tenant
 from postseal.admin.removal import require_no_obstacles
-from postseal.envelope import ed25519
+from postseal.database import keysets
+from postseal.database.transaction import Connection
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres import keysets, signing_keys
-from postseal.postgres.signing_keys import RegisteredSigningKey
-from postseal.postgres.transaction import Connection
-from postseal.registry import retention
+from postseal.registry import retention, signing_keys
+from postseal.registry.signing_keys import RegisteredSigningKey
 from postseal.rules.keys import (
     MAX_KEYS,
+    Blocker,
+    BlockerKind,
     KeyState,
-    Obstacle,
-    ObstacleKind,
+    can_transition,
+    find_signing_key_blockers,
     free_at,
-    may_become,
-    obstacles_of_signing_key,
 )
+from postseal.wire import ed25519
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ async def revoke(connection: Connection, actor: Actor, tenant: str, keyid: str) 
     await _fall(connection, actor, tenant, key, "signing-key.revoke", KeyState.REVOKED)
 
 
-async def obstacles(connection: Connection, tenant: str, keyid: str, *, window_s: int) -> list[Obstacle]:
+async def obstacles(connection: Connection, tenant: str, keyid: str, *, window_s: int) -> list[Blocker]:
     """All that keeps a signing key from being removed. AdminError: no such key, or it is removed.
 
     `window_s` is how long after it ended to sign a key is kept at least; so it is below.
@@ -206,37 +206,37 @@ async def _begin_change(connection: Connection, tenant: str, keyid: str) -> Regi
 async def _fall(
     connection: Connection, actor: Actor, tenant: str, key: RegisteredSigningKey, action: str, to: KeyState
 ) -> None:
-    if not may_become(key.state, to):
+    if not can_transition(key.state, to):
         problem = f"{to} already" if key.state == to else f"{key.state}, and cannot become {to}"
         raise AdminError(Reason.CONFLICT, f"the key is {problem}")
     await signing_keys.set_state(connection, tenant, key.keyid, to)
     await actor.acted(connection, action, tenant=tenant, keyid=key.keyid, **{"from": key.state, "to": to})
 
 
-async def _obstacles(connection: Connection, tenant: str, key: RegisteredSigningKey, window_s: int) -> list[Obstacle]:
+async def _obstacles(connection: Connection, tenant: str, key: RegisteredSigningKey, window_s: int) -> list[Blocker]:
     if key.state is KeyState.REMOVED:
         raise AdminError(Reason.CONFLICT, "the key is removed already")
     others = _other_obstacles(key, window_s, on_hold=await retention.is_on_hold(connection, tenant))
     return others + await _kept(connection, tenant, key)
 
 
-def _other_obstacles(key: RegisteredSigningKey, window_s: int, *, on_hold: bool) -> list[Obstacle]:
+def _other_obstacles(key: RegisteredSigningKey, window_s: int, *, on_hold: bool) -> list[Blocker]:
     """All but kept envelopes, which have to be looked for."""
-    return obstacles_of_signing_key(
+    return find_signing_key_blockers(
         key.state, key.accept_until, key.ended_at, on_hold=on_hold, window=timedelta(seconds=window_s), now=key.read_at
     )
 
 
-async def _kept(connection: Connection, tenant: str, key: RegisteredSigningKey) -> list[Obstacle]:
+async def _kept(connection: Connection, tenant: str, key: RegisteredSigningKey) -> list[Blocker]:
     """None of a key that signs: more of them come anyhow."""
     kept_for = [] if key.ended_at is None else await signing_keys.kept_for(connection, tenant, key)
-    return [Obstacle(ObstacleKind.ENVELOPE, place) for place in kept_for]
+    return [Blocker(BlockerKind.ENVELOPE, place) for place in kept_for]
 
 
 async def _listed(
     connection: Connection, tenant: str, key: RegisteredSigningKey, window_s: int, *, on_hold: bool
 ) -> ListedSigningKey:
-    found: list[Obstacle] = []
+    found: list[Blocker] = []
     if key.state is not KeyState.REMOVED:
         # A list looks for kept envelopes of those keys alone that nothing else keeps.
         found = _other_obstacles(key, window_s, on_hold=on_hold) or await _kept(connection, tenant, key)

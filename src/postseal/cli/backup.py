@@ -5,12 +5,12 @@ from typing import Annotated
 
 from typer import Option, Typer, echo
 
-from postseal.backup import back_up
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record
-from postseal.postgres.access import Access
-from postseal.postgres.embedded import home_of
-from postseal.postgres.postmaster import Home
+from postseal.database.access import Access
+from postseal.database.embedded import home_of
+from postseal.database.postmaster import Home
+from postseal.recovery.backup import back_up
 from postseal.settings import Settings
 from postseal.signing.pem_folder import folder_of
 from postseal.worker_service import deployment_key_file

@@ -20,9 +20,9 @@ from typer import BadParameter, Option, Typer
 from postseal import logs
 from postseal.admin.actor import Actor
 from postseal.cli.failures import one_line_errors
-from postseal.ending import run_until_asked, signals_held
-from postseal.postgres.access import Access, open_access
-from postseal.postgres.database import Connection, Database, Part
+from postseal.database.access import Access, open_access
+from postseal.database.pool import Connection, Database, Part
+from postseal.ending import defer_signals, run_until_signal
 from postseal.settings import Settings, load_settings
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class Session:
     def access(self, *, migrates: bool = True) -> Generator[Access]:
         """The way to the database, released at the end, also where a signal ends the command."""
         log = structlog.get_logger()
-        with signals_held(), open_access(self.settings, log=log, migrates=migrates) as access:
+        with defer_signals(), open_access(self.settings, log=log, migrates=migrates) as access:
             yield access
 
     def transact(self, act: Callable[[Connection], Awaitable[T]]) -> T:
@@ -69,7 +69,7 @@ class Session:
 
         with self.access() as access:
             access.check()
-            return run_until_asked(flow_on(access.of(part)))
+            return run_until_signal(flow_on(access.of(part)))
 
 
 def open_session(

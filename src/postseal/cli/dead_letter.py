@@ -21,9 +21,9 @@ from postseal.cli.arguments import (
 from postseal.cli.command import Session, command
 from postseal.cli.failures import is_confirmed
 from postseal.cli.output import at_least, print_json, print_table, record
-from postseal.postgres.database import Connection, Part
-from postseal.postgres.dead_letters import MAX_PAGE_ROWS, DeadFilter, DeadLetter, Position
-from postseal.postgres.destinations import scope_of
+from postseal.database.pool import Connection, Part
+from postseal.delivery.dead_letters import MAX_PAGE_ROWS, DeadFilter, DeadLetter, Position
+from postseal.delivery.destinations import scope_of
 from postseal.settings import MAX_ATTEMPTS
 
 COLUMNS = ("delivery", "destination", "sequence", "code", "attempt", "sealedAtMs", "settledAtMs")

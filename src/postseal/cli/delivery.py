@@ -24,14 +24,14 @@ from postseal.cli.arguments import (
 from postseal.cli.command import Session, command
 from postseal.cli.failures import fail, is_confirmed
 from postseal.cli.output import at_least, print_json, print_record, print_table, record
+from postseal.database.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Place
+from postseal.database.pool import Database, Part
+from postseal.delivery.deliveries import ShownDelivery, ShownIntent
+from postseal.delivery.destinations import scope_of
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
-from postseal.envelope.dsse import MAX_ENVELOPE_BYTES
-from postseal.postgres.database import Database, Part
-from postseal.postgres.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Place
-from postseal.postgres.destinations import scope_of
-from postseal.postgres.mail import ShownDelivery, ShownIntent
 from postseal.rules.delivery import State
 from postseal.settings import MAX_ATTEMPTS
+from postseal.wire.dsse import MAX_ENVELOPE_BYTES
 from postseal.worker_service import outbox_of
 
 DeliveryId = Annotated[UUID, Argument(metavar="DELIVERY", help="The delivery's id.", show_default=False)]

@@ -24,7 +24,7 @@ from typer import Option, Typer, echo
 
 from postseal.cli.failures import fail, one_line_errors
 from postseal.device import Device, Received
-from postseal.envelope import base64url, canonical, dsse, ed25519
+from postseal.wire import base64url, canonical, dsse, ed25519
 
 TENANT, PROJECT, DEVICE = "demo", "main", "sensor"
 API, ADMIN_API = f"/v1/projects/{PROJECT}", f"/v1/admin/projects/{PROJECT}"

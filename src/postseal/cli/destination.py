@@ -20,11 +20,11 @@ from postseal.cli.arguments import (
 from postseal.cli.command import Session, command
 from postseal.cli.failures import confirm, fail
 from postseal.cli.output import print_json, print_record, print_table, record
+from postseal.database.deployment_key import read_fingerprint
+from postseal.database.pool import Connection, Database, Part
+from postseal.delivery.destinations import FIRST, Destination, Scope, Standing, scope_of
 from postseal.outbound.probing import probe
-from postseal.postgres.database import Connection, Database, Part
-from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.destinations import FIRST, Destination, Scope, Standing, scope_of
-from postseal.rules.delivery import Attempted, Code
+from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import SECONDS_AN_HOUR
 from postseal.worker_service import deployment_key, http_sender
 
@@ -189,7 +189,7 @@ def test(session: Session, tenant: TenantName, project: ProjectName, destination
         lambda connection: destinations.note_test(connection, session.actor, tenant, project, destination)
     )
 
-    async def flow(database: Database) -> Attempted:
+    async def flow(database: Database) -> AttemptResult:
         key = deployment_key(session.settings, await database.transact(read_fingerprint, tenant=None))
         async with http_sender(session.settings) as sender:
             return await probe(database, sender, key, tenant, found.stream)

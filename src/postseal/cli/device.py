@@ -10,15 +10,15 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.arguments import DeviceName, ProjectNames, TenantName
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record, record
-from postseal.enrolment import Enrolled, enrol
-from postseal.envelope import ed25519
-from postseal.envelope.enrolment import prove
+from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.outcomes import Reason
-from postseal.postgres.database import Database, Part
 from postseal.private_files import write_private
 from postseal.registry.devices import NewInvitation, invite_device
+from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
+from postseal.wire import ed25519
+from postseal.wire.enrolment import prove
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
 AddKey = Annotated[bool, Option("--add-key", help="Bring a further key, or further projects, to a device that exists.")]

@@ -9,11 +9,11 @@ from typer import BadParameter, Option, Typer, echo
 
 from postseal.cli.failures import fail, one_line_errors
 from postseal.cli.output import print_json
-from postseal.echo import Echo, Result, listen
-from postseal.envelope.kinds import NO_KINDS
-from postseal.key_set import EnvelopeKeys, fetch_key_set
-from postseal.kinds_folder import load_kinds
-from postseal.senders.secrets import Verifier
+from postseal.delivery.push.secrets import Verifier
+from postseal.receiver.echo import Echo, Result, listen
+from postseal.receiver.key_set import EnvelopeKeys, fetch_key_set
+from postseal.registry.kinds import load_kinds
+from postseal.wire.kinds import NO_KINDS
 
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 

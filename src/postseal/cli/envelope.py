@@ -13,9 +13,9 @@ from typer import Argument, Option, Typer, echo
 from postseal.cli.arguments import ProjectName, TenantName
 from postseal.cli.failures import one_line_errors
 from postseal.cli.output import print_json, print_record
-from postseal.envelope import canonical, dsse, ed25519, v1
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
+from postseal.wire import canonical, dsse, ed25519, v1
 
 app = Typer()
 

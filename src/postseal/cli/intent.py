@@ -9,8 +9,8 @@ from postseal.cli.arguments import OfDestination, SomeProject, SomeTenant, WithC
 from postseal.cli.command import Session, command
 from postseal.cli.failures import is_confirmed
 from postseal.cli.output import print_json, print_table, record
-from postseal.postgres.database import Part
-from postseal.postgres.destinations import scope_of
+from postseal.database.pool import Part
+from postseal.delivery.destinations import scope_of
 
 MAX_INTENTS = 1_000
 """Of one list."""

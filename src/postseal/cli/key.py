@@ -18,13 +18,13 @@ from postseal.admin.removal import sentence
 from postseal.cli.arguments import DeviceName, TenantName
 from postseal.cli.command import Session, command
 from postseal.cli.output import age, print_json, print_record, print_table, record, text
-from postseal.envelope import base64url, ed25519
+from postseal.database.pool import Connection
 from postseal.errors import AdminError, Unavailable
 from postseal.outcomes import Reason
-from postseal.postgres.database import Connection
-from postseal.rules.keys import KeyState, Obstacle, free_at
+from postseal.rules.keys import Blocker, KeyState, free_at
 from postseal.settings import SECONDS_AN_HOUR
 from postseal.signing.pem_folder import folder_of, path_of, write_key
+from postseal.wire import base64url, ed25519
 
 KeyId = Annotated[str, Argument(metavar="KEYID", help="The key's id.", show_default=False)]
 OptionalDevice = Annotated[
@@ -194,7 +194,7 @@ def _tell(session: Session, tenant: str, keyid: str, state: KeyState) -> None:
 
 
 def _tell_holds(session: Session, tenant: str, keyid: str, window_s: int) -> None:
-    async def act(connection: Connection) -> list[Obstacle]:
+    async def act(connection: Connection) -> list[Blocker]:
         signs = await signing_keys.is_one(connection, tenant, keyid)
         obstacles = signing_keys.obstacles if signs else keys.obstacles
         return await obstacles(connection, tenant, keyid, window_s=window_s)

@@ -6,11 +6,11 @@ from typer import Option, Typer, echo
 
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json
-from postseal.postgres.access import Access, connect_at_startup
-from postseal.postgres.deployment_key import migrate_fingerprint
-from postseal.postgres.embedded import home_of, make_data_folder
-from postseal.postgres.migrate import Migration, pending
-from postseal.senders.secrets import load_deployment_key
+from postseal.database.access import Access, connect_at_startup
+from postseal.database.deployment_key import migrate_fingerprint
+from postseal.database.embedded import home_of, make_data_folder
+from postseal.database.migrate import Migration, pending
+from postseal.delivery.push.secrets import load_deployment_key
 from postseal.settings import Settings
 from postseal.worker_service import deployment_key_file
 

@@ -14,9 +14,9 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal.cli.command import Session, command
 from postseal.cli.failures import confirm, fail
 from postseal.cli.output import print_json, print_record, print_table
-from postseal.ending import run_until_asked
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.ending import run_until_signal
 from postseal.registry.fields import Field, Request
 from postseal.registry.operation import Document, Operation, Operator, Table, View, load_operations
 
@@ -251,7 +251,7 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
 
     with session.access() as access:
         access.check()
-        return run_until_asked(run(access))
+        return run_until_signal(run(access))
 
 
 class Pager:

@@ -10,11 +10,11 @@ from typer import BadParameter, Option, Typer, echo
 from postseal.cli.arguments import parse_time
 from postseal.cli.command import Session, command
 from postseal.cli.output import Record, print_json, print_table, record, text
-from postseal.ending import run_until_asked
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.recovery import Listed
-from postseal.recover import Recovery, recover
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.database.recovery import Listed
+from postseal.ending import run_until_signal
+from postseal.recovery.recover import Recovery, recover
 from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
 
 STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
@@ -54,7 +54,7 @@ def recover_database(
         raise BadParameter("use --skip or --dry-run, not both")
     with session.access() as access:
         access.check()
-        recovery = run_until_asked(_recover(session, access, since, skip=skip, writes=not dry_run))
+        recovery = run_until_signal(_recover(session, access, since, skip=skip, writes=not dry_run))
     if session.as_json:
         print_json(of_recovery(recovery))
     else:

@@ -11,8 +11,8 @@ from typer import Exit, Option, Typer, echo
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record
 from postseal.cli.verify import of_report, print_report
-from postseal.restore import Restored
-from postseal.restore import restore as restore_archive
+from postseal.recovery.restore import Restored
+from postseal.recovery.restore import restore as restore_archive
 
 RESTORED_WITH_BREACHES = 3
 

@@ -10,12 +10,12 @@ from typer import Option, Typer, echo
 from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json
+from postseal.database.connections import connections_a_process
+from postseal.database.embedded import home_of
+from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.errors import StartupError
-from postseal.postgres.connections import connections_a_process
-from postseal.postgres.embedded import home_of
-from postseal.postgres.postmaster import MAX_CONNECTIONS
+from postseal.http.server import Supervisor, address_of, bind, run
 from postseal.settings import MAX_PORT, Settings
-from postseal.web.server import Supervisor, address_of, bind, run
 
 MAX_PROCESSES = 64
 SPARE_CONNECTIONS = 20
@@ -77,6 +77,6 @@ def _require_connections(settings: Settings, processes: int) -> None:
     limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
     if settings.database_url is None and processes > limit:
         raise StartupError(
-            f"the embedded database has connections for {limit} processes with commit_lanes {settings.commit_lanes}: "
-            "lower --processes or commit_lanes, or use a database of your own"
+            f"the embedded database has connections for {limit} processes with commit_connections {settings.commit_connections}: "
+            "lower --processes or commit_connections, or use a database of your own"
         )

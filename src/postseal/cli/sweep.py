@@ -16,11 +16,11 @@ from typer import BadParameter, Option, Typer, echo, progressbar
 from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, print_record, print_table, record
-from postseal.ending import run_until_asked, shutdown_on_signal
-from postseal.postgres.access import Access
-from postseal.postgres.database import Database, Part
-from postseal.postgres.payloads import Expired
-from postseal.retention import Counts, composed_sweep, running_sweep, survey
+from postseal.database.access import Access
+from postseal.database.payloads import Expired
+from postseal.database.pool import Database, Part
+from postseal.delivery.sweep import Counts, composed_sweep, running_sweep, survey
+from postseal.ending import run_until_signal, shutdown_on_signal
 from postseal.settings import Settings
 
 END_S = 25.0
@@ -47,7 +47,7 @@ def sweep(
     with session.access() as access:
         access.check()
         if once:
-            counts = run_until_asked(_once(settings, access), uvloop.run)
+            counts = run_until_signal(_once(settings, access), uvloop.run)
             (print_json if session.as_json else print_record)(_document(counts))
             return
 

@@ -12,8 +12,8 @@ from typer import Exit, Option, Typer, echo
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, record, text
 from postseal.cli.recover import WENT_BACK
-from postseal.ending import run_until_asked
-from postseal.verify import MAX_NAMED, Progress, Report, Signatures, no_progress, verify
+from postseal.ending import run_until_signal
+from postseal.recovery.verify import MAX_NAMED, Progress, Report, Signatures, no_progress, verify
 
 app = Typer()
 
@@ -28,7 +28,7 @@ def verify_database(
 ) -> None:
     """Prove the database's invariants and name each breach; nothing is changed. Exit code 1 with breaches."""
     with session.access(migrates=False) as access, shown_progress() as progress:
-        report = run_until_asked(verify(access.owner, signatures=signatures, progress=progress))
+        report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
     if session.as_json:
         print_json(of_report(report))
     else:

@@ -22,21 +22,21 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.broken_rules import PATTERNS
 from postseal.correlation import new_correlation_id
-from postseal.envelope import canonical, dsse, ed25519, v1
-from postseal.envelope.kinds import Kinds
-from postseal.envelope.names import ID, IDEMPOTENCY_KEY
+from postseal.database import arrays
+from postseal.database.pool import Database
+from postseal.database.timelines import READ_TIMELINE, check_timeline, seen_positions, skip_lost
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Refused, Unavailable
 from postseal.limits import EventLoopTurn
 from postseal.logs import where
 from postseal.outcomes import Reason
-from postseal.postgres import arrays
-from postseal.postgres.database import Database
-from postseal.postgres.signing_keys import FIND_ACTIVE, SigningKey, list_signing
-from postseal.postgres.timelines import READ_TIMELINE, check_timeline, seen_positions, skip_lost
-from postseal.postgres.transaction import SET_PLANS, Connection
-from postseal.rules.delivery import SealCode, State
+from postseal.registry.signing_keys import FIND_ACTIVE, SigningKey, list_signing
+from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.signing import SigningFailed, SigningKeys
+from postseal.wire import canonical, dsse, ed25519, v1
+from postseal.wire.kinds import Kinds
+from postseal.wire.names import ID, IDEMPOTENCY_KEY
 
 PRODUCER: Final = "controlplane"
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
@@ -50,13 +50,13 @@ _NO_DESTINATION = "the project has no such destination"
 _RETIRED = "the destination's device is retired"
 _EXPIRED = "the expiry has passed"
 _REASONS = {
-    SealCode.DESTINATION_UNKNOWN: Reason.NOT_FOUND,
-    SealCode.DESTINATION_FULL: Reason.DESTINATION_FULL,
-    SealCode.IDEMPOTENCY_CONFLICT: Reason.IDEMPOTENCY_CONFLICT,
-    SealCode.PAYLOAD_INVALID: Reason.PAYLOAD_INVALID,
-    SealCode.SIGNING_KEY_MISSING: Reason.SIGNING_UNAVAILABLE,
-    SealCode.SIGNING_FAILED: Reason.SIGNING_UNAVAILABLE,
-    SealCode.EXPIRED: Reason.REQUEST_INVALID,
+    EnqueueCode.DESTINATION_UNKNOWN: Reason.NOT_FOUND,
+    EnqueueCode.DESTINATION_FULL: Reason.DESTINATION_FULL,
+    EnqueueCode.IDEMPOTENCY_CONFLICT: Reason.IDEMPOTENCY_CONFLICT,
+    EnqueueCode.PAYLOAD_INVALID: Reason.PAYLOAD_INVALID,
+    EnqueueCode.SIGNING_KEY_MISSING: Reason.SIGNING_UNAVAILABLE,
+    EnqueueCode.SIGNING_FAILED: Reason.SIGNING_UNAVAILABLE,
+    EnqueueCode.EXPIRED: Reason.REQUEST_INVALID,
 }
 _log: FilteringBoundLogger = structlog.get_logger("postseal.outbox")
 
@@ -96,7 +96,7 @@ class NotEnqueued(Struct, frozen=True):
     """A rejected request. `tried` is false if the signing budget ran out first: retry such a request at once."""
 
     delivery: UUID
-    code: SealCode
+    code: EnqueueCode
     detail: str
     max_pending: int | None = None
     tried: bool = True
@@ -326,28 +326,28 @@ class _Batch:
     found: Found
     deadline_s: float
     rows: list[DeliveryRow]
-    signing_failure: SealCode | None = None
+    signing_failure: EnqueueCode | None = None
 
     async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
         delivery, key = request.delivery, request.idempotency_key
         destination = self.locked.destinations.get((project, request.destination))
         if destination is None:
-            return NotEnqueued(delivery, SealCode.DESTINATION_UNKNOWN, _NO_DESTINATION)
+            return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _NO_DESTINATION)
         try:
             content_hash = _check_and_hash(request)
         except ValueError as error:
-            return NotEnqueued(delivery, SealCode.PAYLOAD_INVALID, str(error))
+            return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if existing := self.found.by_key.get((destination.stream, key)):
             if existing.content_hash == content_hash:
                 return _result(existing, request.destination, key)
             detail = "this idempotency key was used for other content"
-            return NotEnqueued(delivery, SealCode.IDEMPOTENCY_CONFLICT, detail)
+            return NotEnqueued(delivery, EnqueueCode.IDEMPOTENCY_CONFLICT, detail)
         if delivery in self.found.by_delivery:
-            return NotEnqueued(delivery, SealCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
+            return NotEnqueued(delivery, EnqueueCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
         if destination.is_retired:
-            return NotEnqueued(delivery, SealCode.DESTINATION_UNKNOWN, _RETIRED)
+            return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _RETIRED)
 
-        event = v1.DeploymentPayload(  # `encode_payload` also accepts a built-in kind in this form
+        event = v1.CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
             protocol=v1.PROTOCOL,
             schema_version=v1.SCHEMA_VERSION,
             route=v1.Route(tenant=self.tenant, project=project, producer=PRODUCER, audience=request.destination),
@@ -360,11 +360,11 @@ class _Batch:
         try:
             payload = v1.encode_payload(event, self.outbox.kinds)
         except ValueError as error:
-            return NotEnqueued(delivery, SealCode.PAYLOAD_INVALID, str(error))
+            return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
-            return NotEnqueued(delivery, SealCode.EXPIRED, _EXPIRED)
+            return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)
         if problem := _check_capacity(destination):
-            return NotEnqueued(delivery, SealCode.DESTINATION_FULL, problem, destination.max_pending)
+            return NotEnqueued(delivery, EnqueueCode.DESTINATION_FULL, problem, destination.max_pending)
         envelope = await self._sign(delivery, payload)
         if isinstance(envelope, NotEnqueued):
             return envelope
@@ -398,8 +398,8 @@ class _Batch:
         if self.signing_failure is None:
             if self.rows and time.monotonic() >= self.deadline_s:
                 detail = "the tenant's signing key is too slow for this batch; send the delivery again"
-                return NotEnqueued(delivery, SealCode.SIGNING_FAILED, detail, tried=False)
-            code, why = SealCode.SIGNING_KEY_MISSING, "the tenant has no active signing key"
+                return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, detail, tried=False)
+            code, why = EnqueueCode.SIGNING_KEY_MISSING, "the tenant has no active signing key"
             if key := self.locked.signing_key:
                 message = dsse.pae(dsse.PAYLOAD_TYPE, payload)
                 try:
@@ -422,12 +422,12 @@ async def sign(keys: SigningKeys, tenant: str, keyid: str, public_key: bytes, me
     except SigningFailed:
         raise
     except TimeoutError:
-        raise SigningFailed(SealCode.SIGNING_FAILED, f"no signature within {SIGN_TIMEOUT_S:g} s") from None
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"no signature within {SIGN_TIMEOUT_S:g} s") from None
     except Exception as error:  # noqa: BLE001 - a custom key store may raise anything
-        raise SigningFailed(SealCode.SIGNING_FAILED, f"{type(error).__name__} at {where(error)[-1]}") from None
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{type(error).__name__} at {where(error)[-1]}") from None
     # Envelopes are immutable, so a wrong signature would leave a permanent gap at the receiver.
     if not is_valid:
-        raise SigningFailed(SealCode.SIGNING_FAILED, "the signature does not match the registered key")
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, "the signature does not match the registered key")
     return signature
 
 

@@ -29,11 +29,11 @@ from msgspec import Struct
 from psycopg.rows import TupleRow
 
 from postseal.correlation import new_correlation_id
-from postseal.envelope import dsse
-from postseal.postgres import arrays
-from postseal.postgres.exchange import Statement
-from postseal.postgres.transaction import SET_PLANS, Connection, in_one_exchange
+from postseal.database import arrays
+from postseal.database.exchange import Statement
+from postseal.database.transaction import SET_PLANS, Connection, in_one_exchange
 from postseal.rules.delivery import Code, Verdict
+from postseal.wire import dsse
 
 MAX_CLAIMED = 100
 MAX_BROUGHT_FORWARD = 1_000

@@ -19,12 +19,12 @@ from msgspec import Struct
 from psycopg.errors import QueryCanceled
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database import arrays
+from postseal.database.pool import Database
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
 from postseal.logs import where
-from postseal.postgres import arrays
-from postseal.postgres.database import Database
-from postseal.postgres.transaction import SET_PLANS, Connection
-from postseal.rules.delivery import SealCode, gives_up
+from postseal.rules.delivery import EnqueueCode, gives_up
 
 CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
@@ -60,7 +60,7 @@ class RefusedIntent(Struct, frozen=True, gc=False):
     """An intent that was not enqueued, after `tries` earlier failures. `detail` never quotes the data."""
 
     delivery: UUID
-    code: SealCode
+    code: EnqueueCode
     detail: str
     tries: int = 0
 
@@ -154,7 +154,7 @@ class Relay:
         async def refuse(connection: Connection) -> list[RefusedIntent]:
             detail = "data, or another column, has a value that the database cannot store, such as \\u0000"
             taken = await take_intents(connection, tenant, only=only)
-            refused = [RefusedIntent(each.delivery, SealCode.PAYLOAD_INVALID, detail, each.tries) for each in taken]
+            refused = [RefusedIntent(each.delivery, EnqueueCode.PAYLOAD_INVALID, detail, each.tries) for each in taken]
             await refuse_intents(connection, tenant, refused)
             return refused
 
@@ -166,7 +166,7 @@ class Relay:
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
         if enqueued:
             self._on_commit()
-        for code in SealCode:  # Log only an intent's first failure, and only one example per code.
+        for code in EnqueueCode:  # Log only an intent's first failure, and only one example per code.
             if new := [each for each in refused if each.code is code and not each.tries]:
                 example = {"delivery": str(new[0].delivery), "code": code.value, "why": new[0].detail}
                 _log.warning("intent_refused", tenant=tenant, intents=len(new), **example)
@@ -191,7 +191,7 @@ class Relay:
                 )
             except (ValueError, RecursionError):
                 detail = "data is not a valid JSON object"
-                refused.append(RefusedIntent(intent.delivery, SealCode.PAYLOAD_INVALID, detail, intent.tries))
+                refused.append(RefusedIntent(intent.delivery, EnqueueCode.PAYLOAD_INVALID, detail, intent.tries))
         items = [(intent.project, f"login:{intent.login}", request) for intent, request in requests.items()]
         results = await self._outbox.enqueue_in(connection, tenant, items, budget_s=SIGNING_BUDGET_S) if items else []
         for intent, result in zip(requests, results, strict=True):

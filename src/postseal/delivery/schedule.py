@@ -12,8 +12,8 @@ from typing import LiteralString, Protocol
 
 from msgspec import Struct
 
-from postseal.postgres.database import Connection, Database
-from postseal.postgres.transaction import SET_PLANS
+from postseal.database.pool import Connection, Database
+from postseal.database.transaction import SET_PLANS
 from postseal.rules.flow import Flow
 
 STREAMS_PER_TURN = 100

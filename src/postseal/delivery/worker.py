@@ -21,21 +21,20 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database.deployment_key import read_fingerprint
+from postseal.database.pending import expire, find_expired
+from postseal.database.pool import Database
 from postseal.delivery import queue
+from postseal.delivery.destinations import read_targets
+from postseal.delivery.push import Mail, Secret, Sender
+from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler, Turn
-from postseal.envelope import dsse
 from postseal.errors import StartupError, Unavailable
-from postseal.limits import Rate, RateLimiter
+from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
-from postseal.postgres.database import Database
-from postseal.postgres.deployment_key import read_fingerprint
-from postseal.postgres.destinations import read_targets
-from postseal.postgres.pending import expire, find_expired
-from postseal.remembered import Remembered
-from postseal.rules.delivery import Attempted, Backoff, Code, Verdict, decide
-from postseal.senders import Mail, Secret, Sender
-from postseal.senders.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
+from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from postseal.wire import dsse
 
 PUSHES_PER_CYCLE = 256
 """More than two full claims, so that one tenant, which gets half of all permits, can keep the worker busy."""
@@ -117,7 +116,7 @@ class _Push:
     lease: Lease
     leased_until_s: float
     """The earliest time at which the lease can expire, on the worker's clock."""
-    attempted: Attempted | None = None
+    attempted: AttemptResult | None = None
     """None releases the delivery without charging an attempt."""
     pause_s: float = 0.0
 
@@ -368,7 +367,7 @@ class Worker:
         flow = self._concurrency.get_flow(lease.tenant, lease.stream)
         began_s = self._clock()
         if target.fault is not None:
-            push.attempted = Attempted(target.fault, ours=True)
+            push.attempted = AttemptResult(target.fault, ours=True)
         else:
             if wait_s := flow.begin(began_s):
                 await asyncio.sleep(wait_s)
@@ -379,14 +378,14 @@ class Worker:
                 push.attempted = await self._send(lease, target)
             except asyncio.CancelledError:
                 if not self._is_stopping:  # The push exceeded `cycle_timeout_s`, which counts as an attempt.
-                    push.attempted = Attempted(Code.SENDER_FAILED)
+                    push.attempted = AttemptResult(Code.SENDER_FAILED)
                 raise
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
             if pause.is_first:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
 
-    async def _send(self, lease: Lease, target: "Target") -> Attempted:
+    async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
         url, body = target.url, dsse.wrap(lease.payload, lease.keyid, lease.signature)
         request = Mail(
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
@@ -395,7 +394,7 @@ class Worker:
             return self._outage.classify(await self._sender.send(request), url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
             _log.error("sender_failed", error=type(error).__name__, at=where(error))
-            return Attempted(Code.SENDER_FAILED)
+            return AttemptResult(Code.SENDER_FAILED)
 
     async def _settle(self, batch: _Batch) -> None:
         """Settle the finished pushes. If the database is unavailable, keep each result until its lease expires."""
@@ -559,7 +558,7 @@ class Targets:
         self._key_file = key_file
         self._clock = clock
         self._key_read_s = clock()
-        self._cache = Remembered[tuple[str, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
+        self._cache = Cache[tuple[str, int], Target](entries=MAX_TARGETS, ttl_s=TARGET_TTL_S, clock=clock)
 
     async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
         """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
@@ -602,7 +601,7 @@ class OutageDetector:
     def __init__(self) -> None:
         self._hosts: set[str] = set()
 
-    def classify(self, attempted: Attempted, url: str) -> Attempted:
+    def classify(self, attempted: AttemptResult, url: str) -> AttemptResult:
         """Return the outcome, marked as our fault during an outage so that it costs no attempt."""
         if attempted.code not in (Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED):
             if not attempted.ours:

@@ -28,10 +28,10 @@ from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
-from postseal.envelope.keyset import KeysetRefused
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled
 from postseal.outcomes import Reason
 from postseal.private_files import replace_private
+from postseal.wire.keyset import KeysetRefused
 
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):

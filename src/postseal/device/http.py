@@ -24,10 +24,10 @@ from urllib.request import getproxies, proxy_bypass
 
 import msgspec
 
-from postseal.envelope import request_signature
-from postseal.envelope.canonical import MAX_INTEGER
-from postseal.errors import NotCarried, NotEnrolled, Unreachable
+from postseal.errors import NotEnrolled, RequestLost, Unreachable
 from postseal.outcomes import Reason
+from postseal.wire import request_signature
+from postseal.wire.canonical import MAX_INTEGER
 
 CONNECT_TIMEOUT_S: Final = 10.0
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
@@ -124,7 +124,7 @@ class Response:
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
             setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_envelope_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
-            raise NotCarried(f"the service does not accept a request of this size: {self.reason}", advice=advice)
+            raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
             advice = f"{RETRIES} ask the service's operator."
@@ -137,13 +137,13 @@ class Response:
         return decoded
 
 
-def _foreign_response(status: int) -> NotCarried:
+def _foreign_response(status: int) -> RequestLost:
     """Proxies refuse large bodies with all kinds of responses, so a smaller request is always worth trying."""
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         problem = "a proxy refuses a request of this size (status 413)"
-        return NotCarried(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
+        return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
     advice = f"{RETRIES} look for a login page, gateway or proxy between this device and the service."
-    return NotCarried(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
+    return RequestLost(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
 class HttpClient:
@@ -231,7 +231,7 @@ class HttpClient:
                 raise
             cause = "clock and CA certificates" if isinstance(error, ssl.SSLCertVerificationError) else "network"
             problem = f"{target.hostname} cannot be reached: {_describe(error)}"
-            failure = NotCarried if connection else Unreachable
+            failure = RequestLost if connection else Unreachable
             raise failure(problem, advice=f"{RETRIES} check this machine's {cause}.") from None
         finally:
             self._is_long_poll = False

@@ -17,12 +17,12 @@ from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
-from postseal.envelope import base64url, dsse, ed25519
-from postseal.envelope.credential import new_token, parse
-from postseal.envelope.enrolment import prove
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull
 from postseal.outcomes import Reason
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
+from postseal.wire import base64url, dsse, ed25519
+from postseal.wire.credential import generate_credential, parse
+from postseal.wire.enrolment import prove
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
@@ -48,7 +48,7 @@ class SigningKey:
         self.seed = seed
         self.public_key = ed25519.public_key(seed)
         self.keyid = ed25519.thumbprint(self.public_key)
-        self._secret = ed25519.signing_form(seed)
+        self._secret = ed25519.expand_seed(seed)
 
     def sign(self, payload: bytes) -> bytes:
         """Return the envelope signature for a payload."""
@@ -263,7 +263,7 @@ class Renewer:
             return
         with self._store.transaction() as database:
             [text] = database.execute("SELECT credential_next FROM device").fetchone()
-            token = new_token() if text is None else parse(text)
+            token = generate_credential() if text is None else parse(text)
             # Write even an unchanged token: a disk that is full now could not store the result either.
             database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
         document = {"credentialId": str(token.credential_id), "secretHash": base64url.encode(token.secret_hash)}

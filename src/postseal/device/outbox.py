@@ -23,10 +23,10 @@ from postseal.correlation import new_correlation_id
 from postseal.device.identity import NO_DEVICE, KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
-from postseal.envelope import canonical, dsse, names, v1
-from postseal.envelope.kinds import Kind, Kinds
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
-from postseal.rules.sending import Fate, fate
+from postseal.rules.sending import RefusalAction, fate
+from postseal.wire import canonical, dsse, names, v1
+from postseal.wire.kinds import Kind, Kinds
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
 RETENTION_S: Final = 7 * 86_400
@@ -195,7 +195,9 @@ class Outbox:
             for number, sequence, keyid, payload, signature in rows
         ]
 
-    def settle(self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int) -> list[Fate | None]:
+    def settle(
+        self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
+    ) -> list[RefusalAction | None]:
         """Apply the service's verdicts atomically, and return the actions taken. None means acknowledged."""
         self._make_room(0)
         # The service repeats an acknowledgement, but a newly signed envelope must survive once it has been sent.
@@ -350,12 +352,12 @@ class _Writer:
             return self._keys.find(keyid).sign(payload) != signature
         return False
 
-    def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> Fate | None:
+    def settle(self, event: PendingEvent, refused: Refused | None, now_ms: int) -> RefusalAction | None:
         select = """
             SELECT e.payload, e.is_filler, e.sequence < s.overtaken_below FROM events e JOIN streams s USING (project)
             WHERE e.id = ? AND (e.state, e.sequence, e.keyid) = ('pending', ?, ?)"""
         if (row := self.row(select, event.number, event.sequence, event.keyid)) is None:
-            return Fate.WAIT  # Another process has changed the event.
+            return RefusalAction.WAIT  # Another process has changed the event.
         finish = "UPDATE events SET state = ?, reason = ?, detail = ?, ended_ms = ? WHERE id = ?"
         ended_ms = max(now_ms, time.time_ns() // 1_000_000)  # Either clock may be wrong. Never prune too early.
         if refused is None:
@@ -364,18 +366,20 @@ class _Writer:
         payload, is_filler, is_overtaken = row
         is_current = event.keyid == self._keyid
         action = fate(refused.reason, key_is_current=is_current, overtaken=bool(is_overtaken), fills=bool(is_filler))
-        if action in (Fate.BLOCK, Fate.SIGN_AGAIN, Fate.RENUMBER) and self.is_damaged(event.number):
-            action = Fate.PARK  # Damaged data must neither be signed nor block other events.
-        if action is Fate.SIGN_AGAIN:
+        if action in (RefusalAction.BLOCK, RefusalAction.SIGN_AGAIN, RefusalAction.RENUMBER) and self.is_damaged(
+            event.number
+        ):
+            action = RefusalAction.REJECT  # Damaged data must neither be signed nor block other events.
+        if action is RefusalAction.SIGN_AGAIN:
             update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
             self._database.execute(update, [*self._sign(payload), event.number])
-        elif action is Fate.RENUMBER:
+        elif action is RefusalAction.RENUMBER:
             self.renumber(event.number, event.project, payload)
-        elif action is Fate.PARK:
+        elif action is RefusalAction.REJECT:
             self._database.execute(finish, ["rejected", refused.reason, refused.detail or None, ended_ms, event.number])
-        elif action in (Fate.ARRIVED, Fate.DROP):
+        elif action in (RefusalAction.ARRIVED, RefusalAction.DROP):
             self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
-        if action in (Fate.PARK, Fate.ARRIVED):
+        if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
             self.fill(event.project, event.sequence)
         return action
 

@@ -21,10 +21,10 @@ from postseal.device.http import NEW_CODE, HttpClient, Response
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, decode_payload
 from postseal.device.store import Store, retry_repaired
-from postseal.envelope import dsse, ed25519, keyset, v1
-from postseal.envelope.canonical import MAX_INTEGER
-from postseal.errors import HomeUnusable, NotCarried, NotEnrolled, OutboxFull, Refused, Unreachable
+from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Refused, RequestLost, Unreachable
 from postseal.outcomes import Reason
+from postseal.wire import dsse, ed25519, keyset, v1
+from postseal.wire.canonical import MAX_INTEGER
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -142,7 +142,7 @@ class Receiver:
         identity = read_identity(self._store)
         try:
             latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
-        except keyset.KeysetUnknown:
+        except keyset.KeysetUntrusted:
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
             self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
         except keyset.KeysetRefused as refused:  # For example the older key set of a restored service.
@@ -166,7 +166,7 @@ class Receiver:
         try:
             response = self._post_claim(wait_s)
             claim = response.read(_Claim)
-        except NotCarried:
+        except RequestLost:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)

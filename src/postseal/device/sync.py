@@ -24,10 +24,10 @@ from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Store, retry_repaired
-from postseal.envelope import dsse
-from postseal.errors import DeviceError, HomeUnusable, NotCarried, OutboxFull, Refused, Unreachable
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused, RequestLost, Unreachable
 from postseal.outcomes import Reason
-from postseal.rules.sending import Fate
+from postseal.rules.sending import RefusalAction
+from postseal.wire import dsse
 
 BATCH_EVENTS: Final = 100
 PROBE_WINDOW: Final = 1_000  # The service accepts no events much further above a gap.
@@ -204,7 +204,7 @@ class Batcher:
             del self._failed_probes[event.number]
         self._pause_suspects()
 
-    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, error: NotCarried) -> None:
+    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, error: RequestLost) -> None:
         """Shrink the batch size. Raises `error` if the lost request was a probe."""
         self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
         if len(events) > 1:
@@ -321,7 +321,7 @@ class Syncer:
                         steps[project] = self._send_batch(project, report)
                 except Unreachable as error:
                     failed[project] = error
-                    if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, NotCarried)):
+                    if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, RequestLost)):
                         raise  # The failure is not specific to one project.
             active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
             failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
@@ -378,16 +378,16 @@ class Syncer:
             return _Step.DEFER
         if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._reject_paused(project, report):
             return _Step.RETRY
-        if Fate.BLOCK in fates:
-            reason = reasons[fates.index(Fate.BLOCK)]
+        if RefusalAction.BLOCK in fates:
+            reason = reasons[fates.index(RefusalAction.BLOCK)]
             if reason is Reason.KEY_UNKNOWN and self._renewer.reregister_key():
                 return _Step.RETRY
             self._outbox.block(project, reason)
             return _Step.DONE
-        if Fate.WAIT in fates:
+        if RefusalAction.WAIT in fates:
             del self._reconciled_s[project]  # An earlier event may be missing.
             return _Step.DEFER
-        return _Step.PROGRESS if {None, Fate.PARK, Fate.ARRIVED} & set(fates) else _Step.RETRY
+        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(fates) else _Step.RETRY
 
     def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
         """Return the verdicts and the service's time, or None if a smaller batch should be tried."""
@@ -395,7 +395,7 @@ class Syncer:
         try:
             response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
             verdicts = response.read_lines(_Verdict, len(events))
-        except NotCarried as error:
+        except RequestLost as error:
             self.batcher.on_lost(events, len(body) + 1, error)
             return None
         for event, verdict in zip(events, verdicts, strict=True):
@@ -423,11 +423,11 @@ class Syncer:
         refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
         fates = self._outbox.settle([(event, refused) for event in self.batcher.paused_events(project)], 0)
         _count(fates, report)
-        return Fate.PARK in fates
+        return RefusalAction.REJECT in fates
 
 
-def _count(fates: list[Fate | None], report: SyncReport) -> None:
-    report.acknowledged += fates.count(None) + fates.count(Fate.ARRIVED)
-    if rejected := fates.count(Fate.PARK):
+def _count(fates: list[RefusalAction | None], report: SyncReport) -> None:
+    report.acknowledged += fates.count(None) + fates.count(RefusalAction.ARRIVED)
+    if rejected := fates.count(RefusalAction.REJECT):
         report.rejected += rejected
         condition_log.warning("%s", rejected_condition(rejected))

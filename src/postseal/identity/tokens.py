@@ -3,12 +3,12 @@
 import hmac
 import time
 
-from postseal.envelope import credential as credential_form
+from postseal.database.pool import Database
+from postseal.database.shares import STRANGERS
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.postgres.database import Database
-from postseal.postgres.shares import STRANGERS
+from postseal.limits import Cache
 from postseal.registry import credentials
-from postseal.remembered import Remembered
+from postseal.wire import credential as credential_form
 
 KNOWN_SECRETS = 100_000
 KNOWN_FOR_S = 86_400.0
@@ -20,9 +20,7 @@ class TokenVerifier:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._tenants: Remembered[bytes, str] = Remembered(
-            entries=KNOWN_SECRETS, ttl_s=KNOWN_FOR_S, clock=time.monotonic
-        )
+        self._tenants: Cache[bytes, str] = Cache(entries=KNOWN_SECRETS, ttl_s=KNOWN_FOR_S, clock=time.monotonic)
         """Of credentials that were valid, by the hash of their secret. They are verified again in their tenant's share
         of the connections, so that callers with made-up credentials cannot delay them."""
 

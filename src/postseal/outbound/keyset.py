@@ -10,17 +10,17 @@ from collections.abc import Callable
 
 from msgspec import UNSET
 
+from postseal.database import keysets
+from postseal.database.keysets import SetKey
+from postseal.database.pool import Database
 from postseal.delivery.enqueue import sign
-from postseal.envelope import base64url, keyset
-from postseal.envelope.keyset import Keyset, KeysetKey, SignedKeyset
 from postseal.errors import Refused
+from postseal.limits import Cache
 from postseal.outcomes import Reason
-from postseal.postgres import keysets
-from postseal.postgres.database import Database
-from postseal.postgres.keysets import SetKey
-from postseal.remembered import Remembered
 from postseal.rules.keys import KeyState
 from postseal.signing import SigningFailed, SigningKeys
+from postseal.wire import base64url, keyset
+from postseal.wire.keyset import Keyset, KeysetKey, SignedKeyset
 
 REMEMBERED_FOR_S = 5.0
 REMEMBERED_SETS = 1_000
@@ -35,7 +35,7 @@ class Keysets:
     def __init__(self, database: Database, keys: SigningKeys, clock: Callable[[], float] = time.monotonic) -> None:
         self._database = database
         self._keys = keys
-        self._signed: Remembered[tuple[str, int], SignedKeyset] = Remembered(
+        self._signed: Cache[tuple[str, int], SignedKeyset] = Cache(
             entries=REMEMBERED_SETS, ttl_s=REMEMBERED_FOR_S, clock=clock
         )
 

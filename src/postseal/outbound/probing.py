@@ -3,17 +3,17 @@
 Its body is `{"probe":true}`, so that no receiver takes it for an envelope; it takes no number and is not tried again.
 """
 
+from postseal.database.pool import Database
+from postseal.delivery.destinations import read_targets
 from postseal.delivery.enqueue import new_id
+from postseal.delivery.push import PROBE, Mail, Sender
+from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres.database import Database
-from postseal.postgres.destinations import read_targets
-from postseal.rules.delivery import Attempted, Code
-from postseal.senders import PROBE, Mail, Sender
-from postseal.senders.secrets import DeploymentKey, SecretUnusable
+from postseal.rules.delivery import AttemptResult, Code
 
 
-async def probe(database: Database, sender: Sender, key: DeploymentKey, tenant: str, stream: int) -> Attempted:
+async def probe(database: Database, sender: Sender, key: DeploymentKey, tenant: str, stream: int) -> AttemptResult:
     """How one request to a push destination went, disabled ones included. `database` is the part that delivers.
 
     Raises AdminError if there is no such destination, and Unavailable.
@@ -25,6 +25,6 @@ async def probe(database: Database, sender: Sender, key: DeploymentKey, tenant: 
     try:
         secrets = key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in target.secrets])
     except SecretUnusable:
-        return Attempted(Code.SECRET_UNUSABLE)
+        return AttemptResult(Code.SECRET_UNUSABLE)
     mail = Mail(new_id(), tenant, target.project, target.destination, target.url, PROBE, secrets, 1)
     return await sender.send(mail)

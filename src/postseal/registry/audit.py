@@ -9,11 +9,11 @@ from typing import Annotated, Any, LiteralString
 
 from msgspec import Meta, structs
 
-from postseal.envelope.canonical import MAX_INTEGER
+from postseal.database.transaction import SET_PLANS
 from postseal.outcomes import Outcome, Reason
-from postseal.postgres.transaction import SET_PLANS
 from postseal.registry.fields import DEFAULT_LIMIT, Limit, ProjectFilter, Request, Result, Time, doc
 from postseal.registry.operation import Document, Operator, Table, operation
+from postseal.wire.canonical import MAX_INTEGER
 
 MAX_SCANNED = 10_000
 """The number of events that one request examines."""

@@ -9,11 +9,10 @@ from datetime import datetime
 from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
-from postseal.envelope.credential import new_token
+from postseal.database.pool import Connection
 from postseal.errors import AdminError, Refused
 from postseal.identity.verified import Role
 from postseal.outcomes import Reason
-from postseal.postgres.database import Connection
 from postseal.registry.devices import require_visible
 from postseal.registry.fields import (
     DEFAULT_LIMIT,
@@ -30,6 +29,7 @@ from postseal.registry.fields import (
     milliseconds,
 )
 from postseal.registry.operation import Operator, operation
+from postseal.wire.credential import generate_credential
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,7 @@ async def create_credential(operator: Operator, request: NewCredential) -> Creat
     # Otherwise a stolen operator credential could create a successor that survives its revocation.
     if role is Role.OPERATOR and not operator.is_local:
         raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")
-    token = new_token()
+    token = generate_credential()
     expires_at = await insert(
         operator.connection,
         credential_id=token.credential_id,

@@ -1,4 +1,4 @@
-"""Devices and their invitations. `postseal.enrolment` turns an invitation into a device.
+"""Devices and their invitations. `postseal.registry.enrolment` turns an invitation into a device.
 
 A retired device keeps its row, so that its id is never reused. Every change to a device, its keys or its set of
 streams locks the device first, then its streams (protocol section 8).
@@ -7,10 +7,10 @@ streams locks the device first, then its streams (protocol section 8).
 from dataclasses import dataclass
 from typing import Annotated, LiteralString
 
+from postseal.database.pool import Connection
 from postseal.errors import AdminError
 from postseal.identity.codes import code_hash, new_code
 from postseal.outcomes import Reason
-from postseal.postgres.database import Connection
 from postseal.registry.fields import DEFAULT_LIMIT, DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
 from postseal.registry.operation import Document, Operator, operation
 

@@ -25,9 +25,9 @@ from msgspec import Struct
 
 from postseal.broken_rules import broken_rule
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Refused
 from postseal.outcomes import Reason
-from postseal.postgres.database import Connection, Database
 from postseal.registry import OPERATION_MODULES
 from postseal.registry.fields import Field, Request, fields_of, from_milliseconds, milliseconds
 from postseal.settings import Settings

@@ -10,9 +10,9 @@ from typing import Annotated, LiteralString
 
 from msgspec import Meta
 
+from postseal.database.pool import Connection
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
-from postseal.postgres.database import Connection
 from postseal.registry.fields import AuditReason, Id, ProjectFilter, Request, Result, doc
 from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.settings import MAX_RETENTION_DAYS

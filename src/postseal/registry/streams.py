@@ -6,11 +6,10 @@ from typing import Annotated, Final, LiteralString
 from msgspec import UNSET, Meta, UnsetType, field
 from psycopg.rows import TupleRow
 
-from postseal.envelope.canonical import MAX_INTEGER
+from postseal.database.transaction import Connection
 from postseal.errors import AdminError
+from postseal.ingest.store import StreamKey, bitmap_from_bytes, bitmap_to_bytes
 from postseal.outcomes import Reason
-from postseal.postgres.ingest import StreamKey, bitmap_from_bytes, bitmap_to_bytes
-from postseal.postgres.transaction import Connection
 from postseal.registry.fields import (
     DEFAULT_LIMIT,
     AuditReason,
@@ -24,6 +23,7 @@ from postseal.registry.fields import (
 )
 from postseal.registry.operation import Document, Operator, Table, operation
 from postseal.rules.stream import Cursor
+from postseal.wire.canonical import MAX_INTEGER
 
 MAX_RANGES_IN_LISTS: Final = 100
 MAX_RANGES_OF_A_PAGE: Final = 2000

@@ -45,7 +45,7 @@ UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code
 """Failures that the receiver, our network or our settings may have caused."""
 
 
-class SealCode(StrEnum):
+class EnqueueCode(StrEnum):
     """The reason why a request or an intent was not enqueued."""
 
     DESTINATION_UNKNOWN = "destination_unknown"
@@ -57,11 +57,11 @@ class SealCode(StrEnum):
     EXPIRED = "expired"
 
 
-MAX_TRIES = {SealCode.EXPIRED: 1, SealCode.IDEMPOTENCY_CONFLICT: 1, SealCode.PAYLOAD_INVALID: 900}
+MAX_TRIES = {EnqueueCode.EXPIRED: 1, EnqueueCode.IDEMPOTENCY_CONFLICT: 1, EnqueueCode.PAYLOAD_INVALID: 900}
 """Other codes are retried forever. An invalid payload gets three days, because another process may know its kind."""
 
 
-def gives_up(code: SealCode, tries: int) -> bool:
+def gives_up(code: EnqueueCode, tries: int) -> bool:
     """Return whether to stop retrying an intent after try number `tries` failed with `code`."""
     return code in MAX_TRIES and tries >= MAX_TRIES[code]
 
@@ -75,7 +75,7 @@ class Verdict(StrEnum):
     RELEASE = "release"  # retry without counting the attempt: the limit rises by one
 
 
-class Attempted(Struct, frozen=True):
+class AttemptResult(Struct, frozen=True):
     """The result of one attempt. `code` is None on success."""
 
     code: Code | None = None
@@ -124,7 +124,7 @@ class Decision(Struct, frozen=True):
 
 
 def decide(
-    attempted: Attempted,
+    attempted: AttemptResult,
     *,
     attempt: int,
     attempt_limit: int,

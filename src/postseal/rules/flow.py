@@ -13,17 +13,17 @@ from http import HTTPStatus
 from math import inf
 from typing import NamedTuple
 
-from postseal.rules.delivery import UNREACHABLE, Attempted
+from postseal.rules.delivery import UNREACHABLE, AttemptResult
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0  # without `Retry-After`
 LONGEST_ASKED_S = 3600.0  # the cap on `Retry-After`
 KEPT_S = 2.0  # after this time, the database enforces a requested pause
-LEAST_RATE = 1.0
-LEAST_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
+MIN_RATE = 1.0
+MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
 TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
 MAX_TOLERATED = 4.0
-ALONE_S = 2.0  # below the first backoff, so two refusals within this time concern different deliveries
+ISOLATED_REFUSAL_S = 2.0  # below the first backoff, so two refusals within this time concern different deliveries
 START_SHARE = 0.9  # the fraction of the accepted rate at which requests resume
 GROWTH_S = 30.0  # the time in which the rate about doubles; longer after a long pause
 QUICK_GROWTH_S = 1.0  # the same while no limit is confirmed
@@ -105,7 +105,7 @@ class Flow:
         self._next_s = at_s + 1 / rate
         return at_s - now_s
 
-    def record(self, attempted: Attempted, *, began_s: float, now_s: float) -> Pause | None:
+    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float) -> Pause | None:
         """Record the result of a request. Returns the pause that the receiver requested, if any."""
         if attempted.delivered:
             self._accept(began_s, now_s)
@@ -148,9 +148,9 @@ class Flow:
         else:
             self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
 
-    def _tolerate(self, attempted: Attempted, now_s: float) -> bool:
+    def _tolerate(self, attempted: AttemptResult, now_s: float) -> bool:
         """Count a refusal without `Retry-After`; returns whether refusals are too rare to slow the destination."""
-        is_isolated = now_s - self._last_refusal_s > ALONE_S and not self._pauses
+        is_isolated = now_s - self._last_refusal_s > ISOLATED_REFUSAL_S and not self._pauses
         self._last_refusal_s = now_s
         if self._tolerance >= 1:
             self._tolerance -= 1
@@ -189,7 +189,7 @@ class Flow:
         """Resume after a pause at the last accepted rate, or with a single probe request."""
         if self._accepted >= 1:
             measured = self._accepted / max(1.0, refused_s - self._since_s)
-            self._rate = max(LEAST_RATE, LEAST_SHARE * (self._rate or 0.0), measured)
+            self._rate = max(MIN_RATE, MIN_RATE_SHARE * (self._rate or 0.0), measured)
         else:
             self._limit = 1
         self._refused_s = None

@@ -34,11 +34,11 @@ _TRANSITIONS: dict[KeyState, frozenset[KeyState]] = {
 MAX_KEYS = 32
 """Limits a device's usable keys (a proof is tried with each) and a tenant's unremoved keys (served as one set)."""
 
-NOTED_WITHIN = timedelta(minutes=2)
+MAX_USE_LAG = timedelta(minutes=2)
 """The maximum lag of a key's recorded last use: one minute between updates, plus the commit deadlines."""
 
 
-def may_become(state: KeyState, to: KeyState) -> bool:
+def can_transition(state: KeyState, to: KeyState) -> bool:
     """Return whether the transition from `state` to `to` is allowed."""
     return to in _TRANSITIONS[state]
 
@@ -52,7 +52,7 @@ class Use(Struct, frozen=True):
     has_holes: bool  # whether the stream has gaps
 
 
-class ObstacleKind(StrEnum):
+class BlockerKind(StrEnum):
     """Why a key cannot be removed."""
 
     NEXT = "next"
@@ -65,15 +65,15 @@ class ObstacleKind(StrEnum):
     ON_HOLD = "on-hold"  # the tenant has a legal hold
 
 
-class Obstacle(Struct, frozen=True):
+class Blocker(Struct, frozen=True):
     """A condition that blocks removal. `place` is a project or project/destination. `until` is None if unknown."""
 
-    kind: ObstacleKind
+    kind: BlockerKind
     place: str | None = None
     until: datetime | None = None
 
 
-def obstacles_of_device_key(
+def find_device_key_blockers(
     state: KeyState,
     accept_until: datetime | None,
     uses: Sequence[Use],
@@ -81,22 +81,22 @@ def obstacles_of_device_key(
     on_hold: bool,
     window: timedelta,
     now: datetime,
-) -> list[Obstacle]:
+) -> list[Blocker]:
     """Return the blockers for removing a device key. `on_hold` means that the tenant has a legal hold."""
     blockers = _state_blockers(state, accept_until)
     if on_hold and uses:
-        blockers.append(Obstacle(ObstacleKind.ON_HOLD))
+        blockers.append(Blocker(BlockerKind.ON_HOLD))
     if uses:
         last_at = max(use.last_at for use in uses)
-        blockers += _unless_expired(Obstacle(ObstacleKind.WINDOW, until=last_at + NOTED_WITHIN + window), now)
+        blockers += _unless_expired(Blocker(BlockerKind.WINDOW, until=last_at + MAX_USE_LAG + window), now)
     for use in uses:
-        blockers += _unless_expired(Obstacle(ObstacleKind.PAYLOAD, use.project, use.kept_until + NOTED_WITHIN), now)
+        blockers += _unless_expired(Blocker(BlockerKind.PAYLOAD, use.project, use.kept_until + MAX_USE_LAG), now)
         if use.has_holes:
-            blockers.append(Obstacle(ObstacleKind.HOLES, use.project))
+            blockers.append(Blocker(BlockerKind.HOLES, use.project))
     return blockers
 
 
-def obstacles_of_signing_key(
+def find_signing_key_blockers(
     state: KeyState,
     accept_until: datetime | None,
     ended_at: datetime | None,
@@ -104,33 +104,33 @@ def obstacles_of_signing_key(
     on_hold: bool,
     window: timedelta,
     now: datetime,
-) -> list[Obstacle]:
+) -> list[Blocker]:
     """Return the blockers for removing a signing key, except retained deliveries. It last signed at `ended_at`."""
     blockers = _state_blockers(state, accept_until)
     if on_hold:
-        blockers.append(Obstacle(ObstacleKind.ON_HOLD))
+        blockers.append(Blocker(BlockerKind.ON_HOLD))
     if ended_at is not None:
-        blockers += _unless_expired(Obstacle(ObstacleKind.WINDOW, until=ended_at + NOTED_WITHIN + window), now)
+        blockers += _unless_expired(Blocker(BlockerKind.WINDOW, until=ended_at + MAX_USE_LAG + window), now)
     return blockers
 
 
-def free_at(blockers: Sequence[Obstacle]) -> datetime | None:
+def free_at(blockers: Sequence[Blocker]) -> datetime | None:
     """Return when the last blocker ends, or None if there is no blocker or an end is unknown."""
     times = [blocker.until for blocker in blockers if blocker.until is not None]
     return max(times, default=None) if len(times) == len(blockers) else None
 
 
-def _state_blockers(state: KeyState, accept_until: datetime | None) -> list[Obstacle]:
+def _state_blockers(state: KeyState, accept_until: datetime | None) -> list[Blocker]:
     match state:
         case KeyState.NEXT:
-            return [Obstacle(ObstacleKind.NEXT)]
+            return [Blocker(BlockerKind.NEXT)]
         case KeyState.ACTIVE:
-            return [Obstacle(ObstacleKind.ACTIVE)]
+            return [Blocker(BlockerKind.ACTIVE)]
         case KeyState.RETIRING:
-            return [Obstacle(ObstacleKind.RETIRING, until=accept_until)]
+            return [Blocker(BlockerKind.RETIRING, until=accept_until)]
         case _:
             return []
 
 
-def _unless_expired(blocker: Obstacle, now: datetime) -> list[Obstacle]:
+def _unless_expired(blocker: Blocker, now: datetime) -> list[Blocker]:
     return [blocker] if blocker.until is not None and now < blocker.until else []

@@ -8,19 +8,19 @@ from enum import Enum, auto
 from postseal.outcomes import Reason
 
 
-class Fate(Enum):
+class RefusalAction(Enum):
     """The device's next action for a refused event."""
 
     WAIT = auto()  # Resend the same bytes later.
     SIGN_AGAIN = auto()  # Sign the same payload with the current key.
     RENUMBER = auto()  # Resend the event with the next free sequence.
-    PARK = auto()  # Set the invalid event aside for an operator, and free its sequence.
+    REJECT = auto()  # Set the invalid event aside for an operator, and free its sequence.
     ARRIVED = auto()  # The service has the event under another sequence. Fill this sequence with a heartbeat.
     DROP = auto()  # Discard a filler whose sequence is already taken or closed.
     BLOCK = auto()  # Stop the stream until an operator fixes the device, its key or the stream.
 
 
-def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) -> Fate:
+def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) -> RefusalAction:
     """Choose the action for an event that was refused with `reason`.
 
     `key_is_current`: the event is signed with the device's current key.
@@ -28,18 +28,18 @@ def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) 
     `fills`: the event is a heartbeat that only fills a gap.
     """
     if reason.retryable:
-        return Fate.WAIT
+        return RefusalAction.WAIT
     match reason:
         case Reason.KEY_UNKNOWN | Reason.KEY_REVOKED | Reason.KEY_RETIRED:
-            return Fate.BLOCK if key_is_current else Fate.SIGN_AGAIN
+            return RefusalAction.BLOCK if key_is_current else RefusalAction.SIGN_AGAIN
         case Reason.SEQUENCE_CONFLICT | Reason.BELOW_REPLAY_FLOOR if fills:
-            return Fate.DROP
+            return RefusalAction.DROP
         case Reason.SEQUENCE_CONFLICT:
-            return Fate.RENUMBER if overtaken else Fate.BLOCK
+            return RefusalAction.RENUMBER if overtaken else RefusalAction.BLOCK
         case Reason.BELOW_REPLAY_FLOOR:
-            return Fate.RENUMBER
+            return RefusalAction.RENUMBER
         case Reason.EVENT_CONFLICT if not fills:
-            return Fate.ARRIVED  # Renumbering changes neither the id nor the data of an event.
+            return RefusalAction.ARRIVED  # Renumbering changes neither the id nor the data of an event.
         case (
             Reason.BODY_TOO_LARGE
             | Reason.ENVELOPE_MALFORMED
@@ -50,6 +50,6 @@ def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) 
             | Reason.IDEMPOTENCY_CONFLICT
         ):
             # If even a heartbeat is invalid, the service will accept no event.
-            return Fate.BLOCK if fills else Fate.PARK
+            return RefusalAction.BLOCK if fills else RefusalAction.REJECT
         case _:
-            return Fate.BLOCK
+            return RefusalAction.BLOCK

@@ -62,7 +62,7 @@ class Matches(Struct, frozen=True, gc=False):
     event_of_idempotency_key: bytes | None  # the event id stored under its idempotency key
 
 
-class Judgement(Struct, frozen=True):
+class StreamDecision(Struct, frozen=True):
     """The outcome for one envelope and the resulting cursor. Only a new envelope changes the cursor."""
 
     answer: Outcome | Reason
@@ -84,29 +84,29 @@ def judge(
     retired: bool,
     key: KeyState,
     window: int,
-) -> Judgement:
+) -> StreamDecision:
     """Decide the outcome of a verified envelope under its stream's lock. The protocol fixes the order of checks."""
     if key is KeyState.REMOVED:  # removed since the signature was verified
-        return Judgement(Reason.KEY_UNKNOWN, cursor)
+        return StreamDecision(Reason.KEY_UNKNOWN, cursor)
     if matches.identity_of_event == event_identity:
-        return Judgement(Outcome.DUPLICATE, cursor)
+        return StreamDecision(Outcome.DUPLICATE, cursor)
     if retired:
-        return Judgement(Reason.STREAM_RETIRED, cursor)
+        return StreamDecision(Reason.STREAM_RETIRED, cursor)
     if key is KeyState.REVOKED:
-        return Judgement(Reason.KEY_REVOKED, cursor)
+        return StreamDecision(Reason.KEY_REVOKED, cursor)
     if key is KeyState.VERIFY_ONLY:
-        return Judgement(Reason.KEY_RETIRED, cursor)
+        return StreamDecision(Reason.KEY_RETIRED, cursor)
     if matches.identity_of_event is not None:
-        return Judgement(Reason.EVENT_CONFLICT, cursor)
+        return StreamDecision(Reason.EVENT_CONFLICT, cursor)
     if matches.event_of_idempotency_key not in (None, event_id):
-        return Judgement(Reason.IDEMPOTENCY_CONFLICT, cursor)
+        return StreamDecision(Reason.IDEMPOTENCY_CONFLICT, cursor)
     if sequence <= cursor.floor:
-        return Judgement(Reason.BELOW_REPLAY_FLOOR, cursor)
+        return StreamDecision(Reason.BELOW_REPLAY_FLOOR, cursor)
     if cursor.retains(sequence):
-        return Judgement(Reason.SEQUENCE_CONFLICT, cursor)
+        return StreamDecision(Reason.SEQUENCE_CONFLICT, cursor)
     if sequence > cursor.contiguous + window:
-        return Judgement(Reason.SEQUENCE_BEYOND_WINDOW, cursor)
-    return Judgement(_outcome_of_new(cursor, sequence), cursor.retaining(sequence))
+        return StreamDecision(Reason.SEQUENCE_BEYOND_WINDOW, cursor)
+    return StreamDecision(_outcome_of_new(cursor, sequence), cursor.retaining(sequence))
 
 
 def _outcome_of_new(cursor: Cursor, sequence: int) -> Outcome:

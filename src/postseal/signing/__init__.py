@@ -6,13 +6,13 @@
 from typing import Protocol
 
 from postseal.errors import PostsealError
-from postseal.rules.delivery import SealCode
+from postseal.rules.delivery import EnqueueCode
 
 
 class SigningFailed(PostsealError):
     """Signing failed for the reason in `code`. No sequence number was used."""
 
-    def __init__(self, code: SealCode, message: str) -> None:
+    def __init__(self, code: EnqueueCode, message: str) -> None:
         super().__init__(message)
         self.code = code
 

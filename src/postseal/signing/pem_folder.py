@@ -12,14 +12,14 @@ from pathlib import Path
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.envelope import ed25519
-from postseal.envelope.names import ID, KEYID
-from postseal.postgres.embedded import home_of
+from postseal.database.embedded import home_of
+from postseal.limits import Cache
 from postseal.private_files import read_private, sync_folder, write_private
-from postseal.remembered import Remembered
-from postseal.rules.delivery import SealCode
+from postseal.rules.delivery import EnqueueCode
 from postseal.settings import Settings
 from postseal.signing import SigningFailed
+from postseal.wire import ed25519
+from postseal.wire.names import ID, KEYID
 
 CACHE_TTL_S = 5.0
 CACHE_SIZE = 1_000
@@ -38,7 +38,7 @@ class PemFolder:
 
     def __init__(self, folder: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._folder = folder
-        self._keys: Remembered[tuple[str, str], bytes] = Remembered(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self._keys: Cache[tuple[str, str], bytes] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
 
     def __repr__(self) -> str:
         return f"PemFolder({str(self._folder)!r})"
@@ -61,7 +61,7 @@ class PemFolder:
             try:
                 self._read(tenant, keyid)
             except SigningFailed as failed:
-                if failed.code is not SealCode.SIGNING_KEY_MISSING or not (self._folder / tenant).is_dir():
+                if failed.code is not EnqueueCode.SIGNING_KEY_MISSING or not (self._folder / tenant).is_dir():
                     continue
             return True
         return False
@@ -73,19 +73,19 @@ class PemFolder:
             if ed25519.thumbprint(ed25519.public_key(seed)) != keyid:
                 raise ValueError("the key id does not match the file name")
         except FileNotFoundError:
-            raise SigningFailed(SealCode.SIGNING_KEY_MISSING, f"the key file {path} does not exist") from None
+            raise SigningFailed(EnqueueCode.SIGNING_KEY_MISSING, f"the key file {path} does not exist") from None
         except (OSError, ValueError) as error:
             # These messages never quote the file's content.
             why = error.strerror if isinstance(error, OSError) else str(error)
             _log.warning("signing_key_not_used", file=str(path), why=why)
-            raise SigningFailed(SealCode.SIGNING_FAILED, f"{path} cannot be used: {why}") from None
-        return ed25519.signing_form(seed)
+            raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{path} cannot be used: {why}") from None
+        return ed25519.expand_seed(seed)
 
 
 def path_of(folder: Path, tenant: str, keyid: str) -> Path:
     """Return the path of a key file. Raises SigningFailed for invalid ids, which could escape the folder."""
     if not (ID.fullmatch(tenant) and KEYID.fullmatch(keyid)):
-        raise SigningFailed(SealCode.SIGNING_KEY_MISSING, "the tenant or key id is invalid")
+        raise SigningFailed(EnqueueCode.SIGNING_KEY_MISSING, "the tenant or key id is invalid")
     return folder / tenant / f"{keyid}.pem"
 
 

@@ -1,0 +1,120 @@
+"""How each part of the service reaches the database: embedded or by URL, as the owner or as a part's role."""
+
+import asyncio
+from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import psycopg
+from structlog.typing import FilteringBoundLogger
+
+from postseal.database.embedded import Disk, home_of, monitor, start_or_join
+from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
+from postseal.database.pool import Part, conninfo_for
+from postseal.database.postmaster import MIB, Home
+from postseal.database.reaper import Reaper
+from postseal.database.session import SET_UP, Session
+from postseal.errors import StartupError
+from postseal.settings import Settings
+
+COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
+"""Whose commits are answers here."""
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """Connection strings, none of which holds a generated password: libpq reads those from `passfile`."""
+
+    owner: str = field(repr=False)
+    passfile: Path
+    prefix: str
+    disk: Disk | None = None
+    """The disk of an embedded database; any other's is not ours to watch."""
+
+    def accepting(self) -> bool:
+        """Whether the database has room for more envelopes, as far as is known here."""
+        return self.disk is None or self.disk.has_room
+
+    def of(self, part: Part) -> str:
+        """The connection string of one part's role."""
+        return conninfo_for(self.owner, user=f"{self.prefix}_{part}", passfile=str(self.passfile))
+
+    def migrate(self, *, new_passwords: bool = False) -> list[Migration]:
+        """Bring the database up to date as its owner; returns what was applied. Raises what `migrate` raises."""
+        with connect_at_startup(self.owner) as connection:
+            return migrate(
+                connection,
+                prefix=self.prefix,
+                passfile=self.passfile,
+                new_passwords=new_passwords,
+                embedded=self.disk is not None,
+            )
+
+    def reaper(self, log: FilteringBoundLogger, *, as_owner: bool) -> Reaper:
+        """A reaper for the sessions of the service's roles. With `as_owner` it watches the owner's sessions too."""
+        parts = (part for part in Part if part is not Part.ENQUEUE)
+        roles = {f"{self.prefix}_{part}": partial(connect_at_startup, self.of(part)) for part in parts}
+        connect = partial(connect_at_startup, self.owner if as_owner else self.of(Part.ADMIN))
+        return Reaper(connect, roles, log, embedded_prefix=None if self.disk is None else self.prefix)
+
+    def check(self) -> None:
+        """Raise StartupError unless the roles, the schema and the server's durability are as they must be.
+
+        Durability is checked as each role that commits: a role can have settings of its own.
+        """
+        if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
+            raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
+        with connect_at_startup(self.of(Part.ADMIN)) as connection:
+            require_current_schema(connection)
+        for part in COMMITTING_PARTS:
+            with connect_at_startup(self.of(part)) as connection:
+                check_durability(connection)
+
+
+@contextmanager
+def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool = True) -> Generator[Access]:
+    """Reach the database of `settings`. An embedded one is joined or started, migrated, watched, and released.
+
+    Whoever `migrates` not takes its schema as it is. Raises StartupError.
+    """
+    home = home_of(settings)
+    if settings.database_url is not None:
+        passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
+        access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
+        # Only the commands that take the schema as it is are sure to have the owner's login.
+        with access.reaper(log, as_owner=not migrates).running():
+            yield access
+        return
+    server = start_or_join(home, log=log)
+    try:
+        disk = Disk(Home(server.home), min_free_bytes=settings.min_free_disk_mb * MIB, log=log)
+        access = Access(conninfo_for(server.dsn), home / "roles.pgpass", settings.role_prefix, disk)
+        if migrates:
+            access.migrate()
+        with monitor(Home(server.home), disk, log), access.reaper(log, as_owner=True).running():
+            yield access
+    finally:
+        server.release()
+
+
+@contextmanager
+def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
+    """A connection whose failure is one clear line without a secret."""
+    try:
+        # In a thread, because the caller may be in an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            conninfo = thread.submit(lambda: asyncio.run(Session.locate(conninfo))).result()
+        connection = psycopg.connect(conninfo, autocommit=True)
+        connection.execute(SET_UP)
+    except psycopg.OperationalError as error:
+        raise StartupError(f"cannot reach the database: {first_line(error)}") from None
+    with connection:
+        yield connection
+
+
+def first_line(error: Exception) -> str:
+    """What libpq says, without its hints and the list of addresses that it tried. It never repeats a password."""
+    return str(error).partition("\n")[0] or type(error).__name__

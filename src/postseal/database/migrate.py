@@ -1,0 +1,334 @@
+"""Creates the roles and the schema, and checks a database's version, grants and durability.
+
+Migrations are numbered SQL files. They only go forward, and each runs in one transaction. The exception is a file with
+`CREATE INDEX CONCURRENTLY`, which must contain nothing else. If it is interrupted, the next run finishes it.
+"""
+
+import re
+import secrets
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import LiteralString
+
+import psycopg
+from psycopg import sql
+
+from postseal.database.pool import Part
+from postseal.database.session import Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
+from postseal.ending import exit_if_signalled
+from postseal.errors import StartupError
+from postseal.private_files import close_to_group, replace_private
+
+ADVISORY_LOCK = 0x706F7374  # "post"
+ADVISORY_LOCK_TIMEOUT_S = 60.0
+LOCK_TIMEOUT_MS = 5_000  # short, because requests queue behind a migration that waits for a table
+INDEX_TIMEOUT_MS = 3_600_000  # long, because a concurrent index build blocks no request while it waits
+RESERVED_CONNECTIONS_VERSION = 160_000
+
+
+@dataclass(frozen=True, slots=True)
+class Migration:
+    """One numbered SQL file."""
+
+    version: int
+    name: str
+    text: str
+
+    @property
+    def indexes(self) -> dict[str, str]:
+        """The statements that build indexes concurrently, by index name."""
+        found = re.finditer(r"CREATE (?:UNIQUE )?INDEX CONCURRENTLY (\w+)[^;]+", self.text)
+        return {statement[1]: statement[0] for statement in found}
+
+
+def migrations() -> list[Migration]:
+    """Return all migrations of this release, in order."""
+    files = sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql"))
+    return [Migration(int(file.name[:4]), file.name, file.read_text("utf-8")) for file in files]
+
+
+def schema_version(connection: psycopg.Connection) -> int:
+    """Return the version of the last applied migration, or 0."""
+    if connection.execute("SELECT to_regclass('postseal.schema_migrations')").fetchone() == (None,):
+        return 0
+    [[version]] = connection.execute("SELECT coalesce(max(version), 0) FROM postseal.schema_migrations")
+    return version
+
+
+def pending(connection: psycopg.Connection) -> list[Migration]:
+    """Return the migrations that are not applied yet. Raises StartupError if this release cannot use the schema."""
+    current, known = schema_version(connection), migrations()
+    first = "SELECT name FROM postseal.schema_migrations WHERE version = 1"
+    if current and connection.execute(first).fetchone() != (known[0].name,):
+        raise StartupError(
+            "This database was created by a development version of postseal and cannot be migrated. "
+            "Use a new database or data directory."
+        )
+    if current > len(known):
+        raise StartupError(f"the database's schema has version {current}, newer than {len(known)}: upgrade postseal")
+    return known[current:]
+
+
+def require_current_schema(connection: psycopg.Connection) -> None:
+    """Raise StartupError unless the schema has this release's version."""
+    if pending(connection):
+        raise StartupError("the database's schema is older than this release: run `postseal migrate`")
+
+
+def migrate(
+    connection: psycopg.Connection, *, prefix: str, passfile: Path, new_passwords: bool = False, embedded: bool = False
+) -> list[Migration]:
+    """Create missing roles, then apply and return the pending migrations. Writes nothing if all is up to date.
+
+    `connection` is the database owner's, in autocommit mode. Generated passwords are stored only in `passfile`.
+    Raises StartupError if a role exists without a password in that file, because another deployment may use the role.
+    With `new_passwords`, or on an `embedded` server, the password is replaced instead.
+    """
+    # A frozen process must not keep the advisory lock or a table lock.
+    for timeout in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
+        connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])
+    is_locked = _lock(connection)
+    try:
+        todo = pending(connection)
+        _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
+        if todo and embedded:
+            _limit_application_logins(connection, prefix)
+        for migration in todo:
+            _apply(connection, migration, prefix)
+    finally:
+        if is_locked and not connection.broken:
+            connection.execute("SELECT pg_advisory_unlock(%s)", [ADVISORY_LOCK])
+    connection.execute("RESET idle_session_timeout; RESET idle_in_transaction_session_timeout")
+    return todo
+
+
+def _execute(connection: psycopg.Connection, statement: LiteralString, *identifiers: str) -> None:
+    connection.execute(sql.SQL(statement).format(*map(sql.Identifier, identifiers)))
+
+
+# Any login can take an advisory lock, but only a login that may create schemas can be migrating. NULL: no holder.
+IS_MIGRATING: LiteralString = """
+SELECT bool_or(has_database_privilege(a.usesysid, a.datid, 'CREATE'))
+FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = 0 AND l.objid = %s
+  AND l.database = a.datid AND a.datname = current_database()
+"""
+
+
+def _lock(connection: psycopg.Connection) -> bool:
+    """Wait for other migrations and take the lock. Return False, without the lock, if an application holds it."""
+    # Poll, because a waiting statement holds a snapshot, which would block the other migration's index build.
+    deadline = time.monotonic() + ADVISORY_LOCK_TIMEOUT_S
+    while connection.execute("SELECT pg_try_advisory_lock(%s)", [ADVISORY_LOCK]).fetchone() != (True,):
+        if connection.execute(IS_MIGRATING, [ADVISORY_LOCK]).fetchone() == (False,):
+            return False
+        if time.monotonic() > deadline:
+            raise StartupError("Another migration is still running. Look for its session in pg_stat_activity.")
+        exit_if_signalled()
+        time.sleep(0.1)
+    return True
+
+
+def _apply(connection: psycopg.Connection, migration: Migration, prefix: str) -> None:
+    owner = f"{prefix}_owner"
+    _execute(connection, "GRANT {} TO CURRENT_USER", owner)
+    _execute(connection, "GRANT CREATE ON DATABASE {} TO {}", connection.info.dbname, owner)
+    _execute(connection, "SET ROLE {}; SET search_path = postseal", owner)
+    try:
+        timeout_ms = INDEX_TIMEOUT_MS if migration.indexes else LOCK_TIMEOUT_MS
+        connection.execute(sql.SQL("SET lock_timeout = {}").format(timeout_ms))
+        for name, statement in migration.indexes.items():
+            _build_index(connection, name, statement)
+        with connection.transaction():
+            connection.execute("CREATE SCHEMA IF NOT EXISTS postseal")
+            if not migration.indexes:
+                connection.execute(migration.text.replace("{prefix}", prefix).encode())
+            connection.execute("INSERT INTO schema_migrations VALUES (%s, %s)", [migration.version, migration.name])
+    finally:
+        if not connection.broken:
+            connection.execute("RESET ROLE; RESET search_path; RESET lock_timeout")
+
+
+def _build_index(connection: psycopg.Connection, name: str, statement: str) -> None:
+    # If this process is killed, the server must abandon the build and release the advisory lock.
+    connection.execute("SET client_connection_check_interval = '1s'")
+    valid = connection.execute("SELECT FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", [name])
+    if not valid.rowcount:
+        _execute(connection, "DROP INDEX CONCURRENTLY IF EXISTS {}", name)
+        connection.execute(statement.encode())
+
+
+def _create_roles(
+    connection: psycopg.Connection, prefix: str, passfile: Path, *, new_passwords: bool, embedded: bool
+) -> None:
+    logins = {f"{prefix}_{part}" for part in Part}
+    existing = {name for (name,) in connection.execute("SELECT rolname FROM pg_roles")}
+    passwords = read_passwords(passfile)
+    unknown = logins - passwords.keys()
+    if unknown & existing and not (new_passwords or embedded):
+        raise StartupError(
+            f"The role {min(unknown & existing)} already exists, but its password is not in {passfile}. Either copy "
+            "the roles file here, choose another role_prefix, or run `postseal migrate --new-passwords`, which "
+            "invalidates the old passwords."
+        )
+    generated = {name: secrets.token_urlsafe(32) for name in (logins if new_passwords else unknown)}
+    passwords |= generated
+    can_reserve = embedded and connection.info.server_version >= RESERVED_CONNECTIONS_VERSION
+    with connection.transaction():
+        if f"{prefix}_owner" not in existing:
+            _execute(connection, "CREATE ROLE {} NOLOGIN NOINHERIT", f"{prefix}_owner")
+        for name in sorted(logins - existing):
+            _execute(connection, "CREATE ROLE {} LOGIN NOINHERIT", name)
+            if can_reserve and name != f"{prefix}_{Part.ENQUEUE}":  # applications inherit from `enqueue`
+                _execute(connection, "GRANT pg_use_reserved_connections TO {} WITH INHERIT TRUE", name)
+        for name in sorted(generated.keys() | (logins - existing)):
+            # Hash the password here, because the server may log the statement.
+            verifier = connection.pgconn.encrypt_password(passwords[name].encode(), name.encode(), b"scram-sha-256")
+            connection.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(name), verifier.decode()))
+        if generated:  # write the file before the commit, so that a crash cannot lose the passwords
+            text = "".join(f"*:*:*:{role}:{password}\n" for role, password in sorted(passwords.items()))
+            try:
+                replace_private(passfile, text.encode())
+            except OSError as error:
+                raise StartupError(f"cannot write the roles file {passfile}: {error.strerror}") from None
+
+
+def read_passwords(passfile: Path) -> dict[str, str]:
+    """Return the passwords by role, or none if the file is missing. Raises StartupError if it is unreadable."""
+    close_to_group(passfile)  # libpq ignores a file with group access
+    try:
+        text = passfile.read_text("utf-8", errors="replace")
+    except FileNotFoundError:
+        return {}
+    except OSError as error:
+        raise StartupError(f"cannot read the roles file {passfile}: {error.strerror}") from None
+    return dict(re.findall(r"^\*:\*:\*:([a-z_][a-z0-9_]*):([A-Za-z0-9_-]+)$", text, re.MULTILINE))
+
+
+# By default any login can fill the disk with temporary tables and large objects, or exhaust the server's lock table.
+BOUND_LOGINS: LiteralString = """
+DO $$
+DECLARE function regprocedure;
+BEGIN
+  EXECUTE format('REVOKE TEMPORARY ON DATABASE %I FROM PUBLIC', current_database());
+  REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC;
+  FOR function IN SELECT oid FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace
+    AND proname ~ '^(lo_creat|lo_from_bytea|pg_advisory_(xact_)?lock|pg_try_advisory)'
+  LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', function); END LOOP;
+END $$;
+"""
+
+
+def _limit_application_logins(connection: psycopg.Connection, prefix: str) -> None:
+    connection.execute(BOUND_LOGINS)
+    _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
+    for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
+        _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
+
+
+def listed_grants() -> list[str]:
+    """Return the privileges and policies that the migrations create, as sorted lines of `object: role privilege`."""
+    text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
+    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", "postseal")
+    policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
+    lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
+    grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE )?(\S+) TO (\S+);", text)
+    for privileges, kind, name, roles in grants:
+        for privilege, columns in re.findall(r"(\w+)(?: \((.+?)\))?", privileges):
+            targets = [f"column {name}.{column}" for column in columns.split(",") if column]
+            for target in targets or [f"{kind.lower() or 'table'} {name}"]:
+                lines.update(f"{target}: {role} {privilege}" for role in roles.split(","))
+    return sorted(lines)
+
+
+# Reads the catalogues, because the information schema omits some grants.
+GRANTED: LiteralString = """
+SELECT g.thing, coalesce(r.rolname, 'PUBLIC'), a.privilege_type || CASE WHEN a.is_grantable THEN ' with grant option'
+                                                                      ELSE '' END
+FROM (
+    SELECT 'table ' || c.relname AS thing, c.relacl AS acl
+    FROM pg_class c WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind IN ('r', 'p', 'v', 'm', 'S')
+    UNION ALL
+    SELECT 'column ' || c.relname || '.' || a.attname, a.attacl
+    FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
+    WHERE c.relnamespace = 'postseal'::regnamespace AND a.attacl IS NOT NULL
+    UNION ALL
+    SELECT 'function ' || p.oid::regprocedure, coalesce(p.proacl, acldefault('f', p.proowner))
+    FROM pg_proc p WHERE p.pronamespace = 'postseal'::regnamespace
+    UNION ALL
+    SELECT 'schema ' || n.nspname, n.nspacl FROM pg_namespace n WHERE n.nspname = 'postseal'
+) AS g, aclexplode(g.acl) AS a LEFT JOIN pg_roles r ON r.oid = a.grantee
+UNION ALL
+SELECT 'policy ' || c.relname || '.' || p.policyname, role, p.cmd || CASE WHEN c.relrowsecurity THEN '' ELSE ' off' END
+FROM pg_policies p JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = 'postseal'::regnamespace,
+     unnest(p.roles) AS role
+WHERE p.schemaname = 'postseal'
+UNION ALL
+SELECT 'table ' || c.relname, r.rolname, 'OWNS'
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_roles r ON r.oid = c.relowner
+WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.relowner <> n.nspowner
+"""
+
+
+async def read_grants(connection: Connection) -> list[str]:
+    """Return the database's grants in the format of `listed_grants`. The schema must be in the search path."""
+    prefix = await _read_role_prefix(connection)
+    return sorted(
+        f"{target}: {f'postseal_{role.removeprefix(prefix)}' if role.startswith(prefix) else role} {privilege}"
+        for target, role, privilege in await (await connection.execute(GRANTED)).fetchall()
+        if role != f"{prefix}owner"
+    )
+
+
+SPECIAL: LiteralString = """
+SELECT r.rolname FROM pg_roles r
+WHERE r.rolname = ANY (%(roles)s::text[])
+  AND (r.rolsuper OR r.rolcreaterole OR r.rolcreatedb OR r.rolinherit OR r.rolreplication OR r.rolbypassrls
+       OR EXISTS (SELECT FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid
+                  WHERE m.member = r.oid AND g.rolname <> 'pg_use_reserved_connections'))
+ORDER BY r.rolname
+"""
+
+
+async def read_special_roles(connection: Connection) -> list[str]:
+    """Return the service's roles that can exceed their grants, such as superusers and members of other roles."""
+    prefix = await _read_role_prefix(connection)
+    cursor = await connection.execute(SPECIAL, {"roles": [f"{prefix}{role}" for role in (*Part, "owner")]})
+    return [role for (role,) in await cursor.fetchall()]
+
+
+async def _read_role_prefix(connection: Connection) -> str:
+    cursor = await connection.execute("SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'")
+    [[owner]] = await cursor.fetchall()
+    return owner.removesuffix("owner")
+
+
+SETTINGS_OFF: LiteralString = """
+SELECT string_agg(name, ', ') FROM unnest(ARRAY['fsync', 'full_page_writes', 'synchronous_commit']) AS name
+WHERE current_setting(name) = 'off'
+"""
+NOT_DURABLE = "PostgreSQL runs with {} off, so commits can be lost: turn it on"
+
+# A role sees the wait events of its own sessions. A session keeps waiting after its client has given up.
+WAITS_FOR_STANDBY: LiteralString = """
+SELECT EXISTS (
+    SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '1 second'
+)
+"""
+
+
+def check_durability(connection: psycopg.Connection) -> None:
+    """Raise StartupError if this session's settings allow a power cut to undo a commit."""
+    [[off]] = connection.execute(SETTINGS_OFF)
+    if off:
+        raise StartupError(NOT_DURABLE.format(off))
+
+
+async def find_durability_problem(connection: Connection) -> str | None:
+    """Why commits are unsafe or do not finish, with the remedy; None if no cause is known."""
+    [[off, waits]] = await (await connection.execute(f"SELECT ({SETTINGS_OFF}), ({WAITS_FOR_STANDBY})")).fetchall()
+    if waits:
+        return "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
+    return NOT_DURABLE.format(off) if off else None

@@ -1,0 +1,235 @@
+"""Protection against request forgery: URL validation, address vetting and DNS (protocol section 7).
+
+`Resolver.resolve` is the only source of receivers' addresses. Connections use its result without a second lookup,
+which defeats DNS rebinding.
+"""
+
+import asyncio
+import errno
+import re
+import socket
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+
+from postseal.errors import StartupError
+from postseal.limits import Cache
+
+Address = IPv4Address | IPv6Address
+Network = IPv4Network | IPv6Network
+_Query = tuple[str, str]  # tenant, host
+
+MAX_URL_CHARACTERS = 2_048
+MAX_HOST_CHARACTERS = 253
+MAX_PORT = 65_535
+MAX_THREADS = 64
+MAX_THREADS_PER_TENANT = 8
+SLOW_LOOKUP_S = 2.0
+USE_RECENT_AFTER_S = 0.25
+OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+
+_SPECIAL = tuple(
+    ip_network(block)
+    for block in (
+        "0.0.0.0/8",  # this network
+        "10.0.0.0/8",  # private
+        "100.64.0.0/10",  # carrier-grade NAT; cloud metadata
+        "127.0.0.0/8",  # loopback
+        "168.63.129.16/32",  # cloud metadata, at a public address
+        "169.254.0.0/16",  # link-local; cloud metadata
+        "172.16.0.0/12",  # private
+        "192.0.0.0/24",  # protocol assignments; cloud metadata
+        "192.0.2.0/24",  # documentation
+        "192.88.99.0/24",  # 6to4 relays
+        "192.168.0.0/16",  # private
+        "198.18.0.0/15",  # benchmarks
+        "198.51.100.0/24",  # documentation
+        "203.0.113.0/24",  # documentation
+        "224.0.0.0/4",  # multicast
+        "240.0.0.0/4",  # reserved; broadcast
+        "2001::/23",  # protocol assignments: Teredo, benchmarks, ORCHID
+        "2001:db8::/32",  # documentation
+        "2002::/16",  # 6to4
+        "3fff::/20",  # documentation
+    )
+)
+_GLOBAL_UNICAST = IPv6Network("2000::/3")
+_NAT64 = IPv6Network("64:ff9b::/96")
+_LOCAL_NAT64 = IPv6Network("64:ff9b:1::/48")
+_IPV4_COMPATIBLE = IPv6Network("::/96")
+
+# Only the characters of RFC 3986, so that all parsers agree on the meaning of a URL.
+_CHARACTERS = re.compile(r"(?:[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*", re.ASCII)
+_AUTHORITY = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?", re.ASCII)
+_LABEL = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
+# The system resolver reads hosts such as 127.1, 0x7f.1 and 2130706433 as IPv4 addresses.
+_NUMERIC_HOST = re.compile(r"(?:.*\.)?(?:[0-9]+|0[xX][0-9A-Fa-f]*)\.?", re.ASCII)
+
+
+class AddressRefused(OSError):
+    """None of the host's addresses is allowed."""
+
+
+class ResolverBusy(OSError):
+    """No thread was free for the DNS lookup."""
+
+
+def check_url(url: str, *, allow_http: bool) -> None:
+    """Raise ValueError unless `url` is valid for a destination. The message never quotes the URL."""
+    if len(url) > MAX_URL_CHARACTERS:
+        raise ValueError(f"The URL is longer than {MAX_URL_CHARACTERS} characters.")
+    if not _CHARACTERS.fullmatch(url):
+        raise ValueError("The URL has a non-ASCII host or a character that must be percent-encoded.")
+    if "#" in url:
+        raise ValueError("The URL must not have a fragment (#).")
+    if not url.startswith(("https://", "http://")):
+        raise ValueError("The URL must begin with https://.")
+    if url.startswith("http://") and not allow_http:
+        raise ValueError("The URL must begin with https://. Set allow_http to allow http://.")
+    authority = re.split(r"[/?]", url.partition("://")[2], maxsplit=1)[0]
+    if "@" in authority:
+        raise ValueError("The URL must not contain credentials (user@).")
+    match = _AUTHORITY.fullmatch(authority)
+    if not match or not _is_valid_host(match[1]):
+        raise ValueError("The URL's host must be a DNS name, a dotted-decimal IPv4 address or an IPv6 address.")
+    if match[2] and not 1 <= int(match[2]) <= MAX_PORT:
+        raise ValueError(f"The URL's port must be between 1 and {MAX_PORT}.")
+
+
+def is_address(host: str) -> bool:
+    """Whether a resolver could read the host as an IP address, in any notation."""
+    return ":" in host or _NUMERIC_HOST.fullmatch(host) is not None
+
+
+def _is_valid_host(host: str) -> bool:
+    if not is_address(host):
+        return len(host) <= MAX_HOST_CHARACTERS and all(map(_LABEL.fullmatch, host.split(".")))
+    try:
+        ip_address(host.strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
+def read_networks(setting: str, cidrs: Iterable[str]) -> tuple[Network, ...]:
+    """Parse the CIDRs of a setting. Raises StartupError."""
+    try:
+        return tuple(map(ip_network, cidrs))
+    except ValueError as error:
+        raise StartupError(f"{setting}: {error}. Use CIDRs such as 10.20.0.0/16 or fd00::/8.") from None
+
+
+def is_refused(address: Address, allowed: Sequence[Network] = (), denied: Sequence[Network] = ()) -> bool:
+    """Whether the address, or an IPv4 address embedded in it, is denied or is neither public nor allowed."""
+    if isinstance(address, IPv6Address) and address.scope_id is not None:
+        return True  # A scoped address belongs to a link, not to a network that could be allowed.
+    return any(
+        any(target in network for network in denied)
+        or not (_is_public(target) or any(target in network for network in allowed))
+        for target in _targets(address)
+    )
+
+
+def _is_public(address: Address) -> bool:
+    if isinstance(address, IPv6Address) and address not in _GLOBAL_UNICAST:
+        return address in _NAT64  # The embedded IPv4 address decides.
+    return not any(address in block for block in _SPECIAL)
+
+
+def _targets(address: Address) -> Iterator[Address]:
+    """Yield every address that a packet for `address` can end up at."""
+    if isinstance(address, IPv4Address):
+        yield address
+        return
+    yield address.ipv4_mapped or address
+    if address in _NAT64 or address in _LOCAL_NAT64 or (address in _IPV4_COMPATIBLE and int(address) > 1):
+        yield IPv4Address(int(address) & 0xFFFF_FFFF)
+    if address.sixtofour:
+        yield address.sixtofour
+    yield from address.teredo or ()
+
+
+class Resolver:
+    """Resolves hosts to vetted addresses, and shares its threads fairly between tenants.
+
+    `getaddrinfo` cannot be cancelled, so a hanging lookup keeps its thread. Each tenant therefore has a thread limit,
+    and names that were slow last time get half of it. Without a free thread, a name's recent addresses are used.
+    A lookup waits `queue_timeout_s` for a thread, then `timeout_s` for the result.
+    """
+
+    def __init__(
+        self, allowed: Sequence[Network], denied: Sequence[Network], *, queue_timeout_s: float, timeout_s: float
+    ) -> None:
+        self._allowed, self._denied = allowed, denied
+        self._queue_timeout_s, self._timeout_s = queue_timeout_s, timeout_s
+        self._threads = ThreadPoolExecutor(MAX_THREADS, "postseal-lookup")
+        self._running: dict[_Query, asyncio.Future[list[str]]] = {}
+        self._is_slow = Cache[_Query, bool](entries=10_000, ttl_s=600, clock=time.monotonic)
+        self._recent = Cache[_Query, list[str]](entries=10_000, ttl_s=600, clock=time.monotonic)
+
+    async def resolve(self, tenant: str, host: str) -> list[str]:
+        """Return the host's allowed addresses, at least one.
+
+        Raises AddressRefused, ResolverBusy, socket.gaierror, or an OSError in OUT_OF_RESOURCES.
+        """
+        try:
+            addresses = [host] if is_address(host) else await self._look_up((tenant, host))
+        except (OSError, UnicodeError) as error:
+            if isinstance(error, ResolverBusy) or getattr(error, "errno", None) in OUT_OF_RESOURCES:
+                raise
+            addresses = []
+        if not addresses:
+            raise socket.gaierror(socket.EAI_FAIL, "Cannot resolve the name.")
+        if allowed := list(filter(self._is_allowed, addresses)):
+            return allowed
+        raise AddressRefused(
+            f"The address {addresses[0]} is not allowed. Allow it with allowed_cidrs, unless denied_cidrs has it."
+        )
+
+    def close(self) -> None:
+        """Shut the threads down without waiting for hanging lookups."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def _is_allowed(self, address: str) -> bool:
+        try:
+            return not is_refused(ip_address(address), self._allowed, self._denied)
+        except ValueError:
+            return False
+
+    async def _look_up(self, query: _Query) -> list[str]:
+        recent = self._recent.peek(query)
+        wait_s = min(self._queue_timeout_s, USE_RECENT_AFTER_S) if recent else self._queue_timeout_s
+        try:
+            async with asyncio.timeout(wait_s):
+                while query not in self._running and not self._has_thread(query):
+                    await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)
+        except TimeoutError:
+            if recent:
+                return recent
+            if self._is_slow.peek(query):
+                raise
+            raise ResolverBusy from None
+        if query not in self._running:
+            started_s = time.monotonic()
+            self._running[query] = asyncio.get_running_loop().run_in_executor(self._threads, _getaddrinfo, query[1])
+            self._running[query].add_done_callback(lambda _: self._on_done(query, started_s))
+        async with asyncio.timeout(self._timeout_s):
+            return await asyncio.shield(self._running[query])  # Other attempts may wait for the same lookup.
+
+    def _has_thread(self, query: _Query) -> bool:
+        share = 0.5 if self._is_slow.peek(query) else 1
+        used = sum(tenant == query[0] for tenant, _ in self._running)
+        # A tenant's first thread does not compete with the slow names of other tenants.
+        return used < MAX_THREADS_PER_TENANT * share and len(self._running) < MAX_THREADS * (share if used else 1)
+
+    def _on_done(self, query: _Query, started_s: float) -> None:
+        lookup = self._running.pop(query)
+        self._is_slow.remember(query, time.monotonic() - started_s >= min(SLOW_LOOKUP_S, self._timeout_s))
+        self._recent.remember(query, [] if lookup.cancelled() or lookup.exception() else lookup.result())
+
+
+def _getaddrinfo(host: str) -> list[str]:
+    infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
+    # The fourth item of an IPv6 socket address is its scope id, which vetting must see.
+    return [f"{address[0]}%{address[-1]}" if any(address[3:]) else str(address[0]) for *_, address in infos]

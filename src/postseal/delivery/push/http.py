@@ -1,0 +1,291 @@
+"""The default sender: one signed HTTP POST per attempt, and the classification of its result.
+
+It follows no redirects, keeps no cookies and ignores proxy environment variables. It never logs URLs, secrets or
+responses.
+"""
+
+import asyncio
+import errno
+import re
+import socket
+import ssl
+import time
+from collections.abc import Callable, Mapping, Sequence
+from email.utils import parsedate_to_datetime
+from functools import lru_cache
+from http import HTTPStatus
+from importlib.metadata import version
+from pathlib import Path
+from typing import Self
+from urllib.parse import urlsplit
+
+import structlog
+from structlog.typing import FilteringBoundLogger
+
+from postseal.delivery.push import Mail, addresses, connections
+from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
+from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
+from postseal.delivery.push.secrets import sign
+from postseal.errors import StartupError
+from postseal.logs import where
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
+
+MAX_RETRY_AFTER_S = 604_800.0
+MAX_CLOCK_SKEW_S = 60.0
+
+_HEADERS = (
+    f"Accept: */*\r\nAccept-Encoding: identity\r\nContent-Type: {ENVELOPE_MEDIA_TYPE}\r\n"
+    f"User-Agent: postseal/{version('postseal')}\r\n"
+)
+_NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
+_SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
+_MIN_UNIX_TIME_S = 1e9
+_CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
+_CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
+_SETTINGS_BY_CODE = {
+    Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http",
+    Code.CONNECT_FAILED: "egress_proxy, egress_proxy_resolves",
+    Code.DNS_FAILED: "egress_proxy_resolves",
+}
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
+
+
+class HttpSender:
+    """Pushes deliveries. Use it as an async context manager. Raises StartupError for a bad `proxy` or `ca_file`.
+
+    `timeout_s` limits an attempt up to the response head. `connect_timeout_s` limits DNS and connecting, separately.
+    A proxy is given a vetted address. With `proxy_resolves` it gets the name and must refuse internal addresses itself.
+    """
+
+    def __init__(
+        self,
+        *,
+        allowed: Sequence[Network] = (),
+        denied: Sequence[Network] = (),
+        allow_http: bool = False,
+        proxy: str | None = None,
+        proxy_resolves: bool = False,
+        ca_file: Path | None = None,
+        timeout_s: float = 15.0,
+        connect_timeout_s: float = 5.0,
+        connections: int = 1_024,
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
+        self._timeout_s, self._now = timeout_s, now
+        self._pool = Pool(_tls_context(ca_file), proxy, connections, connect_timeout_s)
+        # The wait for a DNS thread must end before the attempt does, or it would count as the receiver's timeout.
+        queue_timeout_s = min(connect_timeout_s, timeout_s / 2)
+        self._resolver = Resolver(allowed, denied, queue_timeout_s=queue_timeout_s, timeout_s=connect_timeout_s)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._resolver.close()
+        for connection in list(self._pool.open):
+            connection.close()
+
+    async def send(self, mail: Mail) -> AttemptResult:
+        """Make one attempt, as `Sender` specifies. Any 2xx status is success."""
+        if not mail.secrets:
+            return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
+        try:
+            origin, host, path = _parse_url(mail.url, self._allow_http)
+        except ValueError as error:
+            return _blocked(Code.ADDRESS_REFUSED, str(error))
+        proxy = self._pool.proxy
+        connected = sent = False
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                if proxy and (not self._proxy_resolves or addresses.is_address(origin.host)):
+                    origin = origin._replace(address=(await self._resolve(mail, origin))[0])
+                if connection := self._pool.take_idle(origin):
+                    connected = sent = True
+                    try:
+                        return await self._post(connection, mail, host, path)
+                    except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
+                        connected = False
+                if proxy:
+                    connection = await self._pool.connect_by_proxy(origin, proxy)
+                else:
+                    connection = await self._pool.connect(origin, await self._resolve(mail, origin))
+                connected = sent = True
+                return await self._post(connection, mail, host, path)
+        except Exception as error:  # noqa: BLE001 - every failure becomes a code
+            if isinstance(error, TimeoutError) and await self._pool.is_proxy_hanging():
+                return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
+            if isinstance(error, socket.gaierror) and proxy:
+                advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
+                return _blocked(Code.DNS_FAILED, advice)
+            return classify_error(error, mail.tenant, connected=connected, sent=sent)
+
+    async def _resolve(self, mail: Mail, origin: Origin) -> list[str]:
+        """Return the vetted addresses, rotated so that each attempt starts with a different one."""
+        vetted = await self._resolver.resolve(mail.tenant, origin.host)
+        first = (mail.attempt - 1) % len(vetted)
+        return vetted[first:] + vetted[:first]
+
+    async def _post(self, connection: connections.Connection, mail: Mail, host: str, path: str) -> AttemptResult:
+        signature = sign(mail.secrets, mail.delivery, mail.body, self._now())
+        headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in signature.items()])
+        is_relayed = self._pool.proxy is not None and not connection.origin.tls
+        if is_relayed:
+            path = f"http://{connection.origin.authority()}{path}"
+            headers += self._pool.proxy_header
+        head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(mail.body)}\r\n\r\n"
+        response = await connection.request(head.encode() + mail.body)
+        if is_relayed and (result := _classify_proxy_response(response, host)):
+            return result
+        return classify_response(response.status, response.headers, self._now())
+
+
+@lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
+def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
+    """Return the origin, the Host header, and the path and query exactly as written. Raises ValueError."""
+    addresses.check_url(url, allow_http=allow_http)
+    origin = Origin.parse(url)
+    path = url.partition("://")[2].removeprefix(urlsplit(url).netloc)
+    return origin, origin.authority(), "/" + path.removeprefix("/")
+
+
+def _tls_context(ca_file: Path | None) -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    try:
+        if ca_file is not None:
+            context.load_verify_locations(ca_file)
+    except OSError as error:
+        cause = "it contains no certificates" if isinstance(error, ssl.SSLError) else error.strerror
+        raise StartupError(f"cannot use the ca_file {ca_file}: {cause}") from None
+    return context
+
+
+def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> AttemptResult:
+    """Turn a response head into the result of an attempt. `now_s` is the local Unix time."""
+    code = _CODE_BY_STATUS.get(status) or _CODE_BY_CLASS.get(status // 100, Code.ANSWER_INVALID)
+    if code is None:
+        return AttemptResult()
+    date_s = _parse_date(headers.get("date", ""))
+    receiver_now_s = now_s if date_s is None else date_s
+    wait_s = _requested_wait_s(status, headers, receiver_now_s) if status in {403, 429, 503} else None
+    advice = None
+    if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
+        # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
+        minutes = round((receiver_now_s - now_s) / 60)
+        _log_clock_skew_once(minutes)
+        direction = "ahead of" if minutes > 0 else "behind"
+        advice = f"The receiver's clock is {abs(minutes)} minutes {direction} this machine's. Synchronise both."
+    return AttemptResult(code, wait_s, advice=advice, status=status)
+
+
+def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
+    """Read Retry-After (seconds or a date), or for status 429 RateLimit-Reset (seconds or Unix time)."""
+    retry_after = headers.get("retry-after", "").strip()
+    if _SECONDS.fullmatch(retry_after):
+        return min(float(retry_after), MAX_RETRY_AFTER_S)
+    if (until_s := _parse_date(retry_after)) is not None:
+        return min(max(0.0, until_s - receiver_now_s), MAX_RETRY_AFTER_S)
+    reset = headers.get("ratelimit-reset", headers.get("x-ratelimit-reset", "")).strip()
+    if status != HTTPStatus.TOO_MANY_REQUESTS or not _SECONDS.fullmatch(reset):
+        return None
+    seconds = float(reset)
+    if seconds >= _MIN_UNIX_TIME_S:
+        seconds = max(0.0, seconds - receiver_now_s)
+    return seconds if seconds < MAX_RETRY_AFTER_S else None  # A larger number is probably in another unit.
+
+
+def _parse_date(date: str) -> float | None:
+    try:
+        return parsedate_to_datetime(date).timestamp()
+    except (ValueError, TypeError, OverflowError):
+        return None
+
+
+def _classify_proxy_response(response: Response, host: str) -> AttemptResult | None:
+    """Classify a response that the proxy generated. Return None if it may come from the receiver."""
+    status, headers = response
+    is_marked = "x-squid-error" in headers or re.search(r";\s*error=", headers.get("proxy-status", ""))
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED or (is_marked and status in connections.PROXY_REFUSALS):
+        return _blocked(Code.CONNECT_FAILED, connections.describe_proxy_refusal(host, status))
+    if is_marked and status >= HTTPStatus.INTERNAL_SERVER_ERROR and "retry-after" not in headers:
+        advice = f"The proxy gets no response from {host} (status {status}). Check the URL and the receiver."
+        return AttemptResult(Code.CONNECT_FAILED, advice=advice)
+    return None
+
+
+def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool) -> AttemptResult:
+    """Turn an exception into the result of an attempt.
+
+    `connected` means that the error occurred on an open connection, `sent` that the request may have been written.
+    A local fault costs no attempt (`ours`) unless the request was sent.
+    """
+    failed = Code.ANSWER_INVALID if connected else Code.CONNECT_FAILED
+    match error:
+        case AddressRefused():
+            return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
+        case ProxyFailed():
+            return _blocked(Code.CONNECT_FAILED, str(error), ours=not sent)
+        case ResolverBusy():
+            _log_resolver_busy_once(tenant, time.monotonic() // 3600)
+            return AttemptResult(Code.SENDER_FAILED, ours=not sent)
+        case socket.gaierror():  # One lookup cannot tell whether the receiver's name servers failed, or ours.
+            return AttemptResult(Code.DNS_FAILED, ours=not sent)
+        case TimeoutError():
+            return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
+        case ssl.SSLError():
+            return AttemptResult(Code.TLS_FAILED, advice=_explain_tls_error(error))
+        case ResponseTooLarge():
+            return AttemptResult(Code.ANSWER_TOO_LARGE)
+        case OSError() if error.errno in _NO_ROUTE:
+            advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
+            return AttemptResult(failed, ours=not sent, advice=advice)
+        case OSError() if error.errno not in addresses.OUT_OF_RESOURCES:
+            return AttemptResult(failed)
+        case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
+            _log.error("push_failed", error=type(error).__name__, at=where(error))
+            return AttemptResult(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)
+
+
+def _explain_tls_error(error: ssl.SSLError) -> str | None:
+    match error:  # The numbers are OpenSSL's X509_V_ERR codes.
+        case ssl.SSLCertVerificationError(verify_code=9):
+            return "The certificate is not valid yet. Check the clock of this machine."
+        case ssl.SSLCertVerificationError(verify_code=10):
+            return "The certificate has expired. Renew it, or check the clock of this machine."
+        case ssl.SSLCertVerificationError(verify_code=2 | 18 | 19 | 20 | 21):
+            return "The certificate's authority is unknown. Add it with ca_file, or have the receiver send its chain."
+        case ssl.SSLCertVerificationError(verify_code=62 | 64):
+            return "The certificate is for another host. Check the host name in the URL."
+        case ssl.SSLCertVerificationError():
+            return f"The certificate is not valid ({error.verify_message}). Replace it."
+        case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "RECORD_LAYER_FAILURE" | "PACKET_LENGTH_TOO_LONG"):
+            return "The port does not use TLS. Check the scheme and the port of the URL."
+        case _:
+            reason = getattr(error, "reason", None)
+            return f"TLS failed ({reason}). Check the receiver's TLS settings." if reason else None
+
+
+def _blocked(code: Code, advice: str, *, ours: bool = True) -> AttemptResult:
+    """Report a push that the settings or the proxy prevent. `advice` may name the host, so it is not logged."""
+    _log_blocked_once(code)
+    return AttemptResult(code, ours=ours, advice=advice)
+
+
+@lru_cache
+def _log_blocked_once(code: Code) -> None:
+    advice = "Run `postseal destination test` for details."
+    _log.warning("push_refused", code=code, settings=_SETTINGS_BY_CODE[code], advice=advice)
+
+
+@lru_cache
+def _log_clock_skew_once(minutes: int) -> None:
+    advice = "Synchronise the clocks of this machine and of the receiver."
+    _log.warning("receivers_clock_differs", ahead_minutes=minutes, advice=advice)
+
+
+@lru_cache(maxsize=1_000)
+def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
+    advice = "DNS lookups hang. Fix or disable the destinations with dns_failed in `postseal destination list`."
+    _log.warning("look_ups_delayed", tenant=tenant, advice=advice)

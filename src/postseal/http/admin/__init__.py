@@ -1,0 +1,23 @@
+"""The operators' calls, `/v1/admin/…`, one module a noun: an act of `postseal.admin`, within one credential's projects.
+
+The tenant is that of the credential. What an operator may reach is decided by `postseal.admin.operator`, in the
+transaction of the act.
+"""
+
+from postseal.http.admin.dead_letters import DeadLetterCalls
+from postseal.http.admin.deliveries import DeliveryCalls
+from postseal.http.admin.destinations import DestinationCalls, Outbound
+from postseal.http.admin.keys import KeyCalls
+from postseal.http.admin.office import Office
+from postseal.http.routing import Call
+
+
+def calls(office: Office, outbound: Outbound) -> list[Call]:
+    """All of them."""
+    nouns = (
+        KeyCalls(office),
+        DestinationCalls(office, outbound),
+        DeliveryCalls(office),
+        DeadLetterCalls(office, outbound.settings.attempt_limit),
+    )
+    return [call for noun in nouns for call in noun.calls()]

@@ -1,0 +1,361 @@
+"""Connection limits that uvicorn lacks, so that the service is safe without a reverse proxy.
+
+A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and ASGI interfaces. It passes
+on one request at a time, rejects oversized and ambiguous requests, closes connections of slow clients, and cancels the
+handler when the client disconnects. Body sizes are limited in `request.py`.
+"""
+
+import asyncio
+import re
+import time
+from collections import Counter, OrderedDict
+from email.utils import formatdate
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Any, cast
+
+import httptools
+from starlette.types import Message, Receive, Scope, Send
+from uvicorn.protocols.http.auto import AutoHTTPProtocol
+
+from postseal.correlation import new_correlation_id
+from postseal.http import responses
+from postseal.http.app import App
+from postseal.http.request import BODY_DEADLINE, DISCONNECTED, UNKNOWN_PEER
+from postseal.outcomes import Reason, Refusal
+
+MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
+MAX_HEADERS = 64
+MAX_CHUNKS = 2048  # Each chunk costs event loop time, however small it is.
+MAX_PIPELINED_BYTES = 64 * 1024
+MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
+MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
+WRITE_BUFFER_BYTES = 16 * 1024
+WRITE_PART_BYTES = 64 * 1024
+IDLE_S = 20
+EVICTABLE_S = 1.0  # Time to send a request before a full process may reuse the connection's place.
+UNREAD_S = 30.0
+LINGER_S = 2.0
+DISCARD_PAUSE_S = 0.05
+
+_CONNECTION = "postseal.connection"
+_REQUEST_LINE = re.compile(rb"(?:\r\n)?[a-z_-]+ [!-~]+ http/1\.([01])\r\n")
+_CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
+
+
+class Guard:
+    """The connections of one process, and the ASGI application that uvicorn calls for them."""
+
+    def __init__(self, app: App, receive_deadline_s: float, max_connections: int) -> None:
+        self.app = app
+        self.receive_deadline_s = receive_deadline_s
+        self.max_connections = max_connections
+        self.connections: set[Connection] = set()
+        # Both are ordered oldest first.
+        self.idle_since: OrderedDict[Connection, float] = OrderedDict()
+        self.unread: dict[Connection, asyncio.TimerHandle] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+        await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
+
+    def evict_idle(self) -> bool:
+        """Close the connection that has gone longest without a complete request. Return whether there was one."""
+        oldest = next(iter(self.idle_since), None)
+        if oldest is None or time.monotonic() - self.idle_since[oldest] < EVICTABLE_S:
+            return False
+        del self.idle_since[oldest]
+        oldest.transport.abort()
+        return True
+
+    def add_unread(self, connection: "Connection") -> None:
+        """Start the write timeout. Above MAX_UNREAD, the peer with most unread responses loses its oldest."""
+        self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
+        if len(self.unread) > MAX_UNREAD:
+            [(peer, _)] = Counter(each.peer for each in self.unread).most_common(1)
+            oldest = next(each for each in self.unread if each.peer == peer)
+            self.unread.pop(oldest).cancel()
+            oldest.transport.abort()
+
+    def abort_all(self) -> None:
+        """Drop every connection, which cancels its handler."""
+        for connection in list(self.connections):
+            connection.transport.abort()
+
+
+class _InvalidRequest(Exception):
+    def __init__(self, detail: str, status: int = 400) -> None:
+        super().__init__(detail)
+        self.status = status
+
+
+class _Framing:
+    """Validates requests and finds where each ends. httptools checks the syntax but reports no offsets."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpRequestParser(self)
+        self.reset()
+
+    def reset(self) -> None:
+        self.has_head = self.is_complete = self._is_last_part = False
+        self._data_bytes = self._overhead_bytes = self._chunks = 0
+        self._pending = b""  # An incomplete head or chunk size line.
+
+    def on_message_complete(self) -> None:
+        self.is_complete = True
+
+    def scan(self, data: bytes) -> int:
+        """Return how many bytes of `data` belong to the current request. Raises _InvalidRequest."""
+        offset = 0
+        try:
+            while offset < len(data) and not self.is_complete:
+                offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
+        except httptools.HttpParserUpgrade:
+            raise _InvalidRequest("Protocol upgrades are not supported.") from None
+        except (httptools.HttpParserError, ValueError):
+            raise _InvalidRequest("The request is not valid HTTP.") from None
+        return offset
+
+    def _scan_data(self, data: bytes, offset: int) -> int:
+        part = data[offset : offset + self._data_bytes]
+        self._parser.feed_data(part)
+        self._data_bytes -= len(part)
+        if self._is_last_part and not self._data_bytes and not self.is_complete:
+            raise _InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
+        return len(part)
+
+    def _scan_lines(self, data: bytes, offset: int) -> int:
+        window = self._pending + data[offset : offset + MAX_HEAD_BYTES + 1]
+        text, end, _ = window.partition(b"\r\n" if self.has_head else b"\r\n\r\n")
+        if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or text.count(b"\n") > MAX_HEADERS:
+            raise _InvalidRequest("The request headers are too large.", 431)
+        part = window[len(self._pending) : len(text) + len(end)]
+        self._parser.feed_data(part)
+        self._pending = b"" if end else text
+        if end and self.has_head:
+            self._start_chunk(text)
+        elif end:
+            self._start_body(text.lower() + end)
+        return len(part)
+
+    def _start_body(self, head: bytes) -> None:
+        line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
+        if line is None:
+            raise _InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
+        # A proxy could interpret these requests differently (RFC 9112).
+        is_http_1_0, hosts = line[1] == b"0", head.count(b"\nhost:")
+        if hosts > 1 or not (hosts or is_http_1_0):
+            raise _InvalidRequest("Send exactly one Host header.")
+        if b"\ntransfer-encoding:" in head and (length or is_http_1_0 or self.is_complete):
+            raise _InvalidRequest("The length of the body is ambiguous.")
+        self.has_head, self._overhead_bytes = True, len(head)
+        if length:
+            self._data_bytes, self._is_last_part = int(length[1]), True
+
+    def _start_chunk(self, line: bytes) -> None:
+        self._chunks += 1
+        if self._chunks > MAX_CHUNKS:
+            raise _InvalidRequest(f"The body has more than {MAX_CHUNKS} chunks. Send larger chunks.")
+        size = int(line.partition(b";")[0], 16)
+        self._overhead_bytes += max(0, len(line) - len(b"ffffffff"))
+        self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
+
+
+class Connection(asyncio.Protocol):
+    """A protocol to the socket, and a transport to uvicorn. `options` are uvicorn's protocol arguments."""
+
+    def __init__(self, guard: Guard, **options: Any) -> None:
+        self._guard = guard
+        self._loop = asyncio.get_running_loop()
+        self._http: asyncio.Protocol = AutoHTTPProtocol(**options | {"app_state": {_CONNECTION: self}})
+        self._framing = _Framing()
+        self._buffer = b""  # Input that uvicorn has not seen yet.
+        self._deadline: float | None = None  # Set while a request is partly received.
+        self._timer: asyncio.TimerHandle | None = None
+        self._handler: tuple[asyncio.Task[Any], Scope] | None = None
+        self._output: list[bytes] | None = None  # Set while a response is being sent.
+        self._is_discarding = self._is_closed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Accept the connection, or respond with 503 if the process is full."""
+        self.transport = cast("asyncio.Transport", transport)
+        self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
+        self.get_extra_info = transport.get_extra_info
+        self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
+        self._http.connection_made(cast("asyncio.Transport", self))
+        self._guard.connections.add(self)
+        excess = len(self._guard.connections) - self._guard.max_connections
+        if excess > 0 and not self._guard.evict_idle():
+            self._is_discarding = excess <= MAX_EXCESS
+            self._reject(Reason.UNAVAILABLE, "Too many connections. Retry later.")
+        else:
+            self._guard.idle_since[self] = time.monotonic()
+            self._timer = self._loop.call_later(IDLE_S, self.close)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
+        """Cancel the handler and release the connection's resources."""
+        self._is_closed = True
+        self._guard.connections.discard(self)
+        self._guard.idle_since.pop(self, None)
+        self._cancel_timer()
+        self._detach()
+        self.resume_writing()
+
+    def data_received(self, data: bytes) -> None:
+        """Pass on the current request, and buffer pipelined ones. Reading continues so that a disconnect is seen."""
+        if self._is_discarding or self._is_closed:
+            # Discard slowly, so that a large rejected request takes no time from other clients.
+            self.pause_reading()
+            self._loop.call_later(DISCARD_PAUSE_S, self.resume_reading)
+            return
+        self._buffer += data
+        if not self._framing.is_complete:
+            self._forward()
+        if len(self._buffer) > MAX_PIPELINED_BYTES:
+            self._buffer, self._is_discarding = b"", True
+
+    def pause_writing(self) -> None:
+        """Suspend the response until the client reads."""
+        self._http.pause_writing()
+        self._guard.add_unread(self)
+
+    def resume_writing(self) -> None:
+        """Continue the response."""
+        self._http.resume_writing()
+        if timer := self._guard.unread.pop(self, None):
+            timer.cancel()
+
+    def _forward(self) -> None:
+        try:
+            size = self._framing.scan(self._buffer)
+        except _InvalidRequest as error:
+            self._is_discarding = True
+            self._reject(Reason.REQUEST_INVALID, str(error), error.status)
+            return
+        if self._framing.is_complete:
+            self._deadline = None
+            self._guard.idle_since.pop(self, None)
+        elif self._deadline is None:
+            self._deadline = self._loop.time() + self._guard.receive_deadline_s
+            self._guard.idle_since[self] = time.monotonic()
+            self._guard.idle_since.move_to_end(self)
+            self._cancel_timer()
+            self._timer = self._loop.call_at(self._deadline, self.close)
+        if self._framing.has_head:
+            self._cancel_timer()  # The handler enforces the deadline from here, so that it can respond with 408.
+        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        self._http.data_received(data)
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application for the current request, then start the next request."""
+        if self._is_closed:
+            self._detach()
+            return
+        scope["state"][BODY_DEADLINE] = self._deadline
+        self._handler = cast("asyncio.Task[Any]", asyncio.current_task()), scope
+        try:
+            await self._guard.app(scope, receive, lambda message: self._send(send, message))
+        finally:
+            self._flush()
+            self._handler = self._output = None
+        if self._is_discarding:
+            self.close()
+        elif not self.is_closing():
+            self._framing.reset()
+            self._guard.idle_since[self] = time.monotonic()
+            if self._buffer:
+                self._forward()
+
+    async def _send(self, send: Send, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            # Devices compare their clock with Date. uvicorn's value would be as old as the request, even a long poll.
+            message["headers"] = headers = [_date_header(int(time.time())), *message["headers"]]
+            if self._is_discarding or not self._framing.is_complete:
+                headers.append((b"connection", b"close"))
+            self._output = []
+            await send(message)
+            return
+        # Send in parts, so that an unread body is not copied into the write buffer.
+        while len(message["body"]) > WRITE_PART_BYTES:
+            body = memoryview(message["body"])
+            await send({**message, "body": body[:WRITE_PART_BYTES], "more_body": True})
+            self._flush()
+            message["body"] = body[WRITE_PART_BYTES:]
+        await send(message)
+        self._flush()
+
+    def _reject(self, reason: Reason, detail: str, status: int | None = None) -> None:
+        if self._output is None:
+            refusal = Refusal(reason, new_correlation_id(), detail)
+            self._guard.app.refusals.note(refusal, None, self.peer)
+            response = responses.from_refusal(refusal, status=status)
+            headers = [_date_header(int(time.time())), *response.headers, (b"connection", b"close")]
+            lines = [f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()]
+            lines += [*map(b": ".join, headers), b"content-length: %d" % len(response.body), b"", response.body]
+            self.write(b"\r\n".join(lines))
+        self.close()
+
+    def _detach(self) -> None:
+        # Dropping uvicorn's protocol frees an unread body without waiting for the garbage collector.
+        http, self._http, self._buffer = self._http, asyncio.Protocol(), b""
+        http.connection_lost(None)
+        self._framing.reset()
+        if self._handler is not None:
+            (task, scope), self._handler = self._handler, None
+            scope["state"][DISCONNECTED] = True
+            task.cancel()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _flush(self) -> None:
+        if self._output and not self.is_closing():
+            self.transport.write(b"".join(self._output))
+            self._output.clear()
+
+    # The transport interface, called by uvicorn.
+
+    def write(self, data: bytes) -> None:
+        """Write to the socket. The head and body of a response share one system call."""
+        if self._output is not None:
+            self._output.append(data)
+        elif not self.is_closing():
+            self.transport.write(data)
+
+    def close(self) -> None:
+        """Close the connection once the client has had time to read the response."""
+        if self.is_closing():
+            return
+        self._flush()
+        self._is_closed = True
+        self._cancel_timer()
+        self._timer = self._loop.call_later(UNREAD_S, self.transport.abort)
+        self._loop.call_soon(self._detach)
+        if self._is_discarding or self._buffer or self._deadline is not None:
+            # Closing a socket with unread input sends a reset, which can destroy the response.
+            self.transport.write_eof()
+            self.resume_reading()
+            self._loop.call_later(LINGER_S, self.transport.close)
+        else:
+            self.transport.close()
+
+    def is_closing(self) -> bool:
+        """Return whether writes are ignored."""
+        return self._is_closed or self.transport.is_closing()
+
+    def pause_reading(self) -> None:
+        """Stop reading from the socket."""
+        if not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Continue reading from the socket."""
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+
+@lru_cache(maxsize=1)
+def _date_header(now_s: int) -> responses.Header:
+    return b"date", formatdate(now_s, usegmt=True).encode()

@@ -1,0 +1,85 @@
+"""`/healthz`, `/readyz` and `/metrics`. They need no credential and name no tenant.
+
+Metrics reveal traffic volumes, so a public proxy should block that path.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from prometheus_client import CollectorRegistry
+from prometheus_client.exposition import choose_encoder
+from starlette.requests import Request
+from starlette.responses import Response
+
+from postseal.http.documents import Health, json_response
+from postseal.http.routing import JSON, Call, Content, responding, said
+from postseal.metrics import Metrics
+from postseal.readiness import Readiness
+from postseal.service.status import Sampler
+
+OPENMETRICS = "application/openmetrics-text"
+CACHE_S = 1.0
+
+
+@dataclass(slots=True)
+class _Format:
+    encode: Callable[[CollectorRegistry], bytes]
+    media_type: str
+    text: bytes = b""
+    cached_at_s: float | None = None
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class HealthCalls:
+    """The liveness and readiness probes."""
+
+    def __init__(self, readiness: Readiness) -> None:
+        self._readiness = readiness
+
+    def calls(self) -> list[Call]:
+        """Return the routes."""
+        answers = {200: (Content(JSON, Health),)}
+        return [
+            Call("GET", "/healthz", said(self.healthz), responding(self.healthz), answers=answers),
+            Call("GET", "/readyz", said(self.readyz), responding(self.readyz), answers=answers),
+        ]
+
+    async def healthz(self, _request: Request) -> Response:
+        """Check that the process is running."""
+        return json_response(Health("ok"))
+
+    async def readyz(self, _request: Request) -> Response:
+        """Check that the service can commit. Responds with 503 if it cannot."""
+        await self._readiness.require()
+        return json_response(Health("ready"))
+
+
+class MetricsCalls:
+    """Serves the metrics of all processes, cached for CACHE_S."""
+
+    def __init__(self, metrics: Metrics, sampler: Sampler) -> None:
+        self._metrics = metrics
+        self._sampler = sampler
+        self._prometheus = _Format(*choose_encoder("text/plain"))
+        self._openmetrics = _Format(*choose_encoder(OPENMETRICS))
+
+    def calls(self) -> list[Call]:
+        """Return the routes."""
+        text: dict[str, Any] = {"type": "string"}
+        answers = {200: (Content("text/plain", text), Content(OPENMETRICS, text))}
+        return [Call("GET", "/metrics", said(self.get), responding(self.get), answers=answers)]
+
+    async def get(self, request: Request) -> Response:
+        """Get metrics in the Prometheus text format, or as OpenMetrics if the Accept header asks for it."""
+        output = self._openmetrics if OPENMETRICS in request.headers.get("accept", "") else self._prometheus
+        async with output.lock:
+            if output.cached_at_s is None or time.monotonic() - output.cached_at_s >= CACHE_S:
+                self._sampler.sample()
+                await self._sampler.sample_backlog()
+                # Encoding reads the files of the other processes, so it runs in a thread.
+                output.text = await asyncio.to_thread(output.encode, self._metrics.exposed())
+                output.cached_at_s = time.monotonic()
+        return Response(output.text, headers={"content-type": output.media_type, "cache-control": "no-store"})

@@ -1,0 +1,98 @@
+"""The admin API: one route for each path of each operation."""
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+from starlette.responses import Response
+
+from postseal.errors import Refused
+from postseal.http.documents import Nothing, json_response
+from postseal.http.query import read_headers
+from postseal.http.routing import JSON, Asked, Call, Content, Router, decode_body
+from postseal.identity.verified import Role
+from postseal.outcomes import Reason
+from postseal.registry.fields import Id
+from postseal.registry.operation import TENANT_HEADER, Operation, Operator, load_operations
+from postseal.service.compose import Service
+
+
+class OperatorHeaders(Struct):
+    """The optional headers of the admin API."""
+
+    tenant: (
+        Annotated[Id, Meta(description="Refuse the request unless the credential is for this tenant.")] | UnsetType
+    ) = msgspec.field(name=TENANT_HEADER, default=UNSET)
+
+
+def operation_calls(service: Service, reception: Router) -> list[Call]:
+    """Build the routes of all operations."""
+    calls: list[Call] = []
+    # OpenAPI names schemas after their types, so operations that share a request type must share its HTTP form.
+    types: dict[object, type[Struct]] = {}
+    for operation in load_operations():
+        key = (operation.request_type, frozenset(operation.path_fields))
+        parameters = types.setdefault(key, _without_path_fields(operation))
+        calls += [_route(service, reception, operation, path, parameters) for path in operation.paths]
+    return calls
+
+
+def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
+    """Derive the type of the query or the body."""
+    fields = [
+        (field.name, field.annotation, msgspec.field(name=field.json_name, default=field.default))
+        for field in operation.fields.values()
+        if field.name not in operation.path_fields
+    ]
+    if not fields:
+        return Nothing
+    request = operation.request_type
+    return msgspec.defstruct(
+        request.__name__, fields, namespace={"__doc__": request.__doc__}, kw_only=True, forbid_unknown_fields=True
+    )
+
+
+def _route(
+    service: Service, reception: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct]
+) -> Call:
+    query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
+
+    async def run(asked: Asked[Any, Any]) -> Struct | None:
+        caller = asked.caller
+        if read_headers(asked.request, OperatorHeaders).tenant not in (UNSET, caller.tenant):
+            raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
+        values = msgspec.structs.asdict(asked.query) | msgspec.structs.asdict(asked.body) | asked.path
+        try:
+            request = operation.request_type(**values)
+        except ValueError as error:
+            raise Refused(Reason.REQUEST_INVALID, str(error)) from None
+        operator = Operator(
+            service.admin,
+            service.settings,
+            caller.account,
+            caller.tenant,
+            caller.projects,
+            delivery_database=service.delivery,
+            sender=service.sender,
+        )
+        return await operation(operator, request)
+
+    def respond(result: Struct | None) -> Response:
+        if result is None:
+            return Response(status_code=204, headers={"cache-control": "no-store"})
+        return json_response(result, operation.status)
+
+    run.__doc__ = operation.description
+    return reception.call(
+        operation.method,
+        path,
+        run,
+        respond,
+        (Role.OPERATOR,),
+        query,
+        lambda raw: Nothing() if body is Nothing else decode_body(raw, body),
+        takes=None if body is Nothing else Content(JSON, body),
+        headers=OperatorHeaders,
+        answers={operation.status: (Content(JSON, operation.result_type),)} if operation.result_type else {204: ()},
+        reasons=(Reason.NOT_FOUND, *operation.errors),
+    )

@@ -1,0 +1,1 @@
+"""Code for receivers of deliveries: key sets and the echo receiver."""

@@ -1,0 +1,138 @@
+"""A webhook receiver for development and tests. It verifies deliveries, detects duplicates and reports the results."""
+
+import math
+import re
+import socket
+import threading
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any, NamedTuple
+
+import msgspec
+
+from postseal.delivery.push import PROBE
+from postseal.delivery.push.secrets import ID, SignatureInvalid, Verifier
+from postseal.errors import Refused
+from postseal.limits import Cache
+from postseal.outcomes import Reason
+from postseal.receiver.key_set import EnvelopeKeys, KeysUnreadable
+from postseal.wire import dsse, ed25519, v1
+from postseal.wire.kinds import NO_KINDS, Kinds
+
+READ_TIMEOUT_S = 15.0
+MAX_REMEMBERED = 100_000  # A duplicate of an older delivery counts as new.
+
+
+class Result(NamedTuple):
+    """The result of a request. `delivery` is set if the request is authentic, `event` if it was accepted."""
+
+    status: int
+    why: str | None = None
+    delivery: str | None = None
+    event: Mapping[str, Any] | None = None
+
+
+class Echo:
+    """The checks of a receiver, safe for threads. `fail_first` fails that many attempts of each delivery."""
+
+    def __init__(
+        self, verifier: Verifier, keys: EnvelopeKeys, audience: str | None, kinds: Kinds = NO_KINDS, fail_first: int = 0
+    ) -> None:
+        self._verifier, self._keys = verifier, keys
+        self._audience, self._kinds, self._fail_first = audience, kinds, fail_first
+        self._seen = Cache[tuple[object, ...], bytes](entries=MAX_REMEMBERED, ttl_s=math.inf, clock=time.monotonic)
+        self._failures = Cache[str, int](entries=MAX_REMEMBERED, ttl_s=math.inf, clock=time.monotonic)
+        self._lock = threading.Lock()
+
+    def receive(self, headers: Mapping[str, str], body: bytes) -> Result:
+        """Verify a request, then its envelope. Header names must be in lower case."""
+        try:
+            self._verifier.verify(headers, body, time.time())
+        except SignatureInvalid as error:
+            return Result(401, str(error))
+        delivery = headers[ID]
+        if body == PROBE:
+            return Result(204, "a test of the destination", delivery)
+        with self._lock:
+            if (attempt := (self._failures.peek(delivery) or 0) + 1) <= self._fail_first:
+                self._failures.remember(delivery, attempt)
+                return Result(500, f"failed on purpose ({attempt} of {self._fail_first})", delivery)
+        try:
+            return Result(204, None, delivery, self._accept(dsse.unwrap(body)))
+        except Refused as error:
+            return Result(400, str(error), delivery)
+        except KeysUnreadable as error:
+            return Result(503, str(error), delivery)
+
+    def _accept(self, envelope: dsse.Envelope) -> dict[str, Any]:
+        key = self._keys.find(envelope.keyid)
+        if key is None:
+            raise Refused(Reason.KEY_UNKNOWN, "the envelope's key is not in the tenant's key set")
+        if not ed25519.verify(key, envelope.signed_bytes, envelope.signature):
+            raise Refused(Reason.SIGNATURE_INVALID, "the envelope's signature is invalid")
+        payload = v1.open_delivery(envelope.payload, self._kinds)
+        route = payload.route
+        if route.audience is msgspec.UNSET or self._audience not in (None, route.audience):
+            raise Refused(Reason.ROUTE_MISMATCH, "the envelope is for another audience")
+        position = (route.tenant, route.project, route.audience, payload.sequence)
+        with self._lock:
+            previous = self._seen.peek(position)
+            if previous not in (None, envelope.identity):
+                raise Refused(Reason.SEQUENCE_CONFLICT, "another event already has this sequence")
+            self._seen.remember(position, envelope.identity)
+        return {
+            "tenant": route.tenant,
+            "project": route.project,
+            "audience": route.audience,
+            "sequence": payload.sequence,
+            "kind": msgspec.to_builtins(payload.data)["kind"],
+            "keyid": envelope.keyid,
+            "eventIdentity": envelope.identity.hex(),
+            "duplicate": previous is not None,
+        }
+
+
+@contextmanager
+def listen(receiver: Echo, host: str, port: int, on_result: Callable[[Result], None]) -> Generator[str]:
+    """Serve in threads until the block ends, and yield the URL. `on_result` runs before each response is sent."""
+    reporting = threading.Lock()
+
+    class Handler(BaseHTTPRequestHandler):
+        timeout = READ_TIMEOUT_S
+
+        def do_POST(self) -> None:
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            length = headers.get("content-length", "")
+            if "transfer-encoding" in headers or not re.fullmatch(r"[0-9]{1,18}", length):
+                result = Result(411, "the request needs a Content-Length")
+            elif int(length) > dsse.MAX_ENVELOPE_BYTES:
+                result = Result(413, f"the body is larger than {dsse.MAX_ENVELOPE_BYTES} bytes")
+            else:
+                result = receiver.receive(headers, self.rfile.read(int(length)))
+            with reporting:
+                on_result(result)
+            self.send_response(result.status)
+            self.end_headers()
+
+        def handle(self) -> None:
+            with suppress(ConnectionError):
+                super().handle()
+
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class names it
+            """Write no access log: URLs may contain secrets."""
+
+    class Server(ThreadingTCPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        allow_reuse_address = daemon_threads = True
+        request_queue_size = 1_024
+
+    with Server((host, port), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.1], daemon=True).start()
+        try:
+            port = server.server_address[1]
+            yield f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
+        finally:
+            server.shutdown()

@@ -1,0 +1,1 @@
+"""Backup, restore, verification of the database, and the report after a crash."""

@@ -1,0 +1,1 @@
+"""The composition root, and the status of a running process."""

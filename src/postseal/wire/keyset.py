@@ -1,0 +1,136 @@
+"""Signed key sets, which let a receiver that trusts an old signing key learn the tenant's new keys.
+
+A key set is a DSSE envelope with one signature from each key that may vouch for the others. Each version always has the
+same payload. A retiring key therefore keeps its `state` after `acceptUntilMs` has passed.
+"""
+
+import binascii
+from collections.abc import Mapping, Sequence
+from typing import Annotated
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from postseal.wire import base64url, canonical, dsse, ed25519
+
+KEYSET_PAYLOAD_TYPE = "application/vnd.controlplane.keyset.v1+json"
+MAX_KEYSET_BYTES = 65_536
+MAX_SET_KEYS = 64
+REVOKED = "revoked"
+
+
+class KeysetRefused(ValueError):
+    """The key set is invalid or untrusted."""
+
+
+class KeysetUntrusted(KeysetRefused):
+    """No trusted key signed the set: either all trusted keys were replaced, or the set is forged."""
+
+
+class KeysetKey(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A signing key. `publicKey` is base64url. Only a retiring key has `acceptUntilMs`."""
+
+    keyid: str
+    public_key: str
+    state: str
+    accept_until_ms: int | UnsetType = UNSET
+
+
+class Keyset(Struct, frozen=True, forbid_unknown_fields=True):
+    """One version of a tenant's signing keys, oldest first. Includes revoked keys, but not removed keys."""
+
+    keys: Annotated[list[KeysetKey], Meta(max_length=MAX_SET_KEYS)]
+    tenant: str
+    version: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
+
+    def trusted(self) -> dict[str, bytes]:
+        """Return the public keys that are not revoked, by key id."""
+        return {key.keyid: base64url.decode(key.public_key) for key in self.keys if key.state != REVOKED}
+
+
+class KeysetSignature(Struct, frozen=True):
+    """The signature of one key, in base64."""
+
+    keyid: str
+    sig: str
+
+
+class SignedKeyset(Struct, frozen=True, rename="camel"):
+    """A key set in a DSSE envelope."""
+
+    payload: str
+    payload_type: str
+    signatures: Annotated[list[KeysetSignature], Meta(max_length=MAX_SET_KEYS)]
+
+
+def encode(keyset: Keyset) -> bytes:
+    """Return the canonical payload of a key set."""
+    return canonical.encode(keyset)
+
+
+def signed_bytes(payload: bytes) -> bytes:
+    """Return the bytes that a key set's signatures cover."""
+    return dsse.pae(KEYSET_PAYLOAD_TYPE, payload)
+
+
+def wrap(payload: bytes, signatures: Sequence[tuple[str, bytes]]) -> SignedKeyset:
+    """Build the envelope from a payload and (key id, signature) pairs."""
+    return SignedKeyset(
+        _base64(payload), KEYSET_PAYLOAD_TYPE, [KeysetSignature(keyid, _base64(sig)) for keyid, sig in signatures]
+    )
+
+
+def follow(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: int) -> Keyset:
+    """Verify an update, whose keys then replace the `trusted` keys.
+
+    Raises KeysetRefused if no trusted key signed the set, or it is for another tenant or older than `version`.
+    """
+    payload, signatures = _unwrap(raw)
+    message = signed_bytes(payload)
+    if not any(keyid in trusted and ed25519.verify(trusted[keyid], message, sig) for keyid, sig in signatures):
+        raise KeysetUntrusted("the key set has no signature from a trusted key")
+    keyset = _decode_keyset(payload)
+    if keyset.tenant != tenant:
+        raise KeysetRefused("the key set belongs to another tenant")
+    if keyset.version < version:
+        raise KeysetRefused("the key set is older than the known version")
+    return keyset
+
+
+def meet(raw: bytes, *, tenant: str) -> Keyset:
+    """Trust a self-signed key set on first use. This is only as secure as the transport. Raises KeysetRefused."""
+    payload, _ = _unwrap(raw)
+    return follow(raw, tenant=tenant, trusted=_decode_keyset(payload).trusted(), version=0)
+
+
+def _unwrap(raw: bytes) -> tuple[bytes, list[tuple[str, bytes]]]:
+    if len(raw) > MAX_KEYSET_BYTES:
+        raise KeysetRefused(f"a key set has at most {MAX_KEYSET_BYTES} bytes")
+    try:
+        signed = msgspec.json.decode(raw, type=SignedKeyset)
+        payload = binascii.a2b_base64(signed.payload, strict_mode=True)
+        signatures = [(each.keyid, binascii.a2b_base64(each.sig, strict_mode=True)) for each in signed.signatures]
+    except (ValueError, RecursionError):
+        raise KeysetRefused("the key set is not a DSSE envelope") from None
+    if signed.payload_type != KEYSET_PAYLOAD_TYPE:
+        raise KeysetRefused(f"payloadType is not {KEYSET_PAYLOAD_TYPE}")
+    return payload, signatures
+
+
+def _decode_keyset(payload: bytes) -> Keyset:
+    try:
+        keyset = msgspec.json.decode(payload, type=Keyset)
+        for key in keyset.keys:
+            public_key = base64url.decode(key.public_key)
+            ed25519.check_public_key(public_key)
+            if ed25519.thumbprint(public_key) != key.keyid:
+                raise ValueError("the key id does not match")
+    except (ValueError, RecursionError):
+        raise KeysetRefused("the payload is not a valid key set") from None
+    if not canonical.is_canonical(payload, keyset):
+        raise KeysetRefused("the key set is not in canonical form")
+    return keyset
+
+
+def _base64(raw: bytes) -> str:
+    return binascii.b2a_base64(raw, newline=False).decode("ascii")

@@ -1,0 +1,308 @@
+"""The controlplane/v1 payload, read in two stages (protocol sections 3 and 4).
+
+Before the signature is verified, `read_claims` provides the route and the identifiers, for use only in refusing the
+envelope. Afterwards, `open_claims` checks the version, every member, and the canonical form.
+
+A valid payload is decoded once. An invalid payload is decoded again by each check, so that the first failing check
+gives the reason. If a member is repeated, both stages read the last value, and the payload is refused as not canonical.
+"""
+
+import re
+from dataclasses import dataclass
+from typing import Annotated, Any, Final, Literal
+from uuid import UUID
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from postseal.broken_rules import plain_rule
+from postseal.errors import Refused
+from postseal.outcomes import Reason
+from postseal.wire import canonical, names
+from postseal.wire.dsse import MAX_PAYLOAD_BYTES
+from postseal.wire.kinds import NO_KINDS, Kinds
+
+PROTOCOL: Final = "controlplane/v1"
+SCHEMA_VERSION: Final = 1
+
+# msgspec searches a pattern anywhere, and `$` would let a newline follow.
+Id = Annotated[str, Meta(pattern=rf"^{names.ID.pattern}\Z")]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{names.IDEMPOTENCY_KEY.pattern}\Z")]
+Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
+Sequence = Annotated[int, Meta(ge=1, le=canonical.MAX_INTEGER)]
+TimeMs = Annotated[int, Meta(ge=0, le=4_102_444_800_000)]  # up to the year 2100
+Revision = Annotated[int, Meta(ge=1, le=2**31 - 1)]
+
+
+class Closed(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
+    """A payload object without unknown members. An optional member is omitted, never null."""
+
+
+class Proposal(Closed, frozen=True, tag_field="kind", tag="proposal"):
+    """A revision of a proposal. The content is sent separately and identified by its digest."""
+
+    proposal_id: UUID
+    revision: Revision
+    action: Literal["create", "update", "withdraw"]
+    content_digest: Digest
+    content_bytes: Annotated[int, Meta(ge=0, le=2**40)]
+
+
+class ProposalDecision(Closed, frozen=True, tag_field="kind", tag="proposal-decision"):
+    """The decision on one revision of a proposal."""
+
+    proposal_id: UUID
+    revision: Revision
+    decision: Literal["accepted", "rejected", "deferred"]
+    reason_code: Literal["policy", "stale-revision", "unauthorised", "capacity", "other"] | UnsetType = UNSET
+
+
+class TaskStatus(Closed, frozen=True, tag_field="kind", tag="task-status"):
+    """The status of one attempt at a task, with progress in percent."""
+
+    task_id: UUID
+    attempt: Annotated[int, Meta(ge=1, le=10**6)]
+    status: Literal["queued", "running", "succeeded", "failed", "cancelled"]
+    progress: Annotated[int, Meta(ge=0, le=100)]
+    error_code: (
+        Literal["timeout", "invalid-input", "dependency-failed", "resource-exhausted", "internal"] | UnsetType
+    ) = UNSET
+    result_digest: Digest | UnsetType = UNSET
+
+
+class Acknowledgement(Closed, frozen=True, tag_field="kind", tag="acknowledgement"):
+    """The result of processing an event from the other side."""
+
+    ack_event_id: UUID
+    verdict: Literal["received", "applied", "rejected"]
+
+
+class Heartbeat(Closed, frozen=True, tag_field="kind", tag="heartbeat"):
+    """A liveness report with the boot id, the uptime and the number of unsent events."""
+
+    boot_id: UUID
+    uptime_ms: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
+    queue_depth: Annotated[int, Meta(ge=0, le=10**7)]
+
+
+Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat
+
+
+class Route(Closed, frozen=True):
+    """The origin of an event. A delivery also has an `audience`, the name of its destination."""
+
+    tenant: Id
+    project: Id
+    producer: Id
+    audience: Id | UnsetType = UNSET
+
+
+class _RouteClaim(Struct):
+    tenant: str
+    project: str
+    producer: str
+
+
+class Identities(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The identifiers of an event, each unique within its stream."""
+
+    event_id: UUID
+    idempotency_key: IdempotencyKey
+    sequence: Sequence
+
+
+class _Event(Closed, frozen=True):
+    protocol: Literal["controlplane/v1"]
+    schema_version: Literal[1]
+    route: Route
+    event_id: UUID
+    idempotency_key: IdempotencyKey
+    sequence: Sequence
+    issued_at_ms: TimeMs
+
+
+class Payload(_Event, frozen=True):
+    """An event of a built-in kind. The constructor does not validate it; `encode_payload` does."""
+
+    data: Data
+
+
+class CustomPayload(_Event, frozen=True):
+    """An event of a custom kind. The kind's schema describes `data`."""
+
+    data: dict[str, Any]
+
+
+def _reject_float(_token: str) -> float:
+    raise ValueError("a float")
+
+
+# float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
+_CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
+_PAYLOAD = msgspec.json.Decoder(Payload)
+# JSON Schema counts 1.0 as an integer. All other values that a closed schema accepts have a canonical form.
+_DEPLOYMENT_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=_reject_float)
+_KIND = re.compile(rb'"kind":"([^"]*)"')
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    """A payload whose signature is not verified yet."""
+
+    payload: bytes
+    kinds: Kinds
+    event: Payload | CustomPayload | None
+    """The decoded event if it is valid and canonical. A custom kind's schema has not been applied."""
+
+    @property
+    def members(self) -> dict[str, Any]:
+        """The payload's members, unvalidated."""
+        return _members(self.payload)
+
+    def route(self) -> Route:
+        """Return the claimed route. Raises Refused (`identity_out_of_bounds`) unless it has three strings."""
+        if self.event is not None:
+            return self.event.route
+        try:
+            claim = msgspec.convert(self.members.get("route"), _RouteClaim)
+        except msgspec.ValidationError:
+            detail = "route must have the strings tenant, project and producer"
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, detail) from None
+        return Route(tenant=claim.tenant, project=claim.project, producer=claim.producer)
+
+    def identities(self) -> Identities:
+        """Return the claimed identifiers. Raises Refused (`identity_out_of_bounds`) if any is missing or invalid."""
+        if (event := self.event) is not None:
+            return Identities(event_id=event.event_id, idempotency_key=event.idempotency_key, sequence=event.sequence)
+        members = self.members
+        try:
+            identities = msgspec.convert(members, Identities)
+        except msgspec.ValidationError as error:
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, f"{_error_path(error)} is invalid") from None
+        # msgspec also accepts a UUID in upper case or without hyphens.
+        if str(identities.event_id) != members["eventId"]:
+            raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "eventId must be a lower-case UUID")
+        return identities
+
+
+def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
+    """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
+    try:
+        event = _decode(payload, kinds)
+        if canonical.is_canonical(payload, event):
+            return Claims(payload, kinds, event)
+    except (ValueError, RecursionError):
+        pass
+    _members(payload)
+    return Claims(payload, kinds, None)
+
+
+def open_claims(claims: Claims) -> Payload | CustomPayload:
+    """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`)."""
+    opened = claims.event
+    if opened is None:
+        opened = _open(claims.payload, claims.kinds)
+    else:
+        _require_schema(opened, claims.kinds)
+    if opened.route.audience is not UNSET:
+        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
+    return opened
+
+
+def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
+    """Read and validate a device's event in one step. Raises Refused."""
+    return open_claims(read_claims(payload, kinds))
+
+
+def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
+    """Read and validate a delivery, which must have `route.audience`. Raises Refused."""
+    opened = _open(payload, kinds)
+    if opened.route.audience is UNSET:
+        raise Refused(Reason.PAYLOAD_INVALID, "route.audience is missing")
+    return opened
+
+
+def encode_payload(payload: Payload | CustomPayload, kinds: Kinds = NO_KINDS) -> bytes:
+    """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds 4,096 bytes."""
+    raw = canonical.encode(payload)
+    if len(raw) > MAX_PAYLOAD_BYTES:
+        raise ValueError(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
+    try:
+        _open(raw, kinds)
+    except Refused as refused:
+        raise ValueError(refused.detail) from None
+    return raw
+
+
+def _members(payload: bytes) -> dict[str, Any]:
+    try:
+        return _CLAIMS.decode(payload)
+    except (ValueError, RecursionError):
+        # No chained cause, here and below: msgspec's messages may quote the payload.
+        raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object") from None
+
+
+def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
+    try:
+        opened = _decode(payload, kinds)
+    except (ValueError, RecursionError) as error:
+        raise _refusal(payload, _describe_error(error)) from None
+    _require_schema(opened, kinds)
+    if not canonical.is_canonical(payload, opened):
+        raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form")
+    return opened
+
+
+def _decode(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
+    if not (kinds and _has_custom_kind(payload, kinds)):
+        return _PAYLOAD.decode(payload)
+    opened = _DEPLOYMENT_PAYLOAD.decode(payload)
+    kind = opened.data.get("kind")
+    if not isinstance(kind, str) or kind not in kinds:
+        raise ValueError("unknown custom kind")
+    return opened
+
+
+def _has_custom_kind(payload: bytes, kinds: Kinds) -> bool:
+    """Detect a custom kind without parsing. A valid payload of a built-in kind cannot contain this text."""
+    return any(name.decode("utf-8", "replace") in kinds for name in _KIND.findall(payload))
+
+
+def _require_schema(opened: Payload | CustomPayload, kinds: Kinds) -> None:
+    if isinstance(opened, CustomPayload) and (place := kinds[opened.data["kind"]].fault(opened.data)):
+        broken = "has missing or unknown members" if place == "$.data" else "is invalid"
+        raise Refused(Reason.PAYLOAD_INVALID, f"{place} {broken}")
+
+
+def _refusal(payload: bytes, detail: str) -> Refused:
+    """Choose the reason for an invalid payload. An unsupported version takes precedence."""
+    members = _members(payload)
+    version = members.get("schemaVersion")
+    # True and 1.0 equal 1 in Python but not in JSON.
+    if members.get("protocol") != PROTOCOL or type(version) is not int or version != SCHEMA_VERSION:
+        detail = f"protocol and schemaVersion are not {PROTOCOL} and {SCHEMA_VERSION}"
+        return Refused(Reason.SCHEMA_VERSION_UNSUPPORTED, detail)
+    return Refused(Reason.PAYLOAD_INVALID, detail)
+
+
+def _describe_error(error: Exception) -> str:
+    """Describe a decoding error without quoting values or unknown member names."""
+    place, text = _error_path(error), str(error)
+    if place == "$.data.kind":
+        return f"{place} is not a known kind"
+    if text.startswith("Object contains unknown field "):
+        return f"{place} has an unknown member"
+    if absent := re.match(r"Object missing required field `([A-Za-z]+)`", text):
+        return f"{place} has no {absent[1]}"
+    if text.startswith("Invalid enum value "):
+        return f"{place} is not one of the allowed values"
+    # These messages give the rule and the type of the value, never the value.
+    rule = plain_rule(text)
+    suffix = f": {rule}" if rule.startswith("expected ") else ""
+    return f"{place} is invalid{suffix}"
+
+
+def _error_path(error: Exception) -> str:
+    """Return the path of a msgspec error, such as `$.data.progress`."""
+    found = re.search(r" - at `(\$[A-Za-z.]+)`\Z", str(error))
+    return found[1] if found else "the payload"
