@@ -43,7 +43,7 @@ from bench.rig import (
     workplace,
 )
 from postseal.database.access import Access
-from postseal.ingest.store import bitmap_to_bytes
+from postseal.rules.stream import bitmap_to_bytes
 from postseal.settings import Settings
 
 # The most that is expected to come in a second; signing more beforehand only costs time.

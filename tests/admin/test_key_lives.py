@@ -12,8 +12,8 @@ from postseal.admin.actor import Actor
 from postseal.admin.removal import sentence
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.database.reading import list_keys
 from postseal.errors import AdminError
+from postseal.ingest.read import list_keys
 from postseal.outcomes import Outcome, Reason
 from postseal.registry.devices import (
     DeviceName,

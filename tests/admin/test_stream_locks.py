@@ -14,13 +14,13 @@ from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.errors import AdminError
-from postseal.ingest.store import bitmap_to_bytes
 from postseal.outcomes import Outcome, Reason
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
+from postseal.rules.stream import bitmap_to_bytes
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire.canonical import MAX_INTEGER

@@ -23,8 +23,8 @@ from postseal.database.access import Access
 from postseal.database.exchange import Statement
 from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.errors import Unavailable
-from postseal.ingest import commit, lane, store
-from postseal.ingest.hints import Hints
+from postseal.ingest import commit, store
+from postseal.ingest.notify import Hints
 from postseal.outcomes import Outcome, Reason, Receipt, Verdict
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
@@ -257,7 +257,7 @@ async def test_a_notice_is_no_warning(access: Access, service: Service, device: 
 def impatient() -> Generator[None]:
     """The deadline of a lane is SHORT_DEADLINE_S until the block ends, so that it does not cut retries off."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(lane, "DATABASE_DEADLINE_S", SHORT_DEADLINE_S)
+        patched.setattr(commit, "DATABASE_DEADLINE_S", SHORT_DEADLINE_S)
         yield
 
 

@@ -9,9 +9,10 @@ import pytest
 from fleet import Device, add_key, as_owner
 from postseal.database.access import Access
 from postseal.database.key_uses import KeyUse
-from postseal.ingest.store import LookupNames, RetainedRow, StreamKey
-from postseal.ingest.uses import NOTED_EVERY_S, NotedUses
+from postseal.ingest.commit import NOTED_EVERY_S, NotedUses
+from postseal.ingest.store import LookupNames, RetainedRow
 from postseal.outcomes import Outcome, Reason
+from postseal.rules.stream import StreamKey
 from postseal.service.compose import Service
 from postseal.wire import ed25519
 

@@ -22,9 +22,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from fleet import Device, add_key, as_owner, enrol, signed
 from postseal.database.access import Access
-from postseal.ingest.store import bitmap_from_bytes, bitmap_to_bytes
 from postseal.outcomes import Outcome, Reason, Receipt, Verdict
-from postseal.rules.stream import Cursor
+from postseal.rules.stream import Cursor, bitmap_from_bytes, bitmap_to_bytes
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import dsse, ed25519

@@ -12,7 +12,7 @@ from fleet import PEER, Device, enrol, stored
 from own_server import OwnServer, own_server
 from postseal.database import pool
 from postseal.errors import Unavailable
-from postseal.ingest import lane
+from postseal.ingest import commit
 from postseal.ingest.receive import Inbound
 from postseal.outcomes import Outcome, Reason, Receipt
 from postseal.service.compose import Service, running_service
@@ -45,7 +45,7 @@ def impatient() -> Generator[None]:
     """Exchanges are given up after DEADLINE_S until the block ends."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(pool, "DATABASE_DEADLINE_S", DEADLINE_S)
-        patched.setattr(lane, "DATABASE_DEADLINE_S", DEADLINE_S)
+        patched.setattr(commit, "DATABASE_DEADLINE_S", DEADLINE_S)
         yield
 
 

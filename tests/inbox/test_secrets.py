@@ -23,8 +23,7 @@ from postseal.database.access import Access
 from postseal.database.migrate import read_passwords
 from postseal.errors import Refused
 from postseal.ingest import store
-from postseal.ingest.commit import Committer
-from postseal.ingest.judging import Entry
+from postseal.ingest.commit import Committer, Entry
 from postseal.ingest.receive import Inbound
 from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Verdict
 from postseal.service.compose import Service
@@ -69,7 +68,7 @@ class Witnessed:
             await close(*args, **rows)
 
         monkeypatch.setattr(Committer, "commit", noting_commit)
-        monkeypatch.setattr("postseal.ingest.lane.close_group", noting_close)
+        monkeypatch.setattr("postseal.ingest.commit.close_group", noting_close)
 
     async def send(self, service: Service, credential: str, body: bytes) -> str:
         """Send one envelope; returns its outcome or reason."""

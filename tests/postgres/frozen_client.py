@@ -12,8 +12,7 @@ from collections.abc import Awaitable, Callable
 from postseal.database import transaction
 from postseal.database.exchange import Statement, exchange
 from postseal.database.pool import connect
-from postseal.database.session import Connection
-from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SET_BOUNDS
+from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, SET_BOUNDS, Connection
 
 IDLE = f"'{IDLE_IN_TRANSACTION_TIMEOUT}'"
 

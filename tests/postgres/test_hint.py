@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from postseal.database.access import Access
-from postseal.database.hint import MAX_HINT_BYTES, listen, tell
 from postseal.database.pool import Database, Part
+from postseal.ingest.notify import MAX_HINT_BYTES, listen, tell
 
 pytestmark = pytest.mark.anyio
 

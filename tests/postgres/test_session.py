@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.database import pool, session
+from postseal.database import pool, transaction
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part, connect
 from postseal.errors import Unavailable
@@ -60,7 +60,7 @@ async def test_connections_that_a_restart_ended_fail_no_call(
 
 async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """PgBouncer tells its clients another number than that of the server's process."""
-    monkeypatch.setattr(session, "SET_UP", "SELECT 0")
+    monkeypatch.setattr(transaction, "SET_UP", "SELECT 0")
     async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
         assert connection.prepare_threshold is None
 
@@ -86,7 +86,7 @@ async def test_the_log_says_why_there_is_no_connection(shared_access: Access, mo
             await database.transact(pid, tenant=None)
     assert 'database "missing" does not exist' in logs[0]["why"]
     async with await connect(shared_access.owner, prepare=True):
-        assert session.Session.last_failure is None
+        assert transaction.Session.last_failure is None
 
 
 def test_a_client_that_freezes_keeps_no_locks(shared_access: Access):

@@ -7,8 +7,7 @@ import pytest
 
 from fleet import enrol
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
-from postseal.database.shares import STRANGERS, Shares
+from postseal.database.pool import STRANGERS, Database, Part, Shares
 from postseal.database.transaction import Connection
 from postseal.errors import Unavailable
 from postseal.identity.tokens import TokenVerifier

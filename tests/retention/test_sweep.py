@@ -15,11 +15,10 @@ from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.database import payloads as sql
 from postseal.database.access import Access
 from postseal.database.payloads import Swept
-from postseal.database.reading import EnvelopeRow
 from postseal.delivery.sweep import Counts, Sweeper, composed_sweep, running_sweep
 from postseal.errors import Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.ingest.read import ClosedRange, read_page
+from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service

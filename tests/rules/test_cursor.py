@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from postseal.ingest.store import bitmap_from_bytes, bitmap_to_bytes
-from postseal.rules.stream import Cursor
+from postseal.rules.stream import Cursor, bitmap_from_bytes, bitmap_to_bytes
 
 SEQUENCES = st.integers(1, 60)
 STEPS = st.lists(

@@ -12,7 +12,7 @@ from wire import get, request
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.ingest import refusal_audit
+from postseal.ingest import receive
 from postseal.limits import Rate
 from postseal.registry import authentication
 from until import until
@@ -29,7 +29,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
     """A server on which a caller has 50 permits, and refusals are summed up for half a second."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=50))
-        patch.setattr(refusal_audit, "WINDOW_S", 0.5)
+        patch.setattr(receive, "WINDOW_S", 0.5)
         with signing_site(shared_access, folder) as site:
             yield site
 

@@ -18,7 +18,7 @@ from postseal.database import pool, timelines
 from postseal.database.access import Access
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
-from postseal.ingest.lane import Lane
+from postseal.ingest.commit import Lane
 from postseal.metrics import Metrics
 from postseal.settings import Settings
 from until import until

@@ -10,9 +10,8 @@ from wire import Answer, get, post
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.ingest import read as reading
-from postseal.ingest.store import StreamKey
 from postseal.registry.streams import Stream, describe_page
-from postseal.rules.stream import Cursor
+from postseal.rules.stream import Cursor, StreamKey
 from postseal.wire import dsse, ed25519
 
 STREAMS = "/v1/projects/apollo/streams"

@@ -14,12 +14,12 @@ from wire import ENVELOPE, get, post
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.database.access import Access
-from postseal.database.reading import read_contiguous
 from postseal.database.transaction import Connection
 from postseal.errors import StartupError
 from postseal.http.server import address_of, bind, serve
-from postseal.ingest import waiting
-from postseal.ingest.store import StreamKey
+from postseal.ingest import notify
+from postseal.ingest.read import read_contiguous
+from postseal.rules.stream import StreamKey
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import until, waits_for_lock
@@ -79,7 +79,7 @@ def test_shutdown_completes_commits_and_long_polls(access: Access, monkeypatch: 
         looked.set()
         return reached
 
-    monkeypatch.setattr(waiting, "read_contiguous", look)
+    monkeypatch.setattr(notify, "read_contiguous", look)
 
     def ask(site: Site, raw: bytes) -> None:
         answer = site.ask(raw)

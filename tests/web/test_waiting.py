@@ -16,14 +16,14 @@ from wire import Client, get, post
 
 from fleet import Device, as_owner, enrol, issue
 from postseal.database.access import Access
-from postseal.database.hint import channel_of
 from postseal.database.migrate import read_passwords
-from postseal.database.reading import read_contiguous
 from postseal.database.transaction import Connection
 from postseal.http import streams
-from postseal.ingest import hints, waiting
-from postseal.ingest.store import StreamKey
+from postseal.ingest import notify
+from postseal.ingest.notify import channel_of
+from postseal.ingest.read import read_contiguous
 from postseal.registry import authentication
+from postseal.rules.stream import StreamKey
 from postseal.settings import Settings
 from until import until
 
@@ -55,14 +55,14 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
         done.put(Look(time.monotonic(), [stream.stream for stream in wanted]))
         return reached
 
-    monkeypatch.setattr(waiting, "read_contiguous", look)
+    monkeypatch.setattr(notify, "read_contiguous", look)
     return done
 
 
 @pytest.fixture
 def rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Looking for oneself takes too long to help."""
-    monkeypatch.setattr(waiting, "POLL_S", POLL_S)
+    monkeypatch.setattr(notify, "POLL_S", POLL_S)
 
 
 @pytest.fixture
@@ -191,7 +191,7 @@ def test_readers_of_one_stream_cost_one_look(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many wait for a stream, the database is asked once every poll; and all of them are woken."""
-    monkeypatch.setattr(waiting, "POLL_S", 0.4)
+    monkeypatch.setattr(notify, "POLL_S", 0.4)
     with running_site(access, Settings()) as site, contextlib.ExitStack() as stack:
         readers = [stack.enter_context(site.client()) for _ in range(READERS)]
         for reader in readers:
@@ -250,11 +250,11 @@ def test_a_revoked_credential_ends_a_wait(
 def test_a_hint_that_is_none(hint: str) -> None:
     """Another text than ours is told from a hint."""
     with pytest.raises(ValueError, match=r"."):
-        hints.read_hint(hint)
+        notify.read_hint(hint)
 
 
 def test_a_hint_holds_what_a_notice_can() -> None:
     """Positions come back as they were; of too many, which do not fit, nothing stands in it."""
     few = {1: 5, 7_000_000_000: 9_007_199_254_740_991}
-    assert hints.read_hint(hints.write_hint(few)) == few
-    assert hints.read_hint(hints.write_hint(dict.fromkeys(range(1000), 1 << 50))) == {}
+    assert notify.read_hint(notify.write_hint(few)) == few
+    assert notify.read_hint(notify.write_hint(dict.fromkeys(range(1000), 1 << 50))) == {}

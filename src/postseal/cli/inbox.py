@@ -17,12 +17,11 @@ from postseal.admin.names import require_projects
 from postseal.cli.arguments import ProjectName, TenantName
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, text
-from postseal.database.hint import listen
 from postseal.database.pool import Database, Part
-from postseal.database.reading import EnvelopeRow
 from postseal.errors import Unavailable
 from postseal.identity.verified import Role, VerifiedIdentity
-from postseal.ingest.read import ClosedRange, Page, read_page, read_stream, read_streams
+from postseal.ingest.notify import listen
+from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, read_page, read_stream, read_streams
 from postseal.registry.streams import Stream
 
 PAGE_STREAMS = 500

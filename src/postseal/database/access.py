@@ -16,7 +16,7 @@ from postseal.database.migrate import Migration, check_durability, migrate, read
 from postseal.database.pool import Part, conninfo_for
 from postseal.database.postmaster import MIB, Home
 from postseal.database.reaper import Reaper
-from postseal.database.session import SET_UP, Session
+from postseal.database.transaction import SET_UP, Session
 from postseal.errors import StartupError
 from postseal.settings import Settings
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Final, LiteralString
+from typing import Any, Final, LiteralString, TypeAlias
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -18,8 +18,9 @@ from psycopg import errors
 from psycopg.adapt import Transformer
 from psycopg.pq import ConnStatus, ExecStatus, Format
 from psycopg.pq.abc import PGconn, PGresult
+from psycopg.rows import TupleRow
 
-from postseal.database.session import Connection
+Connection: TypeAlias = psycopg.AsyncConnection[TupleRow]
 
 _prepared: WeakKeyDictionary[Connection, set[bytes]] = WeakKeyDictionary()
 """The names of the statements that `exchange` has prepared on each connection."""

@@ -15,8 +15,7 @@ import psycopg
 from psycopg import sql
 
 from postseal.database.pool import Part
-from postseal.database.session import Connection
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.ending import exit_if_signalled
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private

@@ -13,12 +13,13 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.session import Connection, Session, has_ended
-from postseal.database.shares import Shares
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
+    Connection,
     NotBegun,
+    Session,
     discard,
+    has_ended,
     in_transaction,
     is_discarded,
     within_deadline,
@@ -269,3 +270,51 @@ class Database:
                 # `reset`: with one, a connection comes back by way of a task, and the next caller has to wait.
                 if is_discarded(connection):
                     await connection.close()
+
+
+# How much of a pool one tenant may have at once, so that waiting for one tenant's locks costs no other one theirs.
+
+STRANGERS = ""
+"""Callers whose tenant is not known yet. They have one share together."""
+
+
+@dataclass(eq=False, slots=True)
+class _Share:
+    places: asyncio.Semaphore
+    users: int = 0
+    """How many have a place or wait for one."""
+
+
+class Shares:
+    """At most `most` places at once for each tenant, given out in the order in which they were asked for."""
+
+    def __init__(self, most: int, *, wait_s: float) -> None:
+        self._most = most
+        self._wait_s = wait_s
+        self._shares: dict[str, _Share] = {}
+
+    @asynccontextmanager
+    async def place(self, tenant: str | None) -> AsyncGenerator[None]:
+        """A place until the block ends; None needs none. Raises Unavailable when there is none within `wait_s`."""
+        if tenant is None:
+            yield
+            return
+        share = self._shares.setdefault(tenant, _Share(asyncio.Semaphore(self._most)))
+        share.users += 1
+        try:
+            await self._take(share)
+            try:
+                yield
+            finally:
+                share.places.release()
+        finally:
+            share.users -= 1
+            if not share.users:
+                del self._shares[tenant]
+
+    async def _take(self, share: _Share) -> None:
+        try:
+            async with asyncio.timeout(self._wait_s):
+                await share.places.acquire()
+        except TimeoutError:
+            raise Unavailable("the tenant has its share of the connections in use") from None

@@ -13,8 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from postseal.admin import deliveries
 from postseal.admin.actor import Actor
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database
-from postseal.database.shares import Shares
+from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database, Shares
 from postseal.delivery.deliveries import ShownDelivery, ShownIntent
 from postseal.delivery.enqueue import (
     MAX_ENQUEUED,

@@ -10,10 +10,9 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 from starlette.responses import Response
 
-from postseal.database.reading import EnvelopeRow, KeyRow
 from postseal.delivery.enqueue import LATEST_MS
 from postseal.ingest import read
-from postseal.ingest.read import Page
+from postseal.ingest.read import EnvelopeRow, KeyRow, Page
 from postseal.registry.enrolment import Enrolled
 from postseal.registry.fields import EPOCH, milliseconds
 from postseal.wire import base64url, dsse

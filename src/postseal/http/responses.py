@@ -21,7 +21,7 @@ from postseal.delivery.enqueue import DestinationFull
 from postseal.delivery.pull import ClaimRepeated
 from postseal.errors import Refused
 from postseal.identity.verified import VerifiedIdentity
-from postseal.ingest.refusal_audit import RefusalAudit
+from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict

@@ -12,8 +12,8 @@ from postseal.http.query import IdOrEmpty, Sequence
 from postseal.http.request import TrustedProxies, read_head
 from postseal.http.routing import Asked, Call, Router
 from postseal.identity.verified import Role, VerifiedIdentity
+from postseal.ingest.notify import Place, Waiting
 from postseal.ingest.read import Page, read_keys, read_page, read_stream, read_streams
-from postseal.ingest.waiting import Place, Waiting
 from postseal.registry.authentication import Authenticator
 from postseal.registry.fields import Limit
 from postseal.registry.streams import StreamList, StreamStatus, describe_page

@@ -3,8 +3,7 @@
 import hmac
 import time
 
-from postseal.database.pool import Database
-from postseal.database.shares import STRANGERS
+from postseal.database.pool import STRANGERS, Database
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Cache
 from postseal.registry import credentials

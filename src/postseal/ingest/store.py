@@ -30,14 +30,7 @@ from postseal.database.transaction import (
     Connection,
 )
 from postseal.rules.keys import KeyState
-from postseal.rules.stream import Cursor
-
-
-class StreamKey(Struct, frozen=True, gc=False):
-    """A stream's primary key."""
-
-    tenant: str
-    stream: int
+from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 
 
 class LookupNames(Struct, frozen=True, gc=False):
@@ -283,13 +276,3 @@ def _cursor_columns(cursors: dict[StreamKey, Cursor]) -> dict[str, bytes]:
         "s_highest": arrays.int8s([cursor.highest for cursor in cursors.values()]),
         "s_above": arrays.byteas([bitmap_to_bytes(cursor.above) for cursor in cursors.values()]),
     }
-
-
-def bitmap_to_bytes(above: int) -> bytes:
-    """Least significant byte first, without trailing zero bytes: how `streams.above` keeps a bitmap."""
-    return above.to_bytes((above.bit_length() + 7) // 8, "little")
-
-
-def bitmap_from_bytes(above: bytes) -> int:
-    """What `bitmap_to_bytes` kept."""
-    return int.from_bytes(above, "little")

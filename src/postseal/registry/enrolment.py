@@ -19,8 +19,7 @@ from datetime import datetime
 from typing import LiteralString, NoReturn
 from uuid import UUID
 
-from postseal.database.pool import Connection, Database
-from postseal.database.shares import STRANGERS
+from postseal.database.pool import STRANGERS, Connection, Database
 from postseal.delivery import destinations
 from postseal.errors import Refused
 from postseal.identity.codes import code_hash

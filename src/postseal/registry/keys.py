@@ -9,8 +9,8 @@ from psycopg.rows import TupleRow
 from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.database.page import WHOLE, ListPart
 from postseal.database.transaction import Connection
-from postseal.ingest.store import StreamKey
 from postseal.rules.keys import KeyState
+from postseal.rules.stream import StreamKey
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from psycopg.rows import TupleRow
 
 from postseal.database.transaction import Connection
 from postseal.errors import AdminError
-from postseal.ingest.store import StreamKey, bitmap_from_bytes, bitmap_to_bytes
 from postseal.outcomes import Reason
 from postseal.registry.fields import (
     DEFAULT_LIMIT,
@@ -22,7 +21,7 @@ from postseal.registry.fields import (
     doc,
 )
 from postseal.registry.operation import Document, Operator, Table, operation
-from postseal.rules.stream import Cursor
+from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 from postseal.wire.canonical import MAX_INTEGER
 
 MAX_RANGES_IN_LISTS: Final = 100

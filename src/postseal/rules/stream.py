@@ -6,6 +6,13 @@ from postseal.outcomes import Outcome, Reason
 from postseal.rules.keys import KeyState
 
 
+class StreamKey(Struct, frozen=True, gc=False):
+    """A stream's primary key."""
+
+    tenant: str
+    stream: int
+
+
 class Cursor(Struct, frozen=True, gc=False):
     """The position of a stream.
 
@@ -53,6 +60,16 @@ class Cursor(Struct, frozen=True, gc=False):
             bits >>= present
             first += missing + present
         return ranges
+
+
+def bitmap_to_bytes(above: int) -> bytes:
+    """Encode `Cursor.above` for the column `streams.above`: little-endian, without trailing zero bytes."""
+    return above.to_bytes((above.bit_length() + 7) // 8, "little")
+
+
+def bitmap_from_bytes(above: bytes) -> int:
+    """Decode the column `streams.above`."""
+    return int.from_bytes(above, "little")
 
 
 class Matches(Struct, frozen=True, gc=False):

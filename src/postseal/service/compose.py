@@ -18,11 +18,9 @@ from postseal.delivery.pull import Pulling
 from postseal.delivery.push import Sender
 from postseal.identity.tokens import TokenVerifier
 from postseal.identity.verified import CredentialVerifier
-from postseal.ingest.commit import Committer
-from postseal.ingest.hints import Hints
-from postseal.ingest.lane import Lane
+from postseal.ingest.commit import Committer, Lane
+from postseal.ingest.notify import Hints, Waiting
 from postseal.ingest.receive import Inbox
-from postseal.ingest.waiting import Waiting
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator
