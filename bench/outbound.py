@@ -28,7 +28,7 @@ from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.push import Mail, Scheme, Secret, Sender
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
-from postseal.garbage import collect_rarely
+from postseal.process import collect_rarely
 from postseal.rules.delivery import AttemptResult, Verdict
 from postseal.settings import Settings
 from postseal.signing.pem_folder import folder_of, write_key

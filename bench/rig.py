@@ -32,7 +32,7 @@ from postseal.database.embedded import start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.settings import ENVIRONMENT_PREFIX
 from postseal.wire import canonical, dsse, ed25519
-from postseal.wire.credential import generate_credential
+from postseal.wire.identity import generate_credential
 
 HERE = Path(__file__).parent
 TASK_STATUS = "task-status"

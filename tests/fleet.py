@@ -16,8 +16,8 @@ from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.receive import Inbound
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
-from postseal.wire import canonical, dsse, ed25519, request_signature
-from postseal.wire.credential import PlainCredential, generate_credential
+from postseal.wire import canonical, dsse, ed25519, identity
+from postseal.wire.identity import PlainCredential, generate_credential
 
 PEER = "192.0.2.7"
 LIFETIME_S = 3600
@@ -62,7 +62,7 @@ class Device:
 
     def sign(self, path: str, body: bytes, *, seed: bytes | None = None) -> dict[str, str]:
         """The header fields that sign a POST, with its first key or that of `seed`, with underscores for hyphens."""
-        fields = request_signature.sign(seed or self.seed, method="POST", path=path, body=body)
+        fields = identity.sign_request(seed or self.seed, method="POST", path=path, body=body)
         return {name.replace("-", "_"): value for name, value in fields.items()}
 
     def inbound(self, body: bytes) -> Inbound:

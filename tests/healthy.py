@@ -23,7 +23,7 @@ from postseal.rules.delivery import Code, Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 ACCOUNT = "owner-1"
 LEASE_S = 3600.0

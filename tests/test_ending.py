@@ -8,7 +8,7 @@ import pytest
 
 PRELUDE = """
 import asyncio, os, signal
-from postseal.ending import *
+from postseal.process import *
 def send_signal(number=signal.SIGTERM):
     os.kill(os.getpid(), number)
 """

@@ -1,34 +1,17 @@
-"""Every error that postseal raises on purpose.
+"""Exceptions and validation messages. No message contains a credential, code, key, signature or payload."""
 
-PostsealError
-├── Refused             a request was judged and refused, with its stable reason
-├── Unavailable         nothing is known to be committed; the same request may be sent again
-├── AdminError          an administrator's act cannot be done; one line says why
-├── ArchiveError        a backup cannot be taken or restored; one line says why
-├── StartupError        the service cannot start; one line says what to do
-└── DeviceError         what a device asked of its own side cannot be done; one line says why
-    ├── NotEnrolled         this home has no device, or no more a valid one: it needs a code
-    ├── EventInvalid        what is to be sent breaks a rule; nothing was kept
-    ├── EventConflict       the idempotency key was used for something else; nothing was kept
-    ├── OutboxFull          there is no room for it; nothing was kept
-    ├── HomeUnusable        the device's files cannot be used as they are; nothing in them was changed
-    │   └── Repaired            the device's database was damaged, and is repaired; the same call can be made again
-    └── Unreachable         the service gave no answer that counts; what waits, waits on
-        ├── RequestLost          the request was lost or refused on its way; a smaller one may pass
-        └── Busy                another process of this device does the same
-
-No message of these errors carries a credential, a code, a key, a signature or a payload.
-"""
+import re
+from typing import Final
 
 from postseal.outcomes import Reason
 
 
 class PostsealError(Exception):
-    """The root; catching it catches whatever postseal means to say."""
+    """Base class of all postseal errors."""
 
 
 class Refused(PostsealError):
-    """A request was refused with `reason`; `detail` is one plain sentence for people, never parsed."""
+    """A request was refused. `reason` is stable; `detail` is for people and must not be parsed."""
 
     def __init__(self, reason: Reason, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else str(reason))
@@ -37,11 +20,11 @@ class Refused(PostsealError):
 
 
 class Unavailable(PostsealError):
-    """A commit or an audit is not certain: nothing is known to be committed."""
+    """The outcome is unknown. The same request can be retried."""
 
 
 class AdminError(PostsealError):
-    """An administrator's act was refused: `reason` is `not_found`, `conflict` or `request_invalid`."""
+    """An administrative operation was refused with `not_found`, `conflict` or `request_invalid`."""
 
     def __init__(self, reason: Reason, message: str) -> None:
         super().__init__(message)
@@ -49,18 +32,15 @@ class AdminError(PostsealError):
 
 
 class ArchiveError(PostsealError):
-    """A backup cannot be taken, or an archive not restored; the message is one line that says why."""
+    """A backup or restore failed."""
 
 
 class StartupError(PostsealError):
-    """The service cannot start; the message is one line that says what to do."""
+    """The service cannot start. The message is one line with the problem and its fix."""
 
 
 class DeviceError(PostsealError):
-    """A device's own side cannot do it; the message is one line that says why, and what to do.
-
-    `code` is a stable word for programs, `problem` and `advice` are the parts of the message.
-    """
+    """A device operation failed. `code` is stable; `problem` and `advice` make up the message."""
 
     code: str = "device_error"
 
@@ -73,37 +53,37 @@ class DeviceError(PostsealError):
 
 
 class NotEnrolled(DeviceError):
-    """There is no device in this home, or the service knows it no more."""
+    """The home has no device, or the service no longer accepts it."""
 
     code = "not_enrolled"
 
 
 class EventInvalid(DeviceError):
-    """An event breaks a rule of the protocol; nothing of it was kept."""
+    """The event violates the protocol and was not stored."""
 
     code = "event_invalid"
 
 
 class EventConflict(DeviceError):
-    """An idempotency key was used before, for another event; nothing was kept."""
+    """The idempotency key belongs to a different event. The new event was not stored."""
 
     code = "event_conflict"
 
 
 class OutboxFull(DeviceError):
-    """The outbox has as many events as it may, or the disk has no room; nothing was kept."""
+    """The outbox or the disk is full. The event was not stored."""
 
     code = "outbox_full"
 
 
 class HomeUnusable(DeviceError):
-    """A file of the device is damaged, missing, read-only or somebody else's. Nothing in it was changed."""
+    """A device file is damaged, missing, read-only or owned by another user. It was not changed."""
 
     code = "home_unusable"
 
 
 class KeyUnusable(HomeUnusable):
-    """The device's private key is missing, damaged or not readable. With a new code the device gets another one."""
+    """The device's private key is missing, damaged or unreadable."""
 
     code = "key_unusable"
 
@@ -111,18 +91,18 @@ class KeyUnusable(HomeUnusable):
         super().__init__(
             problem,
             "Restore it, or ask an operator for a code (`postseal device invite --add-key`) and run "
-            "`postseal device init`. Events that wait are kept.",
+            "`postseal device init`. Pending events are kept.",
         )
 
 
 class Repaired(HomeUnusable):
-    """The device's database was damaged, and is repaired. Nothing was kept: the same call can be made again at once."""
+    """The device's database was damaged and has been repaired. The call had no effect and can be retried."""
 
     code = "database_repaired"
 
 
 class Unreachable(DeviceError):
-    """The service cannot be reached, or asks to come later: after `retry_after_s` seconds, where it says so."""
+    """The service is unreachable or asks for a retry, after `retry_after_s` seconds if that is set."""
 
     code = "unreachable"
 
@@ -132,8 +112,54 @@ class Unreachable(DeviceError):
 
 
 class RequestLost(Unreachable):
-    """The request got lost on its way, or was refused there. A smaller one may pass."""
+    """The request was lost or refused in transit. A smaller request may succeed."""
 
 
 class Busy(Unreachable):
-    """Another process of this device does the same."""
+    """Another process of this device is running the same operation."""
+
+
+# msgspec reports Python types and regular expressions. Callers get JSON types and descriptions instead.
+PATTERNS: Final = {
+    "[a-z0-9][a-z0-9._-]{0,62}": "1 to 63 characters of a-z, 0-9 and . _ - that begin with a letter or a digit",
+    "[A-Za-z0-9._:-]{8,128}": "8 to 128 characters of A-Z, a-z, 0-9 and . _ : -",
+    "[A-Za-z0-9_-]{43}": "43 characters of A-Z, a-z, 0-9 and _ -",
+    "sha256:[0-9a-f]{64}": "sha256: and 64 characters of 0-9 and a-f",
+    "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "a UUID in lower case",
+    "[a-z_][a-z0-9_]{0,39}": "1 to 40 characters of a-z, 0-9 and _ that do not begin with a digit",
+    "(debug|info|warning|error)": "debug, info, warning or error",
+}
+_TYPES: Final = {
+    "str": "a string",
+    "int": "a whole number",
+    "float": "a number",
+    "bool": "true or false",
+    "array": "an array",
+    "object": "an object",
+}
+_PATTERN: Final = re.compile(r"Expected `str` matching regex '\^(.*)\\\\Z'")
+
+
+def broken_rule(error: Exception, outer: str = "the body") -> str:
+    """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
+    rule, _, place = str(error).partition(" - at `$")
+    if rule.startswith(("Invalid enum value", "Object contains unknown field")):
+        rule = "nothing that is allowed there"
+    return f"{place.strip('`.') or outer}: {plain_rule(rule)}"
+
+
+def plain_rule(message: str) -> str:
+    """Return the rule that a msgspec validation message names, without its location."""
+    rule = message.partition(" - at `")[0]
+    if found := _PATTERN.fullmatch(rule):
+        pattern = found[1]
+        if pattern.endswith(")?"):
+            pattern = pattern[1:-2]
+        return f"expected {PATTERNS.get(pattern, 'a string of another form')}"
+    if not rule.startswith("Expected "):
+        return rule
+    return re.sub(r"`([a-z |]+)`", lambda types: _plain_types(types[1]), f"e{rule[1:]}")
+
+
+def _plain_types(types: str) -> str:
+    return " or ".join(_TYPES.get(each, each) for each in types.split(" | "))

@@ -17,7 +17,7 @@ from postseal.registry import credentials, devices, keys
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.enrolment import proves
+from postseal.wire.identity import proves
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.registry import keys
 from postseal.rules.keys import KeyState
-from postseal.wire import request_signature
+from postseal.wire import identity
 
 _REFUSED: Final = {
     KeyState.VERIFY_ONLY: Reason.KEY_RETIRED,
@@ -30,7 +30,7 @@ async def verify(
     `database` is the part that takes envelopes in. Raises Refused where no key did that may, and Unavailable.
     """
     try:
-        signature = request_signature.read(headers)
+        signature = identity.parse_signature(headers)
     except ValueError as error:
         why = f"this call needs the device's signature (protocol section 8): {error}"
         raise Refused(Reason.SIGNATURE_INVALID, why) from None

@@ -13,8 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from postseal.broken_rules import plain_rule
-from postseal.errors import StartupError
+from postseal.errors import StartupError, plain_rule
 
 ENVIRONMENT_PREFIX = "POSTSEAL_"
 NO_SETTINGS = {"CONFIG", "CREDENTIAL", "DEVICE_CODE", "DEVICE_HOME", "PG_BIN", "PG_BUFFERS_MB", "URL"}
@@ -186,10 +185,10 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     destination_concurrency: Annotated[
         int, Meta(ge=1, le=1000, description="Pushes that one process has on their way to one destination at once")
     ] = 16
-    worker_cycles: Annotated[
+    worker_concurrency: Annotated[
         int, Meta(ge=1, le=100, description="Tenants whose deliveries one process pushes at once")
     ] = 4
-    cycle_timeout_s: Annotated[
+    batch_timeout_s: Annotated[
         float,
         Meta(gt=0, le=3600, description="Seconds after which a tenant's turn is cut off; more than `send_timeout_s`"),
     ] = 120.0
@@ -285,9 +284,9 @@ def load_settings(
             raise StartupError(f"there is no setting {unknown[1]!r}: mend its name, or take it out") from None
         place = str(error).rpartition(" - at `$.")[2].rstrip("`")
         raise StartupError(f"setting {place or '?'} is not valid: {plain_rule(str(error))}") from None
-    if settings.cycle_timeout_s <= settings.send_timeout_s:
+    if settings.batch_timeout_s <= settings.send_timeout_s:
         # A receiver that takes longer would get the same mail at each attempt, until it is a dead letter.
-        raise StartupError("setting cycle_timeout_s is not valid: it must be more than send_timeout_s")
+        raise StartupError("setting batch_timeout_s is not valid: it must be more than send_timeout_s")
     return settings
 
 

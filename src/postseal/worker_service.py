@@ -61,7 +61,7 @@ def worker_files(settings: Settings) -> int:
 
 
 def _push_connections(settings: Settings) -> int:
-    return 2 * PUSHES_PER_CYCLE * settings.worker_cycles
+    return 2 * PUSHES_PER_CYCLE * settings.worker_concurrency
 
 
 @asynccontextmanager
@@ -169,10 +169,10 @@ def deployment_key_file(settings: Settings) -> Path:
 def pace_of(settings: Settings) -> WorkerConfig:
     """How the settings want the worker to go about it."""
     return WorkerConfig(
-        cycles=settings.worker_cycles,
+        cycles=settings.worker_concurrency,
         lease_s=settings.lease_s,
         destination_concurrency=settings.destination_concurrency,
-        cycle_timeout_s=settings.cycle_timeout_s,
+        cycle_timeout_s=settings.batch_timeout_s,
         stop_grace_s=settings.stop_grace_s,
         poll_s=settings.poll_s,
         rate=Rate(settings.sync_permits_per_s, settings.sync_burst),

@@ -35,7 +35,7 @@ from postseal.registry.tenants import NewProject, NewTenant, create_project, cre
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import prove
 
 pytestmark = pytest.mark.anyio
 

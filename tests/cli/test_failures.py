@@ -93,8 +93,8 @@ def bad_setting(access: Access, environment: pytest.MonkeyPatch, folder: Path) -
 
 def turns_too_short(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
     """Pushes that take as long as they may would all be cut off."""
-    environment.setenv("POSTSEAL_CYCLE_TIMEOUT_S", str(Settings().send_timeout_s))
-    return "setting cycle_timeout_s is not valid: it must be more than send_timeout_s"
+    environment.setenv("POSTSEAL_BATCH_TIMEOUT_S", str(Settings().send_timeout_s))
+    return "setting batch_timeout_s is not valid: it must be more than send_timeout_s"
 
 
 def nobodys_folder(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:

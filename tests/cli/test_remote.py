@@ -12,7 +12,7 @@ from running import on, started
 
 from fleet import as_owner, enrol, issue
 from postseal.database.access import Access
-from postseal.wire.credential import generate_credential
+from postseal.wire.identity import generate_credential
 
 
 @pytest.fixture(scope="module")

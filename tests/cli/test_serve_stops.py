@@ -18,8 +18,8 @@ from family import cpu_s
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
 from postseal.database.access import Access
-from postseal.ending import FORCED_EXIT_CODE
 from postseal.http.server import SHUTDOWN_S, shutdown_timeout_s
+from postseal.process import FORCED_EXIT_CODE
 from postseal.settings import Settings
 from sender import ENVELOPE, require_each_once, sending
 from until import until, waits_for_lock

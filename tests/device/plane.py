@@ -36,7 +36,7 @@ from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.signing.pem_folder import PemFolder
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 T = TypeVar("T")
 Opened = Callable[..., Device]

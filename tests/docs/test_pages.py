@@ -17,7 +17,7 @@ import typer
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
 from postseal.database.migrate import BOUND_LOGINS
-from postseal.wire import dsse, ed25519, enrolment, request_signature, v1
+from postseal.wire import dsse, ed25519, identity, v1
 
 PROTOCOL = (tables.DOCS / "protocol.md").read_text()
 GLOSSARY = (tables.DOCS / "glossary.md").read_text()
@@ -169,7 +169,7 @@ def test_vector():
     v1.open_payload(payload)
     sealed = dsse.seal(payload, seed)
     assert dsse.wrap(sealed.payload, sealed.keyid, sealed.signature) == body
-    proof = enrolment.prove(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
+    proof = identity.prove(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
     expected = [
         public_key.hex(),
         ed25519.thumbprint(public_key),
@@ -179,7 +179,7 @@ def test_vector():
         dsse.pae("http://example.com/HelloWorld", b"hello world").decode(),
         *(base64.urlsafe_b64encode(raw).rstrip(b"=").decode() for raw in (public_key, proof)),
     ]
-    fields = request_signature.sign(seed, method="POST", path="/v1/deliveries/claim", body=b'{"number":1}')
+    fields = identity.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=b'{"number":1}')
     expected.append("\n".join(f"{name}: {value}" for name, value in fields.items()))
     section = PROTOCOL.split("## 12.")[1]
     assert [text for text in expected if text not in section] == []

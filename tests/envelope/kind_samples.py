@@ -10,7 +10,7 @@ from postseal.errors import Refused, StartupError
 from postseal.outcomes import Reason
 from postseal.registry.kinds import read_kinds
 from postseal.wire import v1
-from postseal.wire.kinds import Kinds
+from postseal.wire.schema import Kinds
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 UUID_PATTERN = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$"

@@ -9,7 +9,7 @@ from jsonschema import Draft202012Validator
 
 from postseal.errors import Refused
 from postseal.wire import dsse
-from postseal.wire.kinds import envelope_schema
+from postseal.wire.schema import envelope_schema
 
 SCHEMA = json.loads(envelope_schema())
 SEALED = dsse.seal(b"{}", bytes(range(32)))

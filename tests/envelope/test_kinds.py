@@ -18,7 +18,7 @@ from postseal.errors import Refused, StartupError
 from postseal.outcomes import Reason
 from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.wire import v1
-from postseal.wire.kinds import payload_schema
+from postseal.wire.schema import payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
 

@@ -14,7 +14,7 @@ from wire_samples import DIGEST, UUID_TEXT, canonical, payloads, sample
 
 from postseal.errors import Refused
 from postseal.wire import v1
-from postseal.wire.kinds import payload_schema
+from postseal.wire.schema import payload_schema
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:

@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from postseal.wire import ed25519, request_signature
+from postseal.wire import ed25519, identity
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)
@@ -33,13 +33,13 @@ def headers(parameters: str, *, label: str = "sig1", covered: str = COMPONENTS) 
 
 def test_a_request_is_signed_as_rfc_9421_says():
     """With the key's id and nothing else."""
-    signed = request_signature.sign(SEED, **REQUEST)
+    signed = identity.sign_request(SEED, **REQUEST)
     assert {name.lower(): value for name, value in signed.items()} == headers(f';keyid="{KEYID}"')
 
 
 def test_a_signature_holds_for_its_request_alone():
     """Another method, path, body or key does not do."""
-    signature = request_signature.read(headers(f';keyid="{KEYID}"'))
+    signature = identity.parse_signature(headers(f';keyid="{KEYID}"'))
     assert signature.keyid == KEYID
     assert signature.holds(PUBLIC, **REQUEST)
     for change in ({"method": "PUT"}, {"path": "/v1/deliveries/settle"}, {"body": b'{"number":2}'}):
@@ -56,7 +56,7 @@ def test_a_signature_holds_for_its_request_alone():
 )
 def test_other_libraries_add_parameters(parameters: str):
     """A time among them, which is not compared with any clock."""
-    assert request_signature.read(headers(parameters, label="postseal")).holds(PUBLIC, **REQUEST)
+    assert identity.parse_signature(headers(parameters, label="postseal")).holds(PUBLIC, **REQUEST)
 
 
 @pytest.mark.parametrize(
@@ -77,4 +77,4 @@ def test_other_libraries_add_parameters(parameters: str):
 def test_other_forms_are_refused(fields: dict[str, str]):
     """Whatever they would say."""
     with pytest.raises(ValueError, match=r"signature|missing"):
-        request_signature.read(fields)
+        identity.parse_signature(fields)

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 import pytest
 
-from postseal.wire import dsse, ed25519, enrolment, request_signature, v1
-from postseal.wire.kinds import payload_schema
+from postseal.wire import dsse, ed25519, identity, v1
+from postseal.wire.schema import payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
 FOUR_VALUES = {
@@ -90,7 +90,7 @@ def test_the_enrolment_recipe(tmp_path: Path):
     ed25519.check_public_key(public)
     keyid = ed25519.thumbprint(public)
     claim = {"code": "c0de", "device": "device-01", "keyid": keyid, "tenant": "acme"}
-    assert enrolment.proves(public, unpadded(sent["proof"]), **claim)
+    assert identity.proves(public, unpadded(sent["proof"]), **claim)
     assert (tmp_path / "key.pem").stat().st_mode & 0o077 == 0
 
 
@@ -100,7 +100,7 @@ def test_the_request_recipe(tmp_path: Path):
     (tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(seed))
     arguments = run("openssl-request", tmp_path, CREDENTIAL="token", CALL="/v1/deliveries/claim", BODY=body)
     assert arguments[-1] == "http://stub.invalid/v1/deliveries/claim"
-    fields = request_signature.sign(seed, method="POST", path="/v1/deliveries/claim", body=body.encode())
+    fields = identity.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=body.encode())
     assert {f"{name}: {value}" for name, value in fields.items()} < set(arguments)
     assert body in arguments
 

@@ -26,8 +26,8 @@ from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.outcomes import Reason
 from postseal.registry.kinds import read_kinds
-from postseal.wire import dsse, ed25519, enrolment, v1
-from postseal.wire.kinds import Kinds, payload_schema
+from postseal.wire import dsse, ed25519, identity, v1
+from postseal.wire.schema import Kinds, payload_schema
 
 T = TypeVar("T")
 
@@ -213,7 +213,7 @@ def enrol(raw: bytes) -> None:
     if public is None or proof is None:
         return
     assert (len(public), len(proof)) == (ed25519.PUBLIC_KEY_BYTES, ed25519.SIGNATURE_BYTES)
-    assert not enrolment.proves(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
+    assert not identity.proves(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
 
 
 HARNESSES: dict[str, Callable[[bytes], None]] = {

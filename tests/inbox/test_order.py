@@ -23,7 +23,7 @@ from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import canonical, dsse, ed25519, v1
-from postseal.wire.credential import PlainCredential, generate_credential
+from postseal.wire.identity import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 

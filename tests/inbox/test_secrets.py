@@ -28,7 +28,7 @@ from postseal.ingest.receive import Inbound
 from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Verdict
 from postseal.service.compose import Service
 from postseal.wire import dsse, ed25519
-from postseal.wire.credential import PlainCredential, generate_credential
+from postseal.wire.identity import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
 

@@ -11,7 +11,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
 from postseal.signing.pem_folder import PemFolder
 from postseal.wire import ed25519
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 ATTEMPT_LIMIT = 8
 

@@ -33,7 +33,7 @@ from postseal.rules.delivery import EnqueueCode, State
 from postseal.signing import SigningFailed
 from postseal.signing.pem_folder import PemFolder
 from postseal.wire import ed25519
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

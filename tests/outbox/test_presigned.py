@@ -15,7 +15,7 @@ from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.signing.pem_folder import PemFolder
 from postseal.wire import dsse, ed25519
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

@@ -15,7 +15,7 @@ from postseal.registry.devices import (
 )
 from postseal.registry.enrolment import enrol
 from postseal.wire import ed25519
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import prove
 
 pytestmark = pytest.mark.anyio
 

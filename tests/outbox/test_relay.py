@@ -25,7 +25,7 @@ from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.signing import SigningKeys
 from postseal.signing.pem_folder import PemFolder
 from postseal.wire import ed25519
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 from until import until_async
 
 pytestmark = pytest.mark.anyio

@@ -11,7 +11,7 @@ from postseal.database.pool import STRANGERS, Database, Part, Shares
 from postseal.database.transaction import Connection
 from postseal.errors import Unavailable
 from postseal.identity.tokens import TokenVerifier
-from postseal.wire.credential import generate_credential
+from postseal.wire.identity import generate_credential
 from until import until_async
 
 pytestmark = pytest.mark.anyio

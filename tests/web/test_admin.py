@@ -13,7 +13,7 @@ from wire import Answer, get, post, request
 from fleet import Device, as_owner, enrol, issue
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.wire import ed25519
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import prove
 
 ADMIN = "/v1/admin"
 

@@ -17,8 +17,7 @@ from postseal.http.device import RATE
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.credential import PlainCredential, generate_credential
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import PlainCredential, generate_credential, prove
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 OVERLAP_H = 2

@@ -16,7 +16,7 @@ from postseal.database.access import Access
 from postseal.identity.codes import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import prove
 
 BURST = 8
 

@@ -26,7 +26,7 @@ from postseal.outcomes import Outcome, Reason
 from postseal.registry import authentication
 from postseal.service.status import Sampler
 from postseal.settings import Settings
-from postseal.wire.credential import generate_credential
+from postseal.wire.identity import generate_credential
 from until import until
 
 Series = dict[str, float]

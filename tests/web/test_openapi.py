@@ -49,8 +49,8 @@ from postseal.outcomes import Reason
 from postseal.registry import authentication
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import ed25519, request_signature
-from postseal.wire.credential import generate_credential
+from postseal.wire import ed25519, identity
+from postseal.wire.identity import generate_credential
 
 CHECKS = [
     not_a_server_error,
@@ -83,7 +83,7 @@ class World:
         if credential == self.credentials["device"] and case.method == "POST":
             prepared = requests.Request(**case.as_transport_kwargs(base_url="http://test")).prepare()
             body = prepared.body if isinstance(prepared.body, bytes) else (prepared.body or "").encode()
-            headers |= request_signature.sign(self.device.seed, method="POST", path=case.path, body=body)
+            headers |= identity.sign_request(self.device.seed, method="POST", path=case.path, body=body)
         return case.call_and_validate(base_url=f"http://127.0.0.1:{self.site.port}", headers=headers, checks=CHECKS)
 
 

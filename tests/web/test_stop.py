@@ -11,7 +11,7 @@ from fleet import as_owner, enrol, stored
 from postseal.database.access import Access
 from postseal.delivery import worker
 from postseal.http import server
-from postseal.open_files import allow_open_files
+from postseal.process import allow_open_files
 from postseal.settings import Settings
 from postseal.worker_service import worker_files
 

@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 from enum import StrEnum
 
-from postseal.broken_rules import PATTERNS
 from postseal.database.transaction import Connection
 from postseal.delivery import destinations
 from postseal.delivery.destinations import Scope
-from postseal.errors import AdminError
+from postseal.errors import PATTERNS, AdminError
 from postseal.outcomes import Reason
-from postseal.wire.names import ID
+from postseal.wire.schema import ID
 
 MAX_PROJECTS = 1_000
 """Projects that one invitation or credential can name."""

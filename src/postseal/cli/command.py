@@ -22,7 +22,7 @@ from postseal.admin.actor import Actor
 from postseal.cli.failures import one_line_errors
 from postseal.database.access import Access, open_access
 from postseal.database.pool import Connection, Database, Part
-from postseal.ending import defer_signals, run_until_signal
+from postseal.process import defer_signals, run_until_signal
 from postseal.settings import Settings, load_settings
 
 T = TypeVar("T")

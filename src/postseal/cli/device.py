@@ -18,7 +18,7 @@ from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
 from postseal.wire import ed25519
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import prove
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
 AddKey = Annotated[bool, Option("--add-key", help="Bring a further key, or further projects, to a device that exists.")]

@@ -13,7 +13,7 @@ from postseal.delivery.push.secrets import Verifier
 from postseal.receiver.echo import Echo, Result, listen
 from postseal.receiver.key_set import EnvelopeKeys, fetch_key_set
 from postseal.registry.kinds import load_kinds
-from postseal.wire.kinds import NO_KINDS
+from postseal.wire.schema import NO_KINDS
 
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 

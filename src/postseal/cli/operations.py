@@ -16,7 +16,7 @@ from postseal.cli.failures import confirm, fail
 from postseal.cli.output import print_json, print_record, print_table
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.ending import run_until_signal
+from postseal.process import run_until_signal
 from postseal.registry.fields import Field, Request
 from postseal.registry.operation import Document, Operation, Operator, Table, View, load_operations
 

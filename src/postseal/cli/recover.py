@@ -13,7 +13,7 @@ from postseal.cli.output import Record, print_json, print_table, record, text
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.recovery import Listed
-from postseal.ending import run_until_signal
+from postseal.process import run_until_signal
 from postseal.recovery.recover import Recovery, recover
 from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
 

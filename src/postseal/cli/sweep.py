@@ -20,7 +20,7 @@ from postseal.database.access import Access
 from postseal.database.payloads import Expired
 from postseal.database.pool import Database, Part
 from postseal.delivery.sweep import Counts, composed_sweep, running_sweep, survey
-from postseal.ending import run_until_signal, shutdown_on_signal
+from postseal.process import run_until_signal, shutdown_on_signal
 from postseal.settings import Settings
 
 END_S = 25.0

@@ -12,7 +12,7 @@ from typer import Exit, Option, Typer, echo
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, record, text
 from postseal.cli.recover import WENT_BACK
-from postseal.ending import run_until_signal
+from postseal.process import run_until_signal
 from postseal.recovery.verify import MAX_NAMED, Progress, Report, Signatures, no_progress, verify
 
 app = Typer()

@@ -18,9 +18,7 @@ from postseal.cli.failures import fail
 from postseal.cli.output import print_json, print_record
 from postseal.database.access import Access
 from postseal.delivery.worker import BatchReport, Counts
-from postseal.ending import run_until_signal, shutdown_on_signal
-from postseal.garbage import collect_rarely
-from postseal.open_files import allow_open_files
+from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
 from postseal.settings import Settings
 from postseal.worker_service import composed_worker, running_worker, worker_files
 
@@ -47,7 +45,7 @@ def worker(
             try:
                 report = run_until_signal(_once(settings, access), uvloop.run)
             except TimeoutError:
-                fail(f"the turn was cut off after {settings.cycle_timeout_s:g} s; what it had is handed back")
+                fail(f"the turn was cut off after {settings.batch_timeout_s:g} s; what it had is handed back")
             (print_json if session.as_json else print_record)(_document(report))
             return
 

@@ -17,7 +17,7 @@ MAX_WORKER_CONNECTIONS = 10
 
 def worker_connections(settings: Settings) -> int:
     """Of a worker's pool: one a cycle, one for the scheduler, and two for the sealer."""
-    return min(settings.worker_cycles + 3, MAX_WORKER_CONNECTIONS)
+    return min(settings.worker_concurrency + 3, MAX_WORKER_CONNECTIONS)
 
 
 def connections_a_process(settings: Settings) -> int:

@@ -15,7 +15,7 @@ from psycopg.rows import TupleRow
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.enqueue import STATE
 from postseal.rules.delivery import State
-from postseal.wire.names import ID
+from postseal.wire.schema import ID
 
 MAX_PAGE_ROWS = 100
 MAX_LOOKED = 10_000

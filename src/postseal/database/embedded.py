@@ -24,9 +24,9 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database import postmaster
 from postseal.database.postmaster import MIB, POLL_SECONDS, Home, ping, server_lives, stop_postmaster, try_lock
-from postseal.ending import exit_if_signalled
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group
+from postseal.process import exit_if_signalled
 from postseal.settings import Settings
 
 CHECK_SECONDS = 1.0

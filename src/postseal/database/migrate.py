@@ -16,9 +16,9 @@ from psycopg import sql
 
 from postseal.database.pool import Part
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
-from postseal.ending import exit_if_signalled
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, replace_private
+from postseal.process import exit_if_signalled
 
 ADVISORY_LOCK = 0x706F7374  # "post"
 ADVISORY_LOCK_TIMEOUT_S = 60.0

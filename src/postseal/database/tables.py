@@ -17,8 +17,8 @@ from postseal.database.access import connect_at_startup
 from postseal.database.migrate import pending, schema_version
 from postseal.database.pool import connect
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
-from postseal.ending import exit_if_signalled
 from postseal.errors import ArchiveError
+from postseal.process import exit_if_signalled
 from postseal.recovery.archive import Head
 from postseal.recovery.invariants import bound_reads
 

@@ -12,7 +12,7 @@ from psycopg.rows import TupleRow
 from postseal.database.payloads import keep_sweep_away
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destinations import IN_SCOPE, Scope
-from postseal.wire.names import ID
+from postseal.wire.schema import ID
 
 MAX_PAGE_ROWS = 100
 MAX_CHANGED = 1000

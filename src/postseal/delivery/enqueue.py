@@ -20,13 +20,12 @@ import structlog
 from msgspec import Struct, field
 from structlog.typing import FilteringBoundLogger
 
-from postseal.broken_rules import PATTERNS
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.pool import Database
 from postseal.database.timelines import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.errors import Refused, Unavailable
+from postseal.errors import PATTERNS, Refused, Unavailable
 from postseal.limits import EventLoopTurn
 from postseal.logs import where
 from postseal.outcomes import Reason
@@ -35,8 +34,7 @@ from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.signing import SigningFailed, SigningKeys
 from postseal.wire import canonical, dsse, ed25519, v1
-from postseal.wire.kinds import Kinds
-from postseal.wire.names import ID, IDEMPOTENCY_KEY
+from postseal.wire.schema import ID, IDEMPOTENCY_KEY, Kinds
 
 PRODUCER: Final = "controlplane"
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100

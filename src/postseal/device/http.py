@@ -26,7 +26,7 @@ import msgspec
 
 from postseal.errors import NotEnrolled, RequestLost, Unreachable
 from postseal.outcomes import Reason
-from postseal.wire import request_signature
+from postseal.wire import identity
 from postseal.wire.canonical import MAX_INTEGER
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -188,7 +188,7 @@ class HttpClient:
         """POST a JSON document, signed with `seed` or the session's key. `wait_s` is the duration of a long poll."""
         body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
         if seed := seed or self._session.signing_seed():
-            headers |= request_signature.sign(seed, method="POST", path=path, body=body)
+            headers |= identity.sign_request(seed, method="POST", path=path, body=body)
         return self._request(path, body, headers, wait_s)
 
     def send(self, path: str, body: bytes, media_type: str) -> Response:

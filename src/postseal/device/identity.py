@@ -21,8 +21,7 @@ from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled,
 from postseal.outcomes import Reason
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import base64url, dsse, ed25519
-from postseal.wire.credential import generate_credential, parse
-from postseal.wire.enrolment import prove
+from postseal.wire.identity import generate_credential, parse_credential, prove
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
@@ -263,7 +262,7 @@ class Renewer:
             return
         with self._store.transaction() as database:
             [text] = database.execute("SELECT credential_next FROM device").fetchone()
-            token = generate_credential() if text is None else parse(text)
+            token = generate_credential() if text is None else parse_credential(text)
             # Write even an unchanged token: a disk that is full now could not store the result either.
             database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
         document = {"credentialId": str(token.credential_id), "secretHash": base64url.encode(token.secret_hash)}

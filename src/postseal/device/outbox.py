@@ -25,8 +25,8 @@ from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction, fate
-from postseal.wire import canonical, dsse, names, v1
-from postseal.wire.kinds import Kind, Kinds
+from postseal.wire import canonical, dsse, schema, v1
+from postseal.wire.schema import Kind, Kinds
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
 RETENTION_S: Final = 7 * 86_400
@@ -299,7 +299,7 @@ class _Writer:
 
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
         key = event.idempotency_key
-        if not isinstance(key, str) or not names.IDEMPOTENCY_KEY.fullmatch(key):
+        if not isinstance(key, str) or not schema.IDEMPOTENCY_KEY.fullmatch(key):
             return None  # `_encode` reports an invalid key.
         select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
         if (row := self.row(select, project, key)) is None:

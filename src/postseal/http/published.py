@@ -9,7 +9,7 @@ from starlette.responses import Response
 from postseal.http import page
 from postseal.http.openapi import describe
 from postseal.http.routing import JSON, Call, Content, responding, said
-from postseal.wire.kinds import Kinds, envelope_schema, payload_schema
+from postseal.wire.schema import Kinds, envelope_schema, payload_schema
 
 SCHEMA = "application/schema+json"
 

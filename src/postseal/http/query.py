@@ -11,12 +11,11 @@ import msgspec
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from postseal.broken_rules import broken_rule
-from postseal.errors import Refused
+from postseal.errors import Refused, broken_rule
 from postseal.outcomes import Reason
 from postseal.registry.fields import Id, Keyid, Uuid
 from postseal.wire.canonical import MAX_INTEGER
-from postseal.wire.names import ID, IDEMPOTENCY_KEY, KEYID
+from postseal.wire.schema import ID, IDEMPOTENCY_KEY, KEYID
 
 Q = TypeVar("Q", bound=Struct)
 

@@ -17,9 +17,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from postseal.broken_rules import broken_rule
 from postseal.database.pool import Database
-from postseal.errors import Refused
+from postseal.errors import Refused, broken_rule
 from postseal.http.documents import Nothing, json_response
 from postseal.http.query import read_path, read_query
 from postseal.http.request import CALLER, BodyBudget, TrustedProxies, read_head, receive_body

@@ -27,12 +27,17 @@ import uvloop
 from postseal import logs, metrics
 from postseal.database.access import Access, open_access
 from postseal.delivery.sweep import running_sweep
-from postseal.ending import FORCED_EXIT_CODE, defer_signals, handling_signals, shutdown_on_signal
 from postseal.errors import StartupError
-from postseal.garbage import collect_rarely
 from postseal.http.app import App
 from postseal.http.guard import IDLE_S, Connection, Guard
-from postseal.open_files import allow_open_files
+from postseal.process import (
+    FORCED_EXIT_CODE,
+    allow_open_files,
+    collect_rarely,
+    defer_signals,
+    handling_signals,
+    shutdown_on_signal,
+)
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.worker_service import running_worker, worker_files

@@ -7,7 +7,7 @@ from postseal.database.pool import STRANGERS, Database
 from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Cache
 from postseal.registry import credentials
-from postseal.wire import credential as credential_form
+from postseal.wire import identity
 
 KNOWN_SECRETS = 100_000
 KNOWN_FOR_S = 86_400.0
@@ -26,7 +26,7 @@ class TokenVerifier:
     async def verify(self, credential: str) -> VerifiedIdentity | None:
         """See `CredentialVerifier`. A token that names no row costs the same comparison as one that does."""
         try:
-            token = credential_form.parse(credential)
+            token = identity.parse_credential(credential)
         except ValueError:
             return None
         stored = await self._database.transact(

@@ -35,7 +35,7 @@ from postseal.outcomes import Reason, Refusal, Verdict, unavailable
 from postseal.registry.authentication import RateLimited, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.wire import dsse, ed25519, v1
-from postseal.wire.kinds import Kinds
+from postseal.wire.schema import Kinds
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024

@@ -20,7 +20,7 @@ from postseal.limits import Cache
 from postseal.outcomes import Reason
 from postseal.receiver.key_set import EnvelopeKeys, KeysUnreadable
 from postseal.wire import dsse, ed25519, v1
-from postseal.wire.kinds import NO_KINDS, Kinds
+from postseal.wire.schema import NO_KINDS, Kinds
 
 READ_TIMEOUT_S = 15.0
 MAX_REMEMBERED = 100_000  # A duplicate of an older delivery counts as new.

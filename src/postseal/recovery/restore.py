@@ -28,8 +28,8 @@ from postseal.database.tables import (
 )
 from postseal.database.timelines import begin_timeline
 from postseal.database.transaction import Connection
-from postseal.ending import run_until_signal
 from postseal.errors import ArchiveError
+from postseal.process import run_until_signal
 from postseal.recovery.archive import ROWS_SUFFIX, Manifest, read_manifest, require_whole, rows_of
 from postseal.recovery.verify import Report, Signatures, no_progress, prove
 

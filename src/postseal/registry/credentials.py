@@ -29,7 +29,7 @@ from postseal.registry.fields import (
     milliseconds,
 )
 from postseal.registry.operation import Operator, operation
-from postseal.wire.credential import generate_credential
+from postseal.wire.identity import generate_credential
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,8 +29,7 @@ from postseal.registry import credentials, devices, keys
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.credential import generate_credential
-from postseal.wire.enrolment import proves
+from postseal.wire.identity import generate_credential, proves
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, inspect, structs
 
-from postseal.wire.names import ID, KEYID
+from postseal.wire.schema import ID, KEYID
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DEFAULT_LIMIT: Final = 100

@@ -23,10 +23,9 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from postseal.broken_rules import broken_rule
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
-from postseal.errors import AdminError, Refused
+from postseal.errors import AdminError, Refused, broken_rule
 from postseal.outcomes import Reason
 from postseal.registry import OPERATION_MODULES
 from postseal.registry.fields import Field, Request, fields_of, from_milliseconds, milliseconds

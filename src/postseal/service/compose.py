@@ -27,7 +27,7 @@ from postseal.registry.authentication import Authenticator
 from postseal.service.status import Sampler, sampling
 from postseal.settings import Settings
 from postseal.signing import SigningKeys
-from postseal.wire.kinds import Kinds
+from postseal.wire.schema import Kinds
 from postseal.worker_service import http_sender, outbox_of
 
 

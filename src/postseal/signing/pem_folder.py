@@ -19,7 +19,7 @@ from postseal.rules.delivery import EnqueueCode
 from postseal.settings import Settings
 from postseal.signing import SigningFailed
 from postseal.wire import ed25519
-from postseal.wire.names import ID, KEYID
+from postseal.wire.schema import ID, KEYID
 
 CACHE_TTL_S = 5.0
 CACHE_SIZE = 1_000

@@ -14,7 +14,7 @@ import msgspec
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.wire import ed25519
-from postseal.wire.names import KEYID
+from postseal.wire.schema import KEYID
 
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"

@@ -15,19 +15,18 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from postseal.broken_rules import plain_rule
-from postseal.errors import Refused
+from postseal.errors import Refused, plain_rule
 from postseal.outcomes import Reason
-from postseal.wire import canonical, names
+from postseal.wire import canonical, schema
 from postseal.wire.dsse import MAX_PAYLOAD_BYTES
-from postseal.wire.kinds import NO_KINDS, Kinds
+from postseal.wire.schema import NO_KINDS, Kinds
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
 
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
-Id = Annotated[str, Meta(pattern=rf"^{names.ID.pattern}\Z")]
-IdempotencyKey = Annotated[str, Meta(pattern=rf"^{names.IDEMPOTENCY_KEY.pattern}\Z")]
+Id = Annotated[str, Meta(pattern=rf"^{schema.ID.pattern}\Z")]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{schema.IDEMPOTENCY_KEY.pattern}\Z")]
 Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 Sequence = Annotated[int, Meta(ge=1, le=canonical.MAX_INTEGER)]
 TimeMs = Annotated[int, Meta(ge=0, le=4_102_444_800_000)]  # up to the year 2100

@@ -30,7 +30,7 @@ from postseal.outcomes import Reason
 from postseal.registry.fields import Limit
 from postseal.settings import Settings
 from postseal.wire.canonical import MAX_INTEGER
-from postseal.wire.names import ID
+from postseal.wire.schema import ID
 from postseal.worker_service import deployment_key
 
 DESTINATIONS = f"{ADMIN}/projects/{{project}}/destinations"

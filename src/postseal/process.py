@@ -1,11 +1,13 @@
-"""Graceful shutdown on SIGTERM and SIGINT.
+"""Process-wide state: graceful shutdown on SIGTERM and SIGINT, garbage collection and the open file limit.
 
 An exception raised by a signal handler can interrupt cleanup or be swallowed by a callback. Signals are therefore
 recorded, and acted on only at safe points.
 """
 
 import asyncio
+import gc
 import os
+import resource
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Generator
@@ -137,3 +139,18 @@ def shutdown_on_signal(timeout_s: float, *, force_on_repeat: bool = True) -> Gen
 def _force_exit() -> None:
     structlog.get_logger().error("shutdown timed out")
     os._exit(FORCED_EXIT_CODE)
+
+
+def collect_rarely() -> None:
+    """Tune the cycle collector for a long-running process. Call it once, after startup."""
+    gc.freeze()
+    # The default threshold is reached every few requests, although requests leave almost no reference cycles.
+    gc.set_threshold(50_000)
+
+
+def allow_open_files(count: int) -> None:
+    """Raise the soft limit on open files to `count`, or to the hard limit if that is lower."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -1,19 +1,77 @@
-"""Signed device requests (protocol section 8).
-
-A device signs the method, the path and the body's digest (RFC 9530) with an HTTP message signature (RFC 9421). The
-signature needs no timestamp, because every signed request is idempotent or numbered.
-"""
+"""How callers prove their identity: credentials, enrolment proofs and signed requests (protocol section 8)."""
 
 import base64
 import binascii
 import hashlib
 import re
+import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
+from uuid import UUID, uuid4
 
-from postseal.wire import ed25519
+from postseal.wire import base64url, canonical, dsse, ed25519
 
+# A credential is `ps_<public id>_<secret>`. The secret has 256 random bits, so SHA-256 is a sufficient hash.
+_CREDENTIAL = re.compile(r"ps_([0-9a-f]{32})_([A-Za-z0-9_-]{43})", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class PlainCredential:
+    """A credential with its plain text, which `repr` hides."""
+
+    credential_id: UUID
+    secret_hash: bytes
+    _token: str
+
+    def __repr__(self) -> str:
+        return f"PlainCredential({self.credential_id})"
+
+    def reveal(self) -> str:
+        """Return the plain text."""
+        return self._token
+
+
+def generate_credential() -> PlainCredential:
+    """Generate a credential."""
+    return parse_credential(f"ps_{uuid4().hex}_{base64url.encode(secrets.token_bytes(32))}")
+
+
+def parse_credential(text: str) -> PlainCredential:
+    """Split a credential into its id and secret hash. Raises ValueError without quoting the text."""
+    parts = _CREDENTIAL.fullmatch(text)
+    if parts is None:
+        raise ValueError("not a postseal credential")
+    return PlainCredential(UUID(parts[1]), hashlib.sha256(parts[2].encode()).digest(), text)
+
+
+# An enrolment proof binds a new key to a device and an enrolment code.
+ENROLMENT_PAYLOAD_TYPE = "application/vnd.controlplane.enrolment.v1+json"
+
+
+def proof_bytes(*, code: str, device: str, keyid: str, tenant: str) -> bytes:
+    """Return the bytes that a proof signs."""
+    payload = canonical.encode({"code": code, "device": device, "keyid": keyid, "tenant": tenant})
+    return dsse.pae(ENROLMENT_PAYLOAD_TYPE, payload)
+
+
+def prove(seed: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bytes:
+    """Return the 64-byte proof for enrolling `keyid`. `seed` is that key, or a current key that vouches for it."""
+    return ed25519.sign(seed, proof_bytes(code=code, device=device, keyid=keyid, tenant=tenant))
+
+
+def proves(public_key: bytes, proof: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bool:
+    """Return whether `public_key` is valid and `proof` is its signature over these four values."""
+    try:
+        ed25519.check_public_key(public_key)
+    except ValueError:
+        return False
+    message = proof_bytes(code=code, device=device, keyid=keyid, tenant=tenant)
+    return ed25519.verify(public_key, message, proof)
+
+
+# A device signs the method, the path and the body's digest (RFC 9530) with an HTTP message signature (RFC 9421). The
+# signature needs no timestamp, because every signed request is idempotent or numbered.
 _COMPONENTS: Final = '("@method" "@path" "content-digest")'
 _LABEL: Final = r"([a-z*][a-z0-9_.*-]{0,31})"
 _PARAMETER: Final = r';([a-z*][a-z0-9_.*-]{0,31})=("[ !#-\[\]-~]{0,128}"|[0-9]{1,15})'
@@ -38,7 +96,7 @@ class RequestSignature:
         return self._digest_field == _digest(body) and ed25519.verify(public_key, message, self._signature)
 
 
-def sign(seed: bytes, *, method: str, path: str, body: bytes) -> dict[str, str]:
+def sign_request(seed: bytes, *, method: str, path: str, body: bytes) -> dict[str, str]:
     """Return the header fields that sign a request with the key of `seed`."""
     digest = _digest(body)
     parameters = f'{_COMPONENTS};keyid="{ed25519.thumbprint(ed25519.public_key(seed))}"'
@@ -50,7 +108,7 @@ def sign(seed: bytes, *, method: str, path: str, body: bytes) -> dict[str, str]:
     }
 
 
-def read(headers: Mapping[str, str]) -> RequestSignature:
+def parse_signature(headers: Mapping[str, str]) -> RequestSignature:
     """Parse the signature headers, looked up by lower-case name. Raises ValueError."""
     try:
         digest_field, described, signed = (headers[name] for name in ("content-digest", "signature-input", "signature"))

@@ -1,10 +1,19 @@
-"""Custom payload kinds (protocol section 3). The service loads them, so that a device needs no schema validator."""
+"""Identifier syntax, custom payload kinds and the published JSON Schemas (protocol sections 1 and 3).
+
+The service loads custom kinds, so that a device needs no schema validator.
+"""
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any, Final
+
+# Use these patterns with `fullmatch`.
+ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, producers, devices and destinations
+IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{8,128}")
+KEYID: Final = re.compile("[A-Za-z0-9_-]{43}")
 
 
 @dataclass(frozen=True, slots=True)
