@@ -29,9 +29,9 @@ from postseal.delivery.push import Mail, Scheme, Secret, Sender
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
 from postseal.process import collect_rarely
+from postseal.registry.signer import folder_of, write_key
 from postseal.rules.delivery import AttemptResult, Verdict
 from postseal.settings import Settings
-from postseal.signing.pem_folder import folder_of, write_key
 from postseal.wire import ed25519
 from postseal.worker_service import composed_worker, deployment_key, running_worker
 

@@ -18,11 +18,11 @@ from postseal.correlation import new_correlation_id
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
 from postseal.http import responses
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.commit import Arrival, Lane, Ledger
 from postseal.ingest.store import LockedStream, LookupNames, OpenGroup
 from postseal.metrics import Metrics
 from postseal.outcomes import Outcome, Receipt
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey
 from postseal.wire import dsse, ed25519, v1

@@ -12,8 +12,8 @@ import psycopg
 
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.receive import Inbound
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
 from postseal.wire import canonical, dsse, ed25519, identity

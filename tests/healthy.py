@@ -18,11 +18,11 @@ from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, renew, settle
 from postseal.outcomes import Receipt
 from postseal.registry.operation import Operator
+from postseal.registry.signer import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire.schema import NO_KINDS
 
 ACCOUNT = "owner-1"

@@ -20,10 +20,10 @@ from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.ingest.receive import Inbound
 from postseal.recovery.recover import Recovery, recover
 from postseal.recovery.verify import verify
+from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire.schema import NO_KINDS
 
 ACTOR = Actor("os:operator")

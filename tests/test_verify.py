@@ -25,10 +25,10 @@ from postseal.errors import StartupError
 from postseal.outcomes import Receipt
 from postseal.recovery.invariants import SET_BOUNDS, Breach, Invariant, open_snapshot
 from postseal.recovery.verify import MAX_NAMED, PROOFS, Report, Signatures, no_progress, prove, verify
+from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire.schema import NO_KINDS
 
 Found = tuple[str, str | None, str | None, int | None]

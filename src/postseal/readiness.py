@@ -23,8 +23,8 @@ from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
 from postseal.database.pool import Connection, Database, explained
 from postseal.errors import StartupError, Unavailable
 from postseal.ingest.commit import Committer
+from postseal.registry.signer import PemFolder
 from postseal.service.compose import Service
-from postseal.signing.pem_folder import PemFolder
 from postseal.worker_service import deployment_key
 
 PROBE_DEADLINE_S = 3.0

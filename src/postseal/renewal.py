@@ -11,9 +11,9 @@ from uuid import UUID
 
 from postseal.database.pool import Connection, Database
 from postseal.errors import Refused
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.registry import credentials, devices, keys
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519

@@ -27,9 +27,8 @@ from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Wor
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.registry.kinds import kinds_of
+from postseal.registry.signer import PemFolder, SigningKeys, folder_of
 from postseal.settings import Settings
-from postseal.signing import SigningKeys
-from postseal.signing.pem_folder import PemFolder, folder_of
 
 SPARE_FILES = 256
 """For the database, look-ups of names, answers that are being read to their end, logs."""

@@ -14,10 +14,9 @@ from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
-from postseal.identity.tokens import TokenVerifier
-from postseal.identity.verified import Role
 from postseal.outcomes import Reason
 from postseal.registry.audit import EventQuery, list_events
+from postseal.registry.authentication import Role, TokenVerifier
 from postseal.registry.credentials import (
     CredentialName,
     CredentialQuery,

@@ -15,9 +15,8 @@ from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Refused
-from postseal.identity.tokens import TokenVerifier
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
+from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.credentials import (
     CredentialName,
     revoke_credential,

@@ -20,8 +20,8 @@ from postseal.database.access import Access
 from postseal.database.backlog import OutboundBacklog, read_outbound_backlog
 from postseal.database.pool import Database, Part
 from postseal.delivery.push.http import classify_response
+from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import AttemptResult
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire import ed25519
 
 URL = "https://receiver.example.net/hook"

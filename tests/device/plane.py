@@ -32,10 +32,10 @@ from postseal.registry.devices import (
 )
 from postseal.registry.fields import Request
 from postseal.registry.operation import Operator
+from postseal.registry.signer import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire.schema import NO_KINDS
 
 T = TypeVar("T")

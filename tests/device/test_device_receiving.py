@@ -23,8 +23,8 @@ from postseal.device import (
     receive,
 )
 from postseal.device.http import HttpClient, Response
+from postseal.registry.signer import write_key
 from postseal.settings import Settings
-from postseal.signing.pem_folder import write_key
 from postseal.wire import ed25519
 
 SETTLE = "/v1/deliveries/settle"

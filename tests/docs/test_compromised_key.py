@@ -22,9 +22,9 @@ from postseal.cli.program import program
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.outbound.keyset import Keysets
+from postseal.registry.signer import PemFolder
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire import base64url, ed25519, keyset
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()

@@ -21,10 +21,10 @@ from postseal.errors import Refused, StartupError
 from postseal.http import enrolments
 from postseal.http.request import UNKNOWN_PEER, TrustedProxies, read_head
 from postseal.http.routing import decode_body
-from postseal.identity.codes import code_hash
 from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.outcomes import Reason
+from postseal.registry.devices import code_hash
 from postseal.registry.kinds import read_kinds
 from postseal.wire import dsse, ed25519, identity, v1
 from postseal.wire.schema import Kinds, payload_schema

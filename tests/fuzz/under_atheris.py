@@ -13,7 +13,7 @@ INSTRUMENTED = [
     "independent",
     "postseal.wire",
     "postseal.ingest.receive",
-    "postseal.identity.codes",
+    "postseal.registry.devices",
     "postseal.http.routing",
     "postseal.http.enrolments",
     "postseal.http.request",

@@ -18,7 +18,7 @@ from postseal.database.pool import Connection, Database, Part
 from postseal.errors import Refused
 from postseal.outbound.keyset import Keysets
 from postseal.outcomes import Reason
-from postseal.signing.pem_folder import PemFolder, path_of, write_key
+from postseal.registry.signer import PemFolder, path_of, write_key
 from postseal.wire import canonical, ed25519, keyset
 from postseal.wire.keyset import KeysetRefused, follow
 

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from postseal.registry.signer import CACHE_TTL_S, PemFolder, SigningFailed, path_of, write_key
 from postseal.rules.delivery import EnqueueCode
-from postseal.signing import SigningFailed
-from postseal.signing.pem_folder import CACHE_TTL_S, PemFolder, path_of, write_key
 from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio

@@ -13,7 +13,7 @@ from postseal.database.pool import Database
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.errors import Refused
 from postseal.outcomes import Reason
-from postseal.signing.pem_folder import PemFolder
+from postseal.registry.signer import PemFolder
 from postseal.wire import dsse, ed25519
 from postseal.wire.schema import NO_KINDS
 

@@ -21,9 +21,8 @@ from postseal.database.pool import Database
 from postseal.database.timelines import notice_return
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.relay import Relay
+from postseal.registry.signer import PemFolder, SigningKeys
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
-from postseal.signing import SigningKeys
-from postseal.signing.pem_folder import PemFolder
 from postseal.wire import ed25519
 from postseal.wire.schema import NO_KINDS
 from until import until_async

@@ -10,7 +10,7 @@ from postseal.database.access import Access
 from postseal.database.pool import STRANGERS, Database, Part, Shares
 from postseal.database.transaction import Connection
 from postseal.errors import Unavailable
-from postseal.identity.tokens import TokenVerifier
+from postseal.registry.authentication import TokenVerifier
 from postseal.wire.identity import generate_credential
 from until import until_async
 

@@ -17,9 +17,9 @@ from postseal.database.access import Access
 from postseal.database.payloads import Swept
 from postseal.delivery.sweep import Counts, Sweeper, composed_sweep, running_sweep
 from postseal.errors import Unavailable
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service
 from postseal.settings import Settings

@@ -13,7 +13,7 @@ from wire import Answer, get, request
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.identity.codes import new_code
+from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.identity import prove

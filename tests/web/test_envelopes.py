@@ -186,7 +186,7 @@ def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: p
 @pytest.fixture
 def forgetful(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """A server that remembers no caller, as one does whose answer took longer than it remembers callers."""
-    monkeypatch.setattr("postseal.registry.authentication.REMEMBERED_FOR_S", 0.0)
+    monkeypatch.setattr("postseal.registry.authentication.CACHE_TTL_S", 0.0)
     limits = Settings(sync_burst=3, sync_permits_per_s=0.001)
     with running_site(site.access, limits, device=site.device) as forgetful:
         yield forgetful

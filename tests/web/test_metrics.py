@@ -45,7 +45,7 @@ def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def fresh(access: Access, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """A server that has done nothing yet, and remembers callers for longer than any test takes."""
-    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 1000.0)
+    monkeypatch.setattr(authentication, "CACHE_TTL_S", 1000.0)
     limits = Settings(sync_burst=100, sync_permits_per_s=0.001, peer_burst=5, peer_permits_per_s=0.001)
     with running_site(access, limits) as site:
         yield site

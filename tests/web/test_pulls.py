@@ -255,7 +255,7 @@ def test_an_empty_claim_waits_as_long_as_it_was_told(puller: Puller) -> None:
 
 def test_who_was_revoked_gets_nothing(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A credential that is revoked while its claim waits is told so, and shown no mail."""
-    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 0.2)
+    monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
         assert puller.claim() == []

@@ -235,7 +235,7 @@ def test_a_revoked_credential_ends_a_wait(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Within the seconds for which a credential is remembered, and nothing that comes later is shown."""
-    monkeypatch.setattr(authentication, "REMEMBERED_FOR_S", 0.2)
+    monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
     monkeypatch.setattr(streams, "IDENTIFY_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)

@@ -14,10 +14,9 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pull import Pulling, PullSettle, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Rate
 from postseal.outcomes import Reason
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from until import PATIENCE_S, until_async
 
 pytestmark = pytest.mark.anyio

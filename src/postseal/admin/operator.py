@@ -12,9 +12,9 @@ from postseal.admin.actor import Actor
 from postseal.database.transaction import Connection
 from postseal.delivery.destinations import Scope
 from postseal.errors import AdminError, Refused
-from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.registry import devices, keys
+from postseal.registry.authentication import VerifiedIdentity
 
 
 @dataclass(frozen=True, slots=True)

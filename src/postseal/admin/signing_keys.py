@@ -1,6 +1,6 @@
 """The keys with which the control plane signs for a tenant: their public halves are registered and changed here.
 
-The private half is where the deployment's SigningKeys looks (`postseal.signing`), and is there before this is done:
+The private half is where the deployment's SigningKeys looks (`postseal.registry.signer`), and is there before this is done:
 what is registered can be signed with. Each act makes a new version of the tenant's set of keys.
 
 The active key signs. The next key is published beside it from the beginning: whoever follows the tenant's set of keys

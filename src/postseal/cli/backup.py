@@ -11,8 +11,8 @@ from postseal.database.access import Access
 from postseal.database.embedded import home_of
 from postseal.database.postmaster import Home
 from postseal.recovery.backup import back_up
+from postseal.registry.signer import folder_of
 from postseal.settings import Settings
-from postseal.signing.pem_folder import folder_of
 from postseal.worker_service import deployment_key_file
 
 app = Typer()

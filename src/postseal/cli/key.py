@@ -21,9 +21,9 @@ from postseal.cli.output import age, print_json, print_record, print_table, reco
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Unavailable
 from postseal.outcomes import Reason
+from postseal.registry.signer import folder_of, path_of, write_key
 from postseal.rules.keys import Blocker, KeyState, free_at
 from postseal.settings import SECONDS_AN_HOUR
-from postseal.signing.pem_folder import folder_of, path_of, write_key
 from postseal.wire import base64url, ed25519
 
 KeyId = Annotated[str, Argument(metavar="KEYID", help="The key's id.", show_default=False)]

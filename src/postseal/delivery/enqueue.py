@@ -7,7 +7,6 @@ Destinations are locked first and in stream order. The inserted rows cannot conf
 so the transaction waits for no further lock.
 """
 
-import asyncio
 import hashlib
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -27,19 +26,17 @@ from postseal.database.timelines import READ_TIMELINE, check_timeline, seen_posi
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import PATTERNS, Refused, Unavailable
 from postseal.limits import EventLoopTurn
-from postseal.logs import where
 from postseal.outcomes import Reason
+from postseal.registry.signer import SigningFailed, SigningKeys, sign
 from postseal.registry.signing_keys import FIND_ACTIVE, SigningKey, list_signing
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS
-from postseal.signing import SigningFailed, SigningKeys
 from postseal.wire import canonical, dsse, ed25519, v1
 from postseal.wire.schema import ID, IDEMPOTENCY_KEY, Kinds
 
 PRODUCER: Final = "controlplane"
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
 MAX_ENQUEUED: Final = 100  # per transaction
-SIGN_TIMEOUT_S: Final = 2.0
 SIGNING_BUDGET_S: Final = 3.0
 """A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
 
@@ -409,24 +406,6 @@ class _Batch:
             self.signing_failure = code
             _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         return NotEnqueued(delivery, self.signing_failure, "the tenant's signing key is missing or cannot be used")
-
-
-async def sign(keys: SigningKeys, tenant: str, keyid: str, public_key: bytes, message: bytes) -> bytes:
-    """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed."""
-    try:
-        async with asyncio.timeout(SIGN_TIMEOUT_S):
-            signature = await keys.sign(tenant, keyid, message)
-        is_valid = ed25519.verify(public_key, message, signature)
-    except SigningFailed:
-        raise
-    except TimeoutError:
-        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"no signature within {SIGN_TIMEOUT_S:g} s") from None
-    except Exception as error:  # noqa: BLE001 - a custom key store may raise anything
-        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{type(error).__name__} at {where(error)[-1]}") from None
-    # Envelopes are immutable, so a wrong signature would leave a permanent gap at the receiver.
-    if not is_valid:
-        raise SigningFailed(EnqueueCode.SIGNING_FAILED, "the signature does not match the registered key")
-    return signature
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:

@@ -34,10 +34,9 @@ from postseal.delivery.queue import (
 )
 from postseal.delivery.worker import Reports
 from postseal.errors import Refused
-from postseal.identity.verified import VerifiedIdentity
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.outcomes import Reason
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 
 LANE = "pull"

@@ -30,10 +30,9 @@ from postseal.http.documents import SCHEMAS, Nothing, TimeMs, milliseconds
 from postseal.http.query import Id, IdempotencyKey, read_headers, uuid_in
 from postseal.http.responses import Refusals
 from postseal.http.routing import Asked, Call, Content, Router, decode_body
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import EventLoopTurn
 from postseal.outcomes import Reason, Refusal
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES

@@ -15,10 +15,9 @@ from postseal.database.pool import Database
 from postseal.errors import Refused
 from postseal.http.documents import Nothing, milliseconds
 from postseal.http.routing import Asked, Call, Router
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import Rate, RateLimiter
 from postseal.outcomes import Reason
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.renewal import add_key, renew_credential
 from postseal.wire import base64url
 

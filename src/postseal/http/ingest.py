@@ -16,11 +16,10 @@ from postseal.http.documents import SCHEMAS
 from postseal.http.request import CALLER, BodyBudget, BodyRefused, Head, TrustedProxies, read_head, receive_body
 from postseal.http.responses import Refusals
 from postseal.http.routing import JSON, Call, Content, said
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound, Inbox
 from postseal.limits import EventLoopTurn, peer_key
 from postseal.outcomes import REASONS_OF_ENVELOPES, Reason, Refusal
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
 from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"})

@@ -10,8 +10,8 @@ from postseal.errors import Refused
 from postseal.http.documents import Nothing, json_response
 from postseal.http.query import read_headers
 from postseal.http.routing import JSON, Asked, Call, Content, Router, decode_body
-from postseal.identity.verified import Role
 from postseal.outcomes import Reason
+from postseal.registry.authentication import Role
 from postseal.registry.fields import Id
 from postseal.registry.operation import TENANT_HEADER, Operation, Operator, load_operations
 from postseal.service.compose import Service

@@ -16,8 +16,8 @@ from postseal.errors import Refused, Unavailable
 from postseal.http.documents import SCHEMAS, Nothing, milliseconds
 from postseal.http.query import Id, Uuid
 from postseal.http.routing import Asked, Call, Router, decode_body
-from postseal.identity.verified import Role
 from postseal.outcomes import Reason
+from postseal.registry.authentication import Role
 from postseal.wire import dsse
 
 DEVICES = (Role.DEVICE,)

@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from starlette.types import Message, Receive, Scope
 
 from postseal.errors import PostsealError, Refused, StartupError, Unavailable
-from postseal.identity.verified import VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.registry.authentication import caller_key
+from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 

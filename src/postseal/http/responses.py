@@ -20,12 +20,11 @@ from postseal import correlation
 from postseal.delivery.enqueue import DestinationFull
 from postseal.delivery.pull import ClaimRepeated
 from postseal.errors import Refused
-from postseal.identity.verified import VerifiedIdentity
 from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, VerifiedIdentity
 
 Header = tuple[bytes, bytes]
 

@@ -22,10 +22,16 @@ from postseal.errors import Refused, broken_rule
 from postseal.http.documents import Nothing, json_response
 from postseal.http.query import read_path, read_query
 from postseal.http.request import CALLER, BodyBudget, TrustedProxies, read_head, receive_body
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
-from postseal.registry.authentication import BYTES_A_PERMIT, CALL_PERMITS, Authenticator, require_role
-from postseal.request_signatures import verify
+from postseal.registry.authentication import (
+    BYTES_A_PERMIT,
+    CALL_PERMITS,
+    Authenticator,
+    Role,
+    VerifiedIdentity,
+    require_role,
+    verify,
+)
 
 JSON: Final = "application/json"
 MAX_BODY_BYTES: Final = 16 * 1024

@@ -11,10 +11,9 @@ from postseal.http.documents import EnvelopePage, Nothing, ProducerKeyList
 from postseal.http.query import IdOrEmpty, Sequence
 from postseal.http.request import TrustedProxies, read_head
 from postseal.http.routing import Asked, Call, Router
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.ingest.notify import Place, Waiting
 from postseal.ingest.read import Page, read_keys, read_page, read_stream, read_streams
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
 from postseal.registry.fields import Limit
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 

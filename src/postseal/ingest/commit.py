@@ -33,12 +33,12 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import Unavailable
-from postseal.identity.verified import VerifiedIdentity
 from postseal.ingest.store import AuditRow, LookupNames, OpenGroup, RetainedRow, close_group, open_group
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict, unavailable
+from postseal.registry.authentication import VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, Matches, StreamKey, judge
 

@@ -14,10 +14,9 @@ from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import Connection
 from postseal.errors import Refused
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.outcomes import Reason
 from postseal.registry import streams
-from postseal.registry.authentication import require_role
+from postseal.registry.authentication import Role, VerifiedIdentity, require_role
 from postseal.registry.streams import Stream
 from postseal.rules.stream import StreamKey
 

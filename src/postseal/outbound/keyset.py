@@ -13,12 +13,11 @@ from msgspec import UNSET
 from postseal.database import keysets
 from postseal.database.keysets import SetKey
 from postseal.database.pool import Database
-from postseal.delivery.enqueue import sign
 from postseal.errors import Refused
 from postseal.limits import Cache
 from postseal.outcomes import Reason
+from postseal.registry.signer import SigningFailed, SigningKeys, sign
 from postseal.rules.keys import KeyState
-from postseal.signing import SigningFailed, SigningKeys
 from postseal.wire import base64url, keyset
 from postseal.wire.keyset import Keyset, KeysetKey, SignedKeyset
 

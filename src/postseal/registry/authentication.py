@@ -1,43 +1,116 @@
-"""Checks 0 and 1: who is calling, asked before any work is done for them (protocol section 4).
+"""Authentication and rate limits of callers (protocol section 4, checks 0 and 1), and devices' request signatures.
 
-0. the peer limit, keyed by the network peer; only a credential that was not valid here within the last day is
-   charged, and one that turns out to be valid gets its permit back: neither a fleet nor one bad host behind an address
-   keeps the others behind it from being heard. A peer beyond its limit is slowed down first, and refused only if too
-   many of its requests wait
-1. the credential becomes a VerifiedIdentity
+The peer limit counts only credentials that were not valid within the last day, and refunds those that prove valid. So
+neither a fleet nor one bad host locks out other callers behind the same address. A peer over its limit is delayed
+first, and refused only if too many of its requests wait.
 
-Then each caller has permits for everything that it asks for. Envelopes and claims have limits of their own (`inbox.py`,
-`pulling.py`); all other calls share the one here, by what they cost.
+Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 """
 
 import asyncio
 import hashlib
-from collections.abc import Callable
+import hmac
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import STRANGERS, Connection, Database
 from postseal.errors import Refused
-from postseal.identity.verified import CredentialVerifier, Role, VerifiedIdentity
 from postseal.limits import Cache, Lookups, Quota, Rate, RateLimiter, peer_key
 from postseal.outcomes import Reason
+from postseal.wire.identity import parse_credential, parse_signature
 
-REMEMBERED_CREDENTIALS = 20_000
-REMEMBERED_FOR_S = 5.0
-"""A revoked credential is refused after these seconds at the latest; an operator's at once."""
-ONCE_VALID_CREDENTIALS = 100_000
-ONCE_VALID_FOR_S = 86_400.0
-"""How long a credential that was valid is verified again without a charge."""
+CACHE_SIZE = 20_000
+CACHE_TTL_S = 5.0
+"""The maximum delay of a revocation. Operators' credentials are never cached."""
+ONCE_VALID_SIZE = 100_000
+ONCE_VALID_TTL_S = 86_400.0
+"""How long a credential that was valid is exempt from the peer limit."""
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
 CALLS = Rate(per_s=2000, burst=20_000)
-"""Of one credential: about a quarter of what one process can do. One permit is the work for one envelope of a batch."""
+"""Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
 CALL_PERMITS = 5
-"""What a call costs beside its size."""
+"""The fixed cost of a call."""
 BYTES_A_PERMIT = 4096
-"""Of the body of a request or an answer."""
+"""Bytes of request or response body that cost one more permit."""
+
+
+class Role(StrEnum):
+    """What a credential is for."""
+
+    DEVICE = "device"
+    CONSUMER = "consumer"
+    SENDER = "sender"
+    OPERATOR = "operator"
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedIdentity:
+    """A caller whose credential was verified. All of its projects belong to its one tenant."""
+
+    tenant: str
+    account: str
+    device: str | None
+    role: Role
+    credential_id: str
+    projects: frozenset[str]
+
+
+class CredentialVerifier(Protocol):
+    """Turns an opaque credential into the identity that it stands for."""
+
+    async def verify(self, credential: str) -> VerifiedIdentity | None:
+        """Return the caller's identity, or None if the credential is unknown, expired or revoked.
+
+        Raises Unavailable if the credential cannot be checked now.
+        """
+        ...
+
+
+FIND_CREDENTIAL: LiteralString = """
+SELECT secret_hash, tenant, account, device, role, projects
+FROM credentials
+WHERE credential_id = %(id)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
+"""
+
+
+class TokenVerifier:
+    """The default `CredentialVerifier`, which looks credentials up in PostgreSQL."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        # A credential that was valid uses its tenant's share of connections, so forged credentials cannot delay it.
+        self._tenants: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=time.monotonic)
+
+    async def verify(self, credential: str) -> VerifiedIdentity | None:
+        """See `CredentialVerifier`."""
+        try:
+            token = parse_credential(credential)
+        except ValueError:
+            return None
+
+        async def find(connection: Connection) -> VerifiedIdentity | None:
+            row = await (await connection.execute(FIND_CREDENTIAL, {"id": token.credential_id})).fetchone()
+            # An unknown id costs the same comparison as a known one.
+            if not hmac.compare_digest(token.secret_hash, row[0] if row else bytes(32)) or row is None:
+                return None
+            _, tenant, account, device, role, projects = row
+            return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
+
+        identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or STRANGERS)
+        if identity is None:
+            self._tenants.forget(token.secret_hash)
+        else:
+            self._tenants.remember(token.secret_hash, identity.tenant)
+        return identity
 
 
 class RateLimited(Refused):
-    """Refused by a limiter; `quota` says when to come again."""
+    """Refused by a limiter; `quota` says when to retry."""
 
     audited = False
     """Whether the refusal has its audit event already."""
@@ -49,34 +122,28 @@ class RateLimited(Refused):
 
 
 class Authenticator:
-    """Identifies callers. Remembers the SHA-256 of a verified credential, never the credential."""
+    """Identifies and rate-limits callers. Its caches hold the SHA-256 of a credential, never the credential."""
 
     def __init__(self, verifier: CredentialVerifier, peer_rate: Rate, clock: Callable[[], float]) -> None:
         self._verifier = verifier
         self._peers = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
-        """The limit of callers."""
-        self._verified: Cache[bytes, VerifiedIdentity] = Cache(
-            entries=REMEMBERED_CREDENTIALS, ttl_s=REMEMBERED_FOR_S, clock=clock
-        )
-        self._once_valid: Cache[bytes, bool] = Cache(
-            entries=ONCE_VALID_CREDENTIALS, ttl_s=ONCE_VALID_FOR_S, clock=clock
-        )
+        self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self._once_valid: Cache[bytes, bool] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
-        """Requests with one credential share its verification."""
 
     @property
     def limiter(self) -> RateLimiter:
-        """The peer limit, for what it counts."""
+        """The peer limiter, for metrics."""
         return self._peers
 
     @property
     def lookups(self) -> Lookups:
-        """How often a caller's credential was remembered."""
+        """Hits and misses of the credential cache."""
         return self._verified.lookups
 
     async def charge(self, peer: str) -> str:
-        """Take a permit of the peer's for work that costs much; returns the key that it is charged to."""
+        """Take one of the peer's permits and return the key for `give_back`. Raises RateLimited."""
         key = peer_key(peer)
         quota = self._peers.take(key, within_s=PEER_WAIT_S)
         if not quota.granted:
@@ -90,29 +157,26 @@ class Authenticator:
         return key
 
     def take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
-        """Take what a call costs for certain. Raises RateLimited."""
+        """Take the cost of a call that is known in advance. Raises RateLimited."""
         quota = self.calls.take(caller_key(caller), permits)
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 
     def charge_caller(self, caller: VerifiedIdentity, permits: int) -> None:
-        """Take what a call turned out to cost more; where permits are missing, the next calls are refused."""
+        """Charge further cost after a call. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
     def give_back(self, charged: str | None) -> None:
-        """Return what `charge` took, if anything, for work that turned out to be welcome."""
+        """Refund the permit that `charge` took, if any."""
         if charged is not None:
             self._peers.give_back(charged)
 
     def peek(self, credential: str | None) -> VerifiedIdentity | None:
-        """The identity of a credential that was verified within the last seconds; nobody is asked, nothing counted."""
+        """Return a cached identity, without verifying or charging."""
         return self._verified.peek(_digest(credential))
 
     async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
-        """The caller's identity.
-
-        Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable.
-        """
+        """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
         identity = self._verified.recall(digest)
         if identity is not None:
@@ -121,7 +185,7 @@ class Authenticator:
         try:
             identity = await self._verify(credential, digest) if credential else None
         except Exception:
-            # The caller is not to blame: an outage shall not end in 429 for a whole fleet behind one address.
+            # An outage must not use up the permits of a fleet behind one address.
             self.give_back(charged)
             raise
         if identity is None:
@@ -129,24 +193,24 @@ class Authenticator:
             raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
         self.give_back(charged)
         self._once_valid.remember(digest, value=True)
-        # Who acts for others can leave credentials and keys behind, so that being remembered would be for good.
+        # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
             self._verified.remember(digest, identity)
         return identity
 
     async def _verify(self, credential: str, digest: bytes) -> VerifiedIdentity | None:
-        """Ask the verifier, or wait for the answer that another request with this credential has asked for."""
+        """Verify a credential. Concurrent requests with the same credential share one verification."""
         if running := self._verifying.get(digest):
             identity = await asyncio.shield(running)
             if identity is None or identity.role is not Role.OPERATOR:
                 return identity
-            # An operator who was revoked before this request came is refused. The verification that has ended may have
-            # begun earlier; one that runs now has not.
+            # That verification may predate this request and have missed a revocation.
+            # An operator needs one that started later.
             running = self._verifying.get(digest)
         if running is None:
             running = self._verifying[digest] = asyncio.ensure_future(self._verifier.verify(credential))
             running.add_done_callback(lambda _: self._verifying.pop(digest))
-        # It goes on if the caller leaves: others may wait for it, and a connection that is cut has to be made anew.
+        # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
 
 
@@ -155,7 +219,7 @@ def _digest(credential: str | None) -> bytes:
 
 
 def caller_key(caller: VerifiedIdentity) -> str:
-    """Under which name a caller is limited: a device stays the same with a new credential."""
+    """Return the caller's rate-limit key. A device keeps its key when it renews its credential."""
     return "/".join((caller.tenant, caller.account, caller.device or caller.credential_id))
 
 
@@ -163,3 +227,32 @@ def require_role(identity: VerifiedIdentity, *roles: Role) -> None:
     """Raise Refused `role_forbidden` unless the caller has one of `roles`."""
     if identity.role not in roles:
         raise Refused(Reason.ROLE_FORBIDDEN, f"a {identity.role} credential may not do this")
+
+
+async def verify(
+    database: Database, caller: VerifiedIdentity, *, method: str, path: str, body: bytes, headers: Mapping[str, str]
+) -> str:
+    """Verify a device's request signature and return the key's id. Raises Refused and Unavailable.
+
+    The signature ensures that a leaked credential alone cannot change anything (protocol section 8).
+    """
+    from postseal.registry import keys  # noqa: PLC0415 - commands start faster without the key operations
+
+    try:
+        signature = parse_signature(headers)
+    except ValueError as error:
+        why = f"this call needs the device's signature (protocol section 8): {error}"
+        raise Refused(Reason.SIGNATURE_INVALID, why) from None
+    found = await database.transact(
+        lambda connection: keys.find_of_device(connection, caller.tenant, caller.device or "", signature.keyid),
+        tenant=caller.tenant,
+    )
+    if found is None:
+        raise Refused(Reason.KEY_UNKNOWN, "this device has no such key")
+    public_key, state = found
+    if not signature.holds(public_key, method=method, path=path, body=body):
+        raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match this request")
+    reasons = {"verify-only": Reason.KEY_RETIRED, "revoked": Reason.KEY_REVOKED, "removed": Reason.KEY_UNKNOWN}
+    if state in reasons:
+        raise Refused(reasons[state], f"the key that signed the request is {state}")
+    return signature.keyid

@@ -4,15 +4,14 @@ Operators create the credentials of consumers, senders and operators. Devices ge
 """
 
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Refused
-from postseal.identity.verified import Role
 from postseal.outcomes import Reason
+from postseal.registry.authentication import Role
 from postseal.registry.devices import require_visible
 from postseal.registry.fields import (
     DEFAULT_LIMIT,
@@ -30,35 +29,6 @@ from postseal.registry.fields import (
 )
 from postseal.registry.operation import Operator, operation
 from postseal.wire.identity import generate_credential
-
-
-@dataclass(frozen=True, slots=True)
-class StoredCredential:
-    """A credential that is neither expired nor revoked, by the database's clock."""
-
-    secret_hash: bytes
-    tenant: str
-    account: str
-    device: str | None
-    role: str
-    projects: frozenset[str]
-
-
-FIND_VALID: LiteralString = """
-SELECT secret_hash, tenant, account, device, role, projects
-FROM credentials
-WHERE credential_id = %(id)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
-"""
-
-
-async def find_valid(connection: Connection, credential_id: UUID) -> StoredCredential | None:
-    """Read a credential by its public id. Return None unless it is valid now."""
-    row = await (await connection.execute(FIND_VALID, {"id": credential_id})).fetchone()
-    if row is None:
-        return None
-    secret_hash, tenant, account, device, role, projects = row
-    return StoredCredential(bytes(secret_hash), tenant, account, device, role, frozenset(projects))
-
 
 INSERT: LiteralString = """
 INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, renewed_from)

@@ -4,12 +4,14 @@ A retired device keeps its row, so that its id is never reused. Every change to 
 streams locks the device first, then its streams (protocol section 8).
 """
 
+import hashlib
+import re
+import secrets
 from dataclasses import dataclass
 from typing import Annotated, LiteralString
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError
-from postseal.identity.codes import code_hash, new_code
 from postseal.outcomes import Reason
 from postseal.registry.fields import DEFAULT_LIMIT, DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
 from postseal.registry.operation import Document, Operator, operation
@@ -81,6 +83,16 @@ async def require_owned(operator: Operator, device: str) -> StoredDevice:
 
 def _not_found(tenant: str, device: str) -> AdminError:
     return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: see `postseal device list`")
+
+
+def new_code() -> str:
+    """Generate an enrolment code. It is a secret: show it once and never log it."""
+    return "pse_" + secrets.token_urlsafe(32)
+
+
+def code_hash(code: str) -> bytes | None:
+    """Return the hash under which a code's invitation is stored, or None if the code is malformed."""
+    return hashlib.sha256(code.encode()).digest() if re.fullmatch(r"pse_[A-Za-z0-9_-]{43}", code) else None
 
 
 class NewInvitation(Request):

@@ -22,10 +22,10 @@ from uuid import UUID
 from postseal.database.pool import STRANGERS, Connection, Database
 from postseal.delivery import destinations
 from postseal.errors import Refused
-from postseal.identity.codes import code_hash
-from postseal.identity.verified import Role
 from postseal.outcomes import Reason
 from postseal.registry import credentials, devices, keys
+from postseal.registry.authentication import Role
+from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519

@@ -16,17 +16,15 @@ from postseal.database.timelines import watched_database
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.pull import Pulling
 from postseal.delivery.push import Sender
-from postseal.identity.tokens import TokenVerifier
-from postseal.identity.verified import CredentialVerifier
 from postseal.ingest.commit import Committer, Lane
 from postseal.ingest.notify import Hints, Waiting
 from postseal.ingest.receive import Inbox
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
-from postseal.registry.authentication import Authenticator
+from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
+from postseal.registry.signer import SigningKeys
 from postseal.service.status import Sampler, sampling
 from postseal.settings import Settings
-from postseal.signing import SigningKeys
 from postseal.wire.schema import Kinds
 from postseal.worker_service import http_sender, outbox_of
 

@@ -10,7 +10,7 @@ from postseal.admin.operator import Operator
 from postseal.database.page import ListPart
 from postseal.database.pool import Connection, Database
 from postseal.http.routing import Asked, Router
-from postseal.identity.verified import Role
+from postseal.registry.authentication import Role
 
 T = TypeVar("T")
 

@@ -1,4 +1,6 @@
-"""Signing keys as unencrypted PKCS#8 files at `<folder>/<tenant>/<key id>.pem`.
+"""Tenants' private signing keys, which never enter the database (protocol section 7).
+
+By default they are unencrypted PKCS#8 files at `<folder>/<tenant>/<key id>.pem`.
 
 A key file must be a regular file, private to the service's user, and named after its key's id. Keys are cached, so a
 deleted key can still sign for CACHE_TTL_S.
@@ -8,24 +10,64 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Final, Protocol
 
 import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import home_of
+from postseal.errors import PostsealError
 from postseal.limits import Cache
+from postseal.logs import where
 from postseal.private_files import read_private, sync_folder, write_private
 from postseal.rules.delivery import EnqueueCode
 from postseal.settings import Settings
-from postseal.signing import SigningFailed
 from postseal.wire import ed25519
 from postseal.wire.schema import ID, KEYID
 
+SIGN_TIMEOUT_S: Final = 2.0
 CACHE_TTL_S = 5.0
 CACHE_SIZE = 1_000
 MAX_PEM_BYTES = 4_096
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.signing")
+
+
+class SigningFailed(PostsealError):
+    """Signing failed for the reason in `code`. No sequence number was used."""
+
+    def __init__(self, code: EnqueueCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class SigningKeys(Protocol):
+    """A store of private keys, such as a folder or a key management service."""
+
+    async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
+        """Return the 64-byte Ed25519 signature of `message`. Raises SigningFailed if the key is missing or unusable.
+
+        The caller holds the destination's lock in a transaction, so return within a second or two.
+        """
+        ...
+
+
+async def sign(keys: SigningKeys, tenant: str, keyid: str, public_key: bytes, message: bytes) -> bytes:
+    """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed."""
+    try:
+        async with asyncio.timeout(SIGN_TIMEOUT_S):
+            signature = await keys.sign(tenant, keyid, message)
+        is_valid = ed25519.verify(public_key, message, signature)
+    except SigningFailed:
+        raise
+    except TimeoutError:
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"no signature within {SIGN_TIMEOUT_S:g} s") from None
+    except Exception as error:  # noqa: BLE001 - a custom key store may raise anything
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, f"{type(error).__name__} at {where(error)[-1]}") from None
+    # Envelopes are immutable, so a wrong signature would leave a permanent gap at the receiver.
+    if not is_valid:
+        raise SigningFailed(EnqueueCode.SIGNING_FAILED, "the signature does not match the registered key")
+    return signature
 
 
 def folder_of(settings: Settings) -> Path:

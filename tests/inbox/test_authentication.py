@@ -1,4 +1,4 @@
-"""The door in front of all work: whom it charges, and whom not."""
+"""The authenticator in front of all work: whom it charges, and whom not."""
 
 import asyncio
 import itertools
@@ -15,11 +15,10 @@ from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection
 from postseal.errors import Refused, Unavailable
-from postseal.identity.verified import Role, VerifiedIdentity
 from postseal.limits import EventLoopTurn, Rate
 from postseal.outcomes import Reason
 from postseal.readiness import Readiness
-from postseal.registry.authentication import REMEMBERED_FOR_S, Authenticator
+from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 
@@ -42,23 +41,23 @@ class Strict:
 
 def test_an_outage_costs_its_callers_nothing():
     """Whoever cannot be verified for want of a database keeps their permit: the outage does not end in 429."""
-    door = Authenticator(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
+    authenticator = Authenticator(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask() -> None:
         for _ in range(10):
             with pytest.raises(Unavailable):
-                await door.identify("192.0.2.1", "some credential")
+                await authenticator.identify("192.0.2.1", "some credential")
 
     asyncio.run(ask())
 
 
 def test_wrong_credentials_use_up_the_peers_permits():
     """A peer that shows wrong credentials is limited, and only that peer."""
-    door = Authenticator(Strict(), Rate(per_s=0.001, burst=3), lambda: 0.0)
+    authenticator = Authenticator(Strict(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask(peer: str) -> Reason:
         with pytest.raises(Refused) as refused:
-            await door.identify(peer, "wrong")
+            await authenticator.identify(peer, "wrong")
         return refused.value.reason
 
     async def story() -> list[Reason]:
@@ -114,21 +113,21 @@ class Once:
 def test_a_flood_behind_an_address_keeps_no_known_device_out():
     """A credential that was valid here is verified again without a permit; once revoked it is charged as any other."""
     now_s, verifier = [0.0], Once()
-    door = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
+    authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
 
     async def story() -> None:
-        await door.identify("192.0.2.1", "good")
+        await authenticator.identify("192.0.2.1", "good")
         for _ in range(5):
             with pytest.raises(Refused):
-                await door.identify("192.0.2.1", "guess")
-        now_s[0] += REMEMBERED_FOR_S + 1
-        assert (await door.identify("192.0.2.1", "good")).device == "d1"
+                await authenticator.identify("192.0.2.1", "guess")
+        now_s[0] += CACHE_TTL_S + 1
+        assert (await authenticator.identify("192.0.2.1", "good")).device == "d1"
         verifier.revoked = True
-        now_s[0] += REMEMBERED_FOR_S + 1
+        now_s[0] += CACHE_TTL_S + 1
         reasons = []
         for _ in range(2):
             with pytest.raises(Refused) as refused:
-                await door.identify("192.0.2.1", "good")
+                await authenticator.identify("192.0.2.1", "good")
             reasons.append(refused.value.reason)
         assert reasons == [Reason.UNAUTHENTICATED, Reason.PEER_RATE_LIMITED]
 
@@ -137,16 +136,16 @@ def test_a_flood_behind_an_address_keeps_no_known_device_out():
 
 def test_a_bad_neighbour_costs_others_a_moment():
     """After a start no credential is known. Who is behind the address of a flood waits for a permit, and gets it."""
-    door = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)
+    authenticator = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)
 
     async def flood() -> None:
         for _ in range(6):
             with pytest.raises(Refused) as refused:
-                await door.identify("192.0.2.1", f"guess {uuid4()}")
+                await authenticator.identify("192.0.2.1", f"guess {uuid4()}")
             assert refused.value.reason is Reason.UNAUTHENTICATED
 
     async def story() -> None:
-        _, identity = await asyncio.gather(flood(), door.identify("192.0.2.1", "good"))
+        _, identity = await asyncio.gather(flood(), authenticator.identify("192.0.2.1", "good"))
         assert identity.device == "d1"
 
     asyncio.run(story())
@@ -171,11 +170,11 @@ class OneAtATime:
 def test_many_requests_of_one_operator_use_one_connection():
     """They share a verification that began after they came, since a revoked operator is refused at once."""
     verifier = OneAtATime()
-    door = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
+    authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def story() -> None:
-        await door.identify("192.0.2.1", "operator")
-        await asyncio.gather(*(door.identify("192.0.2.1", "operator") for _ in range(20)))
+        await authenticator.identify("192.0.2.1", "operator")
+        await asyncio.gather(*(authenticator.identify("192.0.2.1", "operator") for _ in range(20)))
 
     asyncio.run(story())
     assert verifier.asked == 3
@@ -206,15 +205,15 @@ async def turns() -> None:
 def test_an_outage_is_waited_for_once(role: Role):
     """Requests with one credential that wait together are all answered when the first one is."""
     now_s, verifier = [0.0], Slow(role)
-    door = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
+    authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
 
     async def story() -> None:
-        first = asyncio.create_task(door.identify("192.0.2.1", "known"))
+        first = asyncio.create_task(authenticator.identify("192.0.2.1", "known"))
         await turns()
         verifier.answers.pop().set_result(True)
         await first
-        now_s[0] += REMEMBERED_FOR_S + 1
-        waiting = [asyncio.create_task(door.identify("192.0.2.1", "known")) for _ in range(10)]
+        now_s[0] += CACHE_TTL_S + 1
+        waiting = [asyncio.create_task(authenticator.identify("192.0.2.1", "known")) for _ in range(10)]
         await turns()
         [answer] = verifier.answers
         answer.set_exception(Unavailable("the database is away"))
@@ -227,12 +226,12 @@ def test_an_outage_is_waited_for_once(role: Role):
 def test_a_revoked_operator_gets_in_with_no_earlier_request():
     """A verification that began before the revocation does not count for a request that came after it."""
     verifier = Slow(Role.OPERATOR)
-    door = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
+    authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
 
     async def story() -> None:
-        before = asyncio.create_task(door.identify("192.0.2.1", "operator"))
+        before = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
         await turns()
-        after = asyncio.create_task(door.identify("192.0.2.1", "operator"))
+        after = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
         await turns()
         verifier.answers[0].set_result(True)
         await before

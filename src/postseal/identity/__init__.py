@@ -1,1 +1,0 @@
-"""Who is calling: opaque credentials turned into a closed, verified identity."""
