@@ -12,7 +12,7 @@ LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
 def test_each_event_stands_in_the_table() -> None:
     """An operator who meets a line finds what it means, and looks for no line that never comes."""
-    _, _, behind = (tables.DOCS / "operations.md").read_text().partition("| `event` | what |\n|---|---|\n")
+    _, _, behind = (tables.DOCS / "operations.md").read_text().partition("| `event` | Meaning |\n|---|---|\n")
     rows, _, _ = behind.partition("\n\n")
     named = [name for row in rows.splitlines() for name in re.findall("`([^`]+)`", row.split(" | ")[0])]
     # A device tells its own application in sentences.

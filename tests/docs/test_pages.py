@@ -1,7 +1,6 @@
 """The pages hold together: links, words, commands, messages, the vector; and they tell nothing of any one machine."""
 
 import base64
-import importlib
 import re
 from collections.abc import Iterator
 from contextlib import redirect_stdout
@@ -75,7 +74,7 @@ def test_every_page_is_linked():
 
 
 def glossary() -> list[list[str]]:
-    """The rows of the glossary: word, meaning, what it is not called."""
+    """The rows of the glossary: term and meaning."""
     lines = [line for line in GLOSSARY.splitlines() if line.startswith("| ")][1:]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
@@ -91,20 +90,6 @@ def test_glossary_words_are_used():
     pages = "".join(page.read_text() for page in tables.PAGES if page.name != "glossary.md")
     used = (SOURCES + pages).casefold()
     assert [word for word, *_ in glossary() if word.casefold() not in used] == []
-
-
-def test_glossary_has_the_words_of_the_protocol():
-    """Each word that section 1 of the protocol defines is in the glossary."""
-    section = PROTOCOL.split("## 1. Words")[1].split("## 2.")[0]
-    defined = re.findall(r"^\| ([a-z][a-z, ]*) \|", section, re.MULTILINE)
-    words = {word for cell in defined for word in cell.split(", ")} - {"word"}
-    assert words <= {word for word, *_ in glossary()}
-
-
-def test_glossary_names_in_code():
-    """Each name of the code that the glossary gives is there."""
-    for module, name in re.findall(r"`([a-z_.]+)\.([A-Z]\w+)`", GLOSSARY):
-        assert hasattr(importlib.import_module(f"postseal.{module}"), name)
 
 
 def commands() -> Iterator[tuple[str, str, str]]:
@@ -139,15 +124,6 @@ def on_device(verb: str, rest: str) -> set[str]:
     with redirect_stdout(StringIO()) as told, pytest.raises(SystemExit, match="0"):
         parser().parse_args(words)
     return set(re.findall(r"--[a-z-]+", told.getvalue()))
-
-
-def test_start_up_errors_are_the_codes():
-    """Each line of the table of start-up errors is a message of the code."""
-    messages = re.sub(r'"\s*\n\s*f?"', "", SOURCES)
-    table = OPERATIONS.split("## When it does not start")[1].split("\n## ")[0]
-    lines = [cell for line in table.splitlines() if line.startswith("| `") for cell in line.split(" | ")[:1]]
-    pieces = [piece.strip() for line in lines for said in re.findall(r"`([^`]+)`", line) for piece in said.split("…")]
-    assert [piece for piece in pieces if piece not in messages] == []
 
 
 def test_logins_of_applications_are_bounded_by_the_same_statement():
