@@ -25,7 +25,7 @@ from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery.destinations import Mode
 from postseal.delivery.enqueue import insert_deliveries, lock_destinations
-from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, bring_forward, claim
 from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
@@ -401,3 +401,27 @@ def test_streams_are_found_within_bounds(access: Access):
     for each in places[:4]:
         each.disable()
     assert [(each.fresh_due, each.retries_due) for each in walked(access, limit=1)] == [(False, False)]
+
+
+def test_repeated_recoveries_bring_a_retry_forward_only_once(access: Access) -> None:
+    orders = place(access)
+    orders.seal()
+
+    async def recover(connection: Connection) -> int:
+        return await bring_forward(connection, orders.tenant, orders.stream, from_s=0, to_s=0, once=True)
+
+    for expected in (1, 0):
+        orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
+        assert transact(access, recover) == expected
+    assert orders.claim().leases == []
+
+
+def test_a_device_that_keeps_crashing_gets_one_attempt_an_hour(access: Access) -> None:
+    sensor = place(access, mode="pull")
+    sensor.seal(attempt_limit=100)
+    for _ in range(10):
+        sensor.lease(lane="pull")
+        sensor.end_leases()
+    assert sensor.claim(lane="pull").leases == []
+    sensor.as_owner("UPDATE queue SET due_at = due_at - interval '1 hour'")
+    assert sensor.lease(lane="pull").attempt == 11

@@ -98,7 +98,7 @@ def test_no_index_holds_what_changes_in_a_stream(access: Access):
         ).fetchall()
     assert {table: set(columns) for table, columns in rows} == {
         "streams": {"tenant", "stream", "project", "producer"},
-        "destinations": {"tenant", "stream", "project", "destination", "disabled_at"},
+        "destinations": {"tenant", "stream", "project", "destination"},
         "destination_health": {"tenant", "stream"},
     }
 

@@ -105,7 +105,8 @@ class Claimed(Struct, frozen=True):
 # Expiry takes precedence over exhausted attempts, because an expired delivery cannot be redriven.
 #
 # A worker that dies with a lease is our fault, so that attempt is free. The bound of 5,000 (over three days of leases)
-# ends a delivery that itself crashes workers. A device's expired lease counts as an attempt.
+# ends a delivery that itself crashes workers. A device's expired lease counts as an attempt. From the tenth
+# attempt on it waits an hour, as a retry does, so that a crashing handler has three days too.
 _CLAIM: LiteralString = """
 WITH limits AS MATERIALIZED (
     SELECT w.*
@@ -136,6 +137,8 @@ WITH limits AS MATERIALIZED (
             FROM queue q
             WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = 'leased'
               AND q.due_at <= statement_timestamp() AND w.stage = 'retry'
+              AND ({free} OR q.attempt - q.schedule_attempt < 10
+                   OR q.due_at + interval '1 hour' <= statement_timestamp())
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS expired_leases
         UNION ALL
@@ -497,14 +500,14 @@ WITH found AS MATERIALIZED (
     (
         SELECT q.tenant, q.stream, q.sequence FROM queue q
         WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'push' AND q.stage = 'retry'
-          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
         ORDER BY q.due_at LIMIT %(limit)s
     )
     UNION ALL
     (
         SELECT q.tenant, q.stream, q.sequence FROM queue q
         WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'pull' AND q.stage = 'retry'
-          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s)
+          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
         ORDER BY q.due_at LIMIT %(limit)s
     )
 ), owned AS MATERIALIZED (
@@ -516,7 +519,8 @@ WITH found AS MATERIALIZED (
     ORDER BY q.sequence FOR NO KEY UPDATE OF q SKIP LOCKED
 ), moved AS (
     UPDATE queue q
-    SET due_at = clock_timestamp() + make_interval(secs => %(from_s)s + random() * (%(to_s)s - %(from_s)s))
+    SET due_at = clock_timestamp() + make_interval(secs => %(from_s)s + random() * (%(to_s)s - %(from_s)s)),
+        expedited = true
     FROM owned m WHERE (q.tenant, q.stream, q.sequence)
                       BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
 )
@@ -524,13 +528,16 @@ SELECT count(*) FROM found
 """
 
 
-async def bring_forward(connection: Connection, tenant: str, stream: int, *, from_s: float, to_s: float) -> int:
+async def bring_forward(
+    connection: Connection, tenant: str, stream: int, *, from_s: float, to_s: float, once: bool = False
+) -> int:
     """Move a destination's later retries to random times between `from_s` and `to_s` seconds from now.
 
-    Returns the number found, at most MAX_BROUGHT_FORWARD. Skips locked rows.
+    Returns the number found, at most MAX_BROUGHT_FORWARD. Skips locked rows. With `once`, also skips retries that were
+    moved before: a receiver that fails only some deliveries recovers again and again, and would use up their attempts.
     """
     parameters = {"tenant": tenant, "stream": stream, "from_s": from_s, "to_s": to_s, "limit": MAX_BROUGHT_FORWARD}
-    [(found,)] = await _execute(connection, (BRING_FORWARD, parameters))
+    [(found,)] = await _execute(connection, (BRING_FORWARD, parameters | {"once": once}))
     return found
 
 

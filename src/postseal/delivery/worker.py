@@ -492,7 +492,7 @@ class Worker:
         for step in range(MAX_SPREAD_STEPS):
             found = await self._database.transact(
                 lambda connection, from_s=step * SPREAD_S: queue.bring_forward(
-                    connection, tenant, stream, from_s=from_s, to_s=from_s + SPREAD_S
+                    connection, tenant, stream, from_s=from_s, to_s=from_s + SPREAD_S, once=True
                 ),
                 tenant=tenant,
             )

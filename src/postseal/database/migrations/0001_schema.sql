@@ -433,6 +433,8 @@ CREATE TABLE queue (
     code             text,
     -- The number of attempts before the retry schedule began. A redrive restarts the schedule.
     schedule_attempt integer NOT NULL DEFAULT 0,
+    -- Whether a retry was brought forward because the destination recovered or was enabled.
+    expedited        boolean NOT NULL DEFAULT false,
     CHECK (attempt >= 0 AND attempt_limit >= 1),
     CHECK ((stage = 'leased') = (token IS NOT NULL)),
     CHECK (schedule_attempt BETWEEN 0 AND attempt)
@@ -441,8 +443,8 @@ CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'p
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
-GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt), DELETE ON queue TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, code, schedule_attempt), DELETE
+GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, code, schedule_attempt, expedited), DELETE
     ON queue TO {prefix}_delivery;
 
 -- The highest claim number that a device key has signed. A claim with a lower number is a replay. Each key counts
