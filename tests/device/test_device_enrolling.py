@@ -14,6 +14,7 @@ from postseal.device import home as place
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
+from postseal.wire import dsse
 
 SEND = HttpClient.send
 
@@ -290,3 +291,54 @@ def test_a_service_that_is_away(plane: Plane, tmp_path: Path) -> None:
     with pytest.raises(Unreachable, match="Connection refused"):
         enrol(place, url="http://127.0.0.1:1", tenant=plane.tenant, device="sensor", code=code)
     enrol_with(plane, tmp_path / "home", code)
+
+
+def test_an_event_that_outgrows_the_limit_is_rejected_and_leaves_no_gap(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device.send("heartbeat", beat(1), idempotency_key="k" * 100)
+    device.send("heartbeat", beat(2))
+    [(largest,)] = device._store.query("SELECT max(length(payload)) FROM events")
+    plane.retire("sensor")
+    with monkeypatch.context() as patched:
+        patched.setattr(enrolment, "fetch_keyset", lambda *_: patched.setattr(dsse, "MAX_PAYLOAD_BYTES", largest))
+        plane.enrol(home, "sensor-renamed")
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["payload_invalid"]
+    device.sync()
+    assert plane.cursor("sensor-renamed") == (1, 1)
+
+
+def test_a_device_can_take_a_new_name_after_its_url_is_gone(plane: Plane, home: Path, opened: Opened) -> None:
+    with Device(home) as device:
+        device.send("heartbeat", beat(1))
+        device._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
+    target = {"url": plane.url, "tenant": plane.tenant, "device": "renamed", "code": plane.invite("renamed")}
+    with pytest.raises(Unreachable, match="--skip-sync"):
+        enrol(Home(home), **target)
+    enrol(Home(home), skip_sync=True, **target)
+    assert opened(home).sync().acknowledged == 1
+
+
+def test_a_project_that_the_device_left_is_not_blocked(
+    service: Plane, tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
+) -> None:
+    plane, home = service.with_tenant("apollo", "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", "apollo", "gemini")
+    with Device(home) as device:
+        device.send("acme.unknown", {}, project="gemini")
+        assert device.sync().rejected == 1
+    plane.enrol(home, "sensor", "apollo", adds_key=True)
+    assert "has left project gemini" in caplog.text
+    assert opened(home).sync().blocked == {}
+
+
+def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Plane, device: Device) -> None:
+    plane.deliver("sensor")
+    with as_owner(plane.access) as owner:
+        owner.execute("UPDATE signing_keys SET state = 'revoked' WHERE tenant = %s", [plane.tenant])
+        owner.execute("UPDATE keysets SET version = version + 1 WHERE tenant = %s", [plane.tenant])
+    with pytest.raises(Unreachable, match="activate a signing key"):
+        device.receive(lambda _event: None)
+    plane.create_signing_key()
+    report = device.receive(lambda _event: None)
+    assert (report.handled, report.deferred) == (0, 1)

@@ -84,6 +84,7 @@ def parser() -> ArgumentParser:
     option("--url", help="The service's https:// URL. Default: the current URL.")
     option("--code", help=f"The one-time code. Prefer {CODE_VARIABLE}, which other users cannot see.")
     option("--keyring", action="store_true", help="Store private keys in the system's keyring, not in files.")
+    option("--skip-sync", action="store_true", help="Take a new name without sending under the old name first.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
 
     option = add("send")
@@ -148,7 +149,7 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
             raise DeviceError("the keys of this device are in files", "Choose another --home to use the keyring.")
         os.close(open_private(home.keyring))
     try:
-        enrol(home, code=code, **target)
+        enrol(home, code=code, skip_sync=args.skip_sync, **target)
     except DeviceError:
         if enables_keyring:
             home.keyring.unlink()

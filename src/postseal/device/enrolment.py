@@ -28,10 +28,12 @@ from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Unreachable
 from postseal.outcomes import Reason
 from postseal.private_files import replace_private
 from postseal.wire.keyset import KeysetRefused
+
+_log = logging.getLogger("postseal.device")
 
 
 class _Enrolment(msgspec.Struct, frozen=True, rename="camel"):
@@ -45,10 +47,11 @@ class _Position(msgspec.Struct, frozen=True, rename="camel"):
 
 
 @retry_repaired
-def enrol(home: Home, *, url: str, tenant: str, device: str, code: str) -> None:
+def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_sync: bool = False) -> None:
     """Enrol a device in `home`. Raises DeviceError. It is safe to repeat the call with the same code.
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
+    They are first sent under the old name, unless `skip_sync`: an event may then arrive under both names.
     """
     _require_secure(url)
     home.create()
@@ -61,7 +64,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str) -> None:
         with suppress(NotEnrolled):
             previous = read_identity(store)
         if previous and (previous.tenant, previous.device) != (tenant, device):
-            _flush_outbox(home, store, keys)
+            if not skip_sync:
+                _flush_outbox(home, store, keys)
             if previous.tenant != tenant:  # Fail before the code is used up.
                 with store.reading() as database:
                     _require_empty_outbox(database)
@@ -97,8 +101,12 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
             syncer = Syncer(home, store, outbox, http, Renewer(home, store, keys, http))
             try:
                 syncer.send_round(SyncReport(), threading.Event())
+            except Unreachable as error:
+                problem = f"cannot send the pending events of the previous device first: {error.problem}"
+                advice = "If its URL is gone for good, add --skip-sync. An event may then arrive under both names."
+                raise Unreachable(problem, error.retry_after_s, advice, code=error.code) from None
             except NotEnrolled:
-                logging.getLogger("postseal.device").warning(
+                _log.warning(
                     "cannot ask which pending events of the previous device have arrived. If an acknowledgement was"
                     " lost, that event arrives under both names, with the same eventId."
                 )
@@ -188,6 +196,9 @@ def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict
     row = asdict(identity) | {"one": 1, "trusted": msgspec.json.encode(identity.trusted).decode()}
     replace = f"REPLACE INTO device ({', '.join(row)}) VALUES ({', '.join('?' * len(row))})"  # noqa: S608 - field names
     database.execute(replace, list(row.values()))
+    for [project] in database.execute("SELECT project FROM streams WHERE open").fetchall():
+        if project not in next_sequences:
+            _log.warning("this device has left project %s, because the code does not include it", project)
     database.execute("UPDATE streams SET open = 0")
     if reset:
         database.execute(

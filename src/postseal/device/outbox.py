@@ -238,8 +238,9 @@ class Outbox:
             count += len(gaps)
 
     def block(self, project: str, reason: str | None) -> None:
-        """Record why the service refuses the whole stream."""
-        self._store.write("UPDATE streams SET blocked = ? WHERE project = ?", reason, project, durable=False)
+        """Record why the service refuses the whole stream. A project that the device has left blocks only events."""
+        update = "UPDATE streams SET blocked = iif(open OR pending, ?, NULL) WHERE project = ?"
+        self._store.write(update, reason, project, durable=False)
 
     def resume_at(self, project: str, sequence: int) -> None:
         """Continue at the service's next sequence. Pending events keep their bytes, so duplicates are recognised."""
@@ -373,8 +374,8 @@ class _Writer:
         if action is RefusalAction.SIGN_AGAIN:
             update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
             self._database.execute(update, [*self._sign(payload), event.number])
-        elif action is RefusalAction.RENUMBER:
-            self.renumber(event.number, event.project, payload)
+        elif action is RefusalAction.RENUMBER and not self.renumber_or_reject(event.number, event.project, payload):
+            return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
         elif action is RefusalAction.REJECT:
             self._database.execute(finish, ["rejected", refused.reason, refused.detail or None, ended_ms, event.number])
         elif action in (RefusalAction.ARRIVED, RefusalAction.DROP):
@@ -383,8 +384,18 @@ class _Writer:
             self.fill(event.project, event.sequence)
         return action
 
+    def renumber_or_reject(self, number: int, project: str, raw: bytes) -> bool:
+        """Return False if the event was rejected: a longer sequence or device name can make a payload too large."""
+        try:
+            self.renumber(number, project, raw)
+        except EventInvalid as error:
+            reject = "UPDATE events SET state = 'rejected', reason = 'payload_invalid', detail = ? WHERE id = ?"
+            self._database.execute(reject, [error.problem, number])
+            return False
+        return True
+
     def renumber(self, number: int, project: str, raw: bytes) -> Sent:
-        sequence = self._next_sequence(project)
+        [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)
         payload = decode_payload(raw)
         payload.update(sequence=sequence, route={"tenant": self._tenant, "project": project, "producer": self._device})
         update = """
@@ -392,7 +403,7 @@ class _Writer:
                 sequence = ?, payload = ?, keyid = ?, signature = ?
             WHERE id = ?"""
         self._database.execute(update, [sequence, *self._sign(_encode(payload)), number])
-        return Sent(project, sequence, payload["eventId"])
+        return Sent(project, self._next_sequence(project), payload["eventId"])
 
 
 def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
@@ -410,7 +421,7 @@ def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
             if writer.is_damaged(number):
                 database.execute(reject, [number])
             else:
-                writer.renumber(number, project, payload)
+                writer.renumber_or_reject(number, project, payload)
 
 
 def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str, Any]) -> str:

@@ -98,6 +98,9 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
     """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
     response = http.get("/v1/keyset")
     if response.reason == Reason.SIGNING_UNAVAILABLE:
+        if trusted:  # A trusted key may have been revoked.
+            advice = "Ask an operator to activate a signing key."
+            raise Unreachable("the service cannot sign its key set", advice=advice, code=response.reason)
         return None
     response.read(keyset.SignedKeyset)
     if not trusted:
@@ -115,6 +118,7 @@ class Receiver:
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number = 0
+        self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: list[dict[str, object]] = []
 
     def receive(self, handler: Handler, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
@@ -143,6 +147,7 @@ class Receiver:
         try:
             latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
         except keyset.KeysetUntrusted:
+            self._keys_replaced = True
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
             self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
         except keyset.KeysetRefused as refused:  # For example the older key set of a restored service.
@@ -153,6 +158,7 @@ class Receiver:
             update = "UPDATE device SET trusted = ?1, keyset_version = ?2 WHERE keyset_version <= ?2"
             self._store.write(update, msgspec.json.encode(latest.trusted()).decode(), latest.version)
             self._conditions.clear("signing keys")
+            self._keys_replaced = False
         self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> tuple[_Claim, float]:
@@ -294,10 +300,10 @@ class Receiver:
 
     def _verify(self, delivery: _Delivery) -> Received:
         envelope = dsse.unwrap(bytes(delivery.envelope))
-        if envelope.keyid not in read_identity(self._store).trusted:
+        if self._keys_replaced or envelope.keyid not in read_identity(self._store).trusted:
             self._refresh_keyset(KEYSET_RETRY_S)
         own = read_identity(self._store)
-        if (public_key := own.trusted.get(envelope.keyid)) is None:
+        if self._keys_replaced or (public_key := own.trusted.get(envelope.keyid)) is None:
             raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
         if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
             raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")

@@ -48,7 +48,10 @@ BLOCKED: Final = {
         "this device was retired",
         "Ask for a code for a new device, and run `postseal device init TENANT NEW-NAME`. Pending events are kept.",
     ),
-    "route_mismatch": ("this device's credential is not for this project", "Ask an operator to invite it there."),
+    "route_mismatch": (
+        "this device's credential is not for this project",
+        "Ask an operator for a code that names all of this device's projects.",
+    ),
     "schema_version_unsupported": ("the service uses another protocol version", "Update this device or the service."),
     **{reason: (problem, NEW_CODE) for reason, problem in KEY_PROBLEMS.items()},
 }
