@@ -336,7 +336,7 @@ def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Pl
     plane.deliver("sensor")
     with as_owner(plane.access) as owner:
         owner.execute("UPDATE signing_keys SET state = 'revoked' WHERE tenant = %s", [plane.tenant])
-        owner.execute("UPDATE keysets SET version = version + 1 WHERE tenant = %s", [plane.tenant])
+        owner.execute("INSERT INTO keysets VALUES (%s, 2)", [plane.tenant])
     with pytest.raises(Unreachable, match="activate a signing key"):
         device.receive(lambda _event: None)
     plane.create_signing_key()

@@ -41,3 +41,9 @@ def test_retryable():
 def test_invariants_table():
     """The page names each invariant once, in the order in which they are listed."""
     assert [row[0] for row in VERIFYING] == list(Invariant)
+
+
+def test_the_architecture_names_modules_that_exist() -> None:
+    modules = [span for span in (tables.DOCS / "architecture.md").read_text().split("`") if span.endswith(".py")]
+    assert modules
+    assert [name for name in modules if not (tables.ROOT / "src/postseal" / name).exists()] == []
