@@ -19,23 +19,23 @@ def ingest(found: Results) -> str:
     """What `make bench` measured."""
     half = found["half_of_top_rate"]
     lines = [
-        row("pgbench, the bare SQL, one transaction an envelope", found["pgbench_tps"], "1"),
+        row("pgbench, SQL only, one transaction per envelope", found["pgbench_tps"], "1"),
         row("batches of 100", found["batch_rate"], found["batch_ratio"]),
-        row("the same with a deployment's own kind", found["kind_rate"], f"{found['kind_ratio']} of batches"),
+        row("batches with a custom kind", found["kind_rate"], f"{found['kind_ratio']} of batches"),
         row("single requests on 64 connections", found["single_rate"], found["single_ratio"]),
     ]
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| | envelopes/s | beside pgbench |\n|---|---|---|\n" + "".join(lines) + "\n"
+        "| | envelopes/s | relative to pgbench |\n|---|---|---|\n" + "".join(lines) + "\n"
         "At half of those rates:\n\n"
-        "| | p50 | p99 | server's CPU an envelope | PostgreSQL's |\n|---|---|---|---|---|\n"
+        "| | p50 | p99 | server CPU per envelope | PostgreSQL CPU |\n|---|---|---|---|---|\n"
         + "".join(
             f"| {name} | {half[key]['p50_ms']:.0f} ms | {half[key]['p99_ms']:.0f} ms "
             f"| {half[key]['server_cpu_us']:.0f} µs | {half[key]['postgres_cpu_us']:.0f} µs |\n"
             for name, key in (("batches", "batch"), ("single requests", "single"))
         )
-        + f"\nPeak memory: {found['server_rss_mib']} MiB the largest process of the server, "
-        f"{found['server_rss_mib_total']} MiB all of them.\n"
+        + f"\nPeak memory: {found['server_rss_mib']} MiB in the largest server process, "
+        f"{found['server_rss_mib_total']} MiB in total.\n"
     )
 
 
@@ -43,7 +43,7 @@ def large(found: Results) -> str:
     """What `make bench-large` measured."""
     pairs = (
         ("ten thousand identities", "small", f"{found['identities']:,} identities", "large"),
-        ("no holes", "no_holes", "a window of alternate holes in every stream", "holes"),
+        ("no gaps", "no_holes", "every second sequence missing", "holes"),
         ("sixteen streams", "many", "one hot stream", "one"),
     )
     return (
@@ -64,8 +64,8 @@ def sweep(found: Results) -> str:
         f"`{found['command']}`, {found['cpus']} cores, other work on the machine (load average {loads[0]:.1f} to "
         f"{loads[-1]:.1f}):\n\n"
         f"| half of {found['top_rate']:,} envelopes/s, in batches of 100 | p50 | p99 |\n|---|---|---|\n"
-        f"| nothing beside | {found['quiet_p50_ms']:.0f} ms | {found['quiet_p99_ms']:.0f} ms |\n"
-        f"| {found['swept_a_second']:,} expired payloads a second are deleted | {found['sweeping_p50_ms']:.0f} ms "
+        f"| no sweep | {found['quiet_p50_ms']:.0f} ms | {found['quiet_p99_ms']:.0f} ms |\n"
+        f"| {found['swept_a_second']:,} payloads deleted per second | {found['sweeping_p50_ms']:.0f} ms "
         f"| {found['sweeping_p99_ms']:.0f} ms |\n"
         f"| ratio | | {found['p99_ratio']} |\n"
     )
@@ -75,9 +75,9 @@ def parts(found: Results) -> str:
     """What `make bench-parts` measured."""
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| step | µs an envelope |\n|---|---|\n"
+        "| step | µs per envelope |\n|---|---|\n"
         + "".join(f"| {step} | {us:.0f} |\n" for step, us in found["us_an_envelope"].items())
-        + "\n| group of | CPU an envelope | until it is certain, an envelope |\n|---|---|---|\n"
+        + "\n| group size | CPU per envelope | commit time per envelope |\n|---|---|---|\n"
         + "".join(
             f"| {size} | {each['cpu_us']:.0f} µs | {each['until_certain_us']:.0f} µs |\n"
             for size, each in found["groups"].items()
@@ -91,17 +91,14 @@ def outbox(found: Results) -> str:
     names = ("enqueue_single", "enqueue_batch", "claim_settle")
     everybody = {"postseal": ours, **found["peers"]}
     return (
-        f"`{found['command']}`, {found['cpus']} cores, a second:\n\n"
+        f"`{found['command']}`, {found['cpus']} cores, items per second:\n\n"
         "| | enqueue, single | enqueue, batches of 100 | claim and settle |\n|---|---|---|---|\n"
         + "".join(
             f"| {name} {found['versions'][name]} | " + " | ".join(f"{each[key]:,}" for key in names) + " |\n"
             for name, each in everybody.items()
         )
-        + f"\nOver HTTP to a local receiver: {ours['http_rate']:,} deliveries a second; the bare client reaches "
-        f"{ours['http_client_rate']:,}.\n\n"
-        f"A claim takes {ours['claim_ms_empty']} ms in an empty queue, {ours['claim_ms_million']} ms beside "
-        f"{found['pending']:,} pending deliveries, and {ours['claim_ms_held']} ms there while a transaction is held "
-        "open.\n"
+        + f"\nA claim takes {ours['claim_ms_empty']} ms in an empty queue and {ours['claim_ms_million']} ms with "
+        f"{found['pending']:,} pending deliveries.\n"
     )
 
 
@@ -110,11 +107,11 @@ def device(found: Results) -> str:
     send, sync, month = found["send"], found["sync"], found["month"]
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
-        "| `send`, on the disk | p50 | p99 | the process's most memory |\n|---|---|---|---|\n"
-        f"| nothing waits | {send['p50_ms']} ms | {send['p99_ms']} ms | {send['rss_mib']} MiB |\n"
-        f"| {send['queued']:,} events wait | {send['queued_p50_ms']} ms | {send['queued_p99_ms']} ms "
+        "| `send` latency | p50 | p99 | peak memory |\n|---|---|---|---|\n"
+        f"| empty outbox | {send['p50_ms']} ms | {send['p99_ms']} ms | {send['rss_mib']} MiB |\n"
+        f"| {send['queued']:,} events pending | {send['queued_p50_ms']} ms | {send['queued_p99_ms']} ms "
         f"| {send['queued_rss_mib']} MiB |\n\n"
-        "| `sync`, one connection | events/s | of that time the device waited for the service |\n|---|---|---|\n"
+        "| `sync`, one connection | events/s | time spent waiting for the service |\n|---|---|---|\n"
         + "".join(
             f"| {each['events']:,} events | {each['rate']:,} | {each['waited_for_the_service']:.0%} |\n"
             for each in (sync, month)

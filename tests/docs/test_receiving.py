@@ -119,15 +119,15 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
         "204 1 proposal-decision duplicate",
         "204 7 proposal-decision new",
         *[f"401 no {scheme} signature holds"] * 2,
-        *[f"401 {'no v1 signature holds' if scheme is Scheme.V1 else 'the timestamp is not of now'}"] * 2,
+        *[f"401 {'no valid v1 signature' if scheme is Scheme.V1 else 'the timestamp is out of range'}"] * 2,
         "204 2 proposal-decision new",
         "400 no key of the tenant signed this envelope",
-        *["400 the event is for somebody else"] * 2,
-        "400 this sequence came before, with another event",
+        *["400 wrong route"] * 2,
+        "400 another event has this sequence",
         *(
-            ["400 this is no envelope"] * 2
+            ["400 malformed envelope"] * 2
             if scheme is Scheme.V1A
-            else ["400 this is no envelope", "401 no v1 signature holds"]
+            else ["400 malformed envelope", "401 no valid v1 signature"]
         ),
         "204 3 proposal-decision new",
     ]
@@ -181,7 +181,7 @@ def test_the_puller(access: Access, tmp_path: Path):
         with running([sys.executable, file], environment, tmp_path) as puller:
             assert {line_of(puller), line_of(puller)} == {
                 "delivered 1 new",
-                "reject 2 this sequence came before, with another event",
+                "reject 2 another event has this sequence",
             }
             with as_owner(access) as owner:
                 query = "SELECT sequence, state, code FROM settlements ORDER BY sequence"
