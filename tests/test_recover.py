@@ -12,7 +12,6 @@ from databases import copied
 from fleet import as_owner
 from healthy import Healthy, dump, populate
 from outgoing import wish
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
@@ -26,7 +25,7 @@ from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire.schema import NO_KINDS
 
-ACTOR = Actor("os:operator")
+ACCOUNT = "os:operator"
 UNTOUCHED = (
     "identities",
     "payloads",
@@ -65,7 +64,7 @@ def recovered(access: Access, *, since: datetime | None = None, skip: bool = Fal
 
     async def flow() -> Recovery:
         async with Database(access.of(Part.DELIVERY), prepare=True, size=1) as delivery:
-            return await recover(access.of(Part.ADMIN), delivery, ACTOR, since=since, skip=skip, writes=writes)
+            return await recover(access.of(Part.ADMIN), delivery, ACCOUNT, since=since, skip=skip, writes=writes)
 
     return asyncio.run(flow())
 
@@ -99,7 +98,7 @@ def test_what_a_dead_worker_holds_is_released_and_nothing_else_is_touched(health
     with as_owner(copy) as owner:
         act = owner.execute("SELECT tenant, account, action, detail FROM audit_events ORDER BY id DESC").fetchone()
     assert act == ("acme", "os:operator", "lease.release", {"released": 2})
-    assert asyncio.run(verify(copy.owner)).breaches == []
+    assert asyncio.run(verify(copy.owner)).violations == []
 
 
 def test_a_second_recovery_has_nothing_to_do(copy: Access):
@@ -116,7 +115,7 @@ def test_looking_alone_changes_nothing(copy: Access):
     looked = recovered(copy, writes=False)
     assert dump(copy) == before
     [leases] = looked.leases.rows
-    assert (leases.out, leases.ended, leases.exhausted) == (1, 2, 0)
+    assert (leases.active, leases.expired, leases.exhausted) == (1, 2, 0)
     assert looked.released == 0
 
 
@@ -142,22 +141,22 @@ def test_what_was_released_is_sent_again_and_its_last_holder_is_fenced(healthy: 
     assert asyncio.run(flow()) == ({(orders, 5)}, [(5, 2), (6, 2), (7, 2)])
 
 
-def test_dead_letters_and_holes_are_told(healthy: Healthy, copy: Access):
+def test_dead_letters_and_gaps_are_told(healthy: Healthy, copy: Access):
     """By destination and code; and what is missing in each device's stream."""
     found = recovered(copy)
     [dead] = found.dead_letters.rows
-    assert (dead.tenant, dead.project, dead.destination, dead.code, dead.number) == (
+    assert (dead.tenant, dead.project, dead.destination, dead.code, dead.count) == (
         "acme",
         "apollo",
         "orders",
         "rejected",
         1,
     )
-    assert [(stream.producer, stream.cursor.holes()) for stream in found.holes.rows] == [
+    assert [(stream.producer, stream.cursor.holes()) for stream in found.gaps.rows] == [
         ("device-01", [(11, 11), (14, 14)]),
         ("device-02", [(4, 4)]),
     ]
-    assert (found.dead_letters.total, found.holes.total) == (1, 2)
+    assert (found.dead_letters.total, found.gaps.total) == (1, 2)
     assert (found.since, found.quiet) == (None, None)
 
 
@@ -184,7 +183,7 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     assert first[0] > before_ms
     assert first + asyncio.run(enqueue(1)) == [first[0], first[0] + 1, first[0] + 2]
     report = asyncio.run(verify(copy.owner))
-    assert (report.breaches, report.went_back) == ([], recovered(copy).went_back)
+    assert (report.violations, report.went_back) == ([], recovered(copy).went_back)
     assert report.went_back is not None
 
 

@@ -1,4 +1,4 @@
-"""`verify`: a healthy database has no breach, whatever goes on; each invariant that is broken by hand is named."""
+"""`verify`: a healthy database has no violation, whatever goes on; each invariant that is broken by hand is named."""
 
 import asyncio
 import time
@@ -23,8 +23,18 @@ from postseal.delivery.enqueue import Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.errors import StartupError
 from postseal.outcomes import Receipt
-from postseal.recovery.invariants import SET_BOUNDS, Breach, Invariant, open_snapshot
-from postseal.recovery.verify import MAX_NAMED, PROOFS, Report, Signatures, no_progress, prove, verify
+from postseal.recovery.invariants import CHECKS, Invariant
+from postseal.recovery.verify import (
+    MAX_REPORTED,
+    SCAN_SETTINGS,
+    Report,
+    Signatures,
+    Violation,
+    no_progress,
+    open_snapshot,
+    run_checks,
+    verify,
+)
 from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
@@ -64,12 +74,12 @@ def placed(statement: str, healthy: Healthy) -> bytes:
 
 
 def inbound(invariant: str, sequence: int | None, producer: str = "device-01", tenant: str = "acme") -> Found:
-    """A breach in a device's stream."""
+    """A violation in a device's stream."""
     return invariant, tenant, producer, sequence
 
 
 def outbound(invariant: str, sequence: int | None, destination: str = "orders") -> Found:
-    """A breach in acme's mail."""
+    """A violation in acme's mail."""
     return invariant, "acme", destination, sequence
 
 
@@ -479,25 +489,25 @@ def copy(healthy: Healthy) -> Iterator[Access]:
         yield access
 
 
-def proved(access: Access, signatures: Signatures = Signatures.ALL) -> Report:
+def proved(access: Access, signatures: Signatures = "all") -> Report:
     """The report on a database."""
     return asyncio.run(verify(access.owner, signatures=signatures))
 
 
-def found(breach: Breach) -> Found:
+def found(violation: Violation) -> Found:
     """What a test compares of it."""
-    return breach.invariant, breach.tenant, breach.producer or breach.destination, breach.sequence
+    return violation.invariant, violation.tenant, violation.producer or violation.destination, violation.sequence
 
 
-def test_a_healthy_database_has_no_breach_and_is_not_changed(healthy: Healthy):
+def test_a_healthy_database_has_no_violation_and_is_not_changed(healthy: Healthy):
     """All proofs are told as they come, all signatures are verified, and no row of any table is another one after."""
     before, told = dump(healthy.access), []
     report = asyncio.run(verify(healthy.access.owner, progress=lambda *progress: told.append(progress)))
-    assert report.breaches == []
+    assert report.violations == []
     assert report.holds
     assert report.rows["identities"] == 19
     assert report.signatures == report.rows["payloads"] == 18 + 14
-    assert [proof.name for proof in PROOFS] == [name for name, done, _ in told[: 2 * len(PROOFS)] if done]
+    assert list(CHECKS) == [name for name, done, _ in told[: 2 * len(CHECKS)] if done]
     assert told[-1][1:] == (32, 32)
     assert dump(healthy.access) == before
 
@@ -508,10 +518,10 @@ def proved_once_broken(healthy: Healthy, *statements: str) -> Report:
     async def flow() -> Report:
         async with await connect(healthy.access.owner, prepare=False) as connection:
             await connection.execute("BEGIN")
-            await connection.execute(SET_BOUNDS)
+            await connection.execute(SCAN_SETTINGS)
             for statement in statements:
                 await connection.execute(placed(statement, healthy))
-            report = await prove(connection, Signatures.ALL, no_progress)
+            report = await run_checks(connection, "all", no_progress)
             await connection.execute("ROLLBACK")
             return report
 
@@ -519,15 +529,15 @@ def proved_once_broken(healthy: Healthy, *statements: str) -> Report:
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_each_breach_is_named(healthy: Healthy, what: str):
+def test_each_violation_is_named(healthy: Healthy, what: str):
     """With its invariant and its place, and nothing else is said to be broken."""
     statements, expected = BROKEN[what]
     report = proved_once_broken(healthy, *statements)
-    assert {found(breach) for breach in report.breaches} == expected
+    assert {found(violation) for violation in report.violations} == expected
     assert not report.holds
     assert report.counts.total() >= len(expected)
-    for breach in report.breaches:
-        assert str(breach).startswith(f"{breach.invariant}: ")
+    for violation in report.violations:
+        assert str(violation).startswith(f"{violation.invariant}: ")
 
 
 def test_each_invariant_is_broken_once():
@@ -535,19 +545,19 @@ def test_each_invariant_is_broken_once():
     assert {invariant for _, expected in BROKEN.values() for invariant, *_ in expected} == set(Invariant)
 
 
-def test_many_breaches_of_a_kind_are_counted_and_some_are_named(healthy: Healthy):
+def test_many_violations_of_a_kind_are_counted_and_some_are_named(healthy: Healthy):
     """So that a report stays as short as it can be read, however much is lost."""
     many = "INSERT INTO payloads SELECT 'acme', 999, n, NULL, '', '' FROM generate_series(1, 1000) AS n"
     report = proved_once_broken(healthy, many)
     assert report.counts == {"payload_orphaned": 1000}
-    assert len(report.breaches) == MAX_NAMED
+    assert len(report.violations) == MAX_REPORTED
 
 
 def test_fewer_signatures_can_be_verified(copy: Access):
     """What was changed is found by its event identity all the same."""
     with as_owner(copy) as owner:
         owner.execute("UPDATE payloads SET payload = '{}' WHERE sequence = 3")
-    for signatures in (Signatures.SAMPLE, Signatures.NONE):
+    for signatures in ("sample", "none"):
         report = proved(copy, signatures)
         assert report.signatures < report.rows["payloads"]
         assert report.counts["event_identity_wrong"] == report.counts["content_wrong"] == 4
@@ -615,12 +625,12 @@ def test_a_role_that_may_too_much_is_named(cluster: Access, tmp_path: Path):
         owner.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
         try:
             access.migrate()
-            assert proved(access).breaches == []
+            assert proved(access).violations == []
             owner.execute(sql.SQL("ALTER ROLE {} CREATEDB").format(sql.Identifier(f"{prefix}_sweep")))
             owner.execute(
                 sql.SQL("GRANT {} TO {}").format(sql.Identifier(f"{prefix}_owner"), sql.Identifier(f"{prefix}_admin"))
             )
-            details = {breach.detail.split()[2] for breach in proved(access).breaches}
+            details = {violation.detail.split()[2] for violation in proved(access).violations}
             assert details == {f"{prefix}_sweep", f"{prefix}_admin"}
         finally:
             owner.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
@@ -660,7 +670,7 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
 
 
 @pytest.mark.parametrize("times", [3, pytest.param(40, marks=pytest.mark.soak)])
-def test_what_goes_on_meanwhile_is_no_breach(access: Access, tmp_path: Path, times: int):
+def test_what_goes_on_meanwhile_is_no_violation(access: Access, tmp_path: Path, times: int):
     """Envelopes are taken in, mail is sealed, claimed and settled: each report has one moment, and nothing amiss."""
     devices = [enrol(access, f"device-{n}") for n in range(2)]
     signing_key(access, tmp_path)
@@ -677,7 +687,7 @@ def test_what_goes_on_meanwhile_is_no_breach(access: Access, tmp_path: Path, tim
                 done.set()
 
     reports = asyncio.run(all_of_it())
-    assert [report.breaches for report in reports if not report.holds] == []
+    assert [report.violations for report in reports if not report.holds] == []
     sizes = [report.rows["identities"] + report.rows["settlements"] for report in reports]
     assert sizes == sorted(sizes)
     assert proved(access).rows["settlements"] > 0
@@ -718,7 +728,7 @@ def test_a_large_database_is_proved_in_bounded_memory(access: Access):
     report = proved(access)
     took_s = time.monotonic() - began_s
     print(f"proved in {took_s:.1f} s")
-    assert report.breaches == []
+    assert report.violations == []
     assert (report.rows["identities"], report.signatures) == (LARGE + RETAINED, RETAINED)
     assert getrusage(RUSAGE_SELF).ru_maxrss - before_kib < GROWTH_KIB
     assert took_s < LARGE_S

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from places import Target, new_target
 
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 
 
@@ -18,9 +17,9 @@ def target(cluster: Access) -> Iterator[Target]:
 
 
 @pytest.fixture
-def actor() -> Actor:
+def account() -> str:
     """Whoever restores."""
-    return Actor("os:tester")
+    return "os:tester"
 
 
 @pytest.fixture

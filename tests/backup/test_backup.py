@@ -19,14 +19,13 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
-from postseal.database import tables
 from postseal.database.access import Access
 from postseal.database.migrate import migrations, read_passwords
 from postseal.database.postmaster import try_lock
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
-from postseal.recovery.archive import read_manifest, require_whole
 from postseal.recovery.backup import back_up
+from postseal.recovery.restore import check_files, read_manifest
 from until import until, waits_for_lock
 
 
@@ -36,7 +35,7 @@ def test_what_an_archive_says(access: Access, archive: Path):
     new_destination(access)
     manifest = back_up(access, archive)
     assert read_manifest(archive) == manifest
-    require_whole(archive, manifest)
+    check_files(archive, manifest)
     assert manifest.rows == {table: len(rows) for table, rows in contents(access).items()}
     assert manifest.rows["devices"] == 1
     assert manifest.schema_version == migrations()[-1].version
@@ -74,7 +73,7 @@ def test_no_password_is_in_it(access: Access, archive: Path):
 def test_nothing_is_overwritten(access: Access, archive: Path):
     """Neither an archive, nor an empty folder, nor what somebody has where it would be written first."""
     archive.mkdir()
-    with pytest.raises(ArchiveError, match="exists already"):
+    with pytest.raises(ArchiveError, match="already exists"):
         back_up(access, archive)
     archive.rmdir()
     mine = archive.with_name("archive.unfinished") / "mine"
@@ -122,7 +121,7 @@ def test_a_transaction_holds_nothing_up(access: Access, archive: Path):
 
 def test_a_table_that_a_migration_holds(access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch):
     """Behind a migration that hangs a backup gives up in time and leaves nothing."""
-    monkeypatch.setattr(tables, "LOCK_WAIT_MS", 200)
+    monkeypatch.setattr(backup, "LOCK_WAIT_MS", 200)
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE queue")
         with pytest.raises(ArchiveError, match="queue is locked"):

@@ -13,11 +13,9 @@ import pytest
 from places import Target
 
 from fleet import as_owner, enrol
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
-from postseal.recovery.archive import read_manifest, require_whole
 from postseal.recovery.backup import UNFINISHED, back_up
-from postseal.recovery.restore import restore
+from postseal.recovery.restore import check_files, read_manifest, restore
 from until import until
 
 POSTSEAL = Path(sys.executable).with_name("postseal")
@@ -60,7 +58,7 @@ def loading(target: Target) -> bool:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_restore_that_is_ended(
-    filled: Access, target: Target, archive: Path, actor: Actor, *, number: signal.Signals
+    filled: Access, target: Target, archive: Path, account: str, *, number: signal.Signals
 ):
     """The database stays unused, and the next restore works."""
     back_up(filled, archive)
@@ -69,7 +67,7 @@ def test_a_restore_that_is_ended(
         process.send_signal(number)
         assert process.wait(ENDED_S) == (-number if number == signal.SIGKILL else 128 + number)
     assert target.is_unused()
-    restore(target.access, archive, actor)
+    restore(target.access, archive, account)
     with as_owner(target.access) as owner:
         assert owner.execute("SELECT count(*) FROM audit_events").fetchone() == (ROWS,)
 
@@ -83,7 +81,7 @@ def test_a_backup_that_is_killed(filled: Access, archive: Path):
         assert process.wait(ENDED_S) == -signal.SIGKILL
     assert not archive.exists()
     back_up(filled, archive)
-    require_whole(archive, read_manifest(archive))
+    check_files(archive, read_manifest(archive))
     assert not unfinished.exists()
 
 

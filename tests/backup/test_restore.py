@@ -18,16 +18,12 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol
 from outgoing import new_destination
-from postseal.admin.actor import Actor
-from postseal.database import tables
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
-from postseal.database.tables import require_unused
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import restore as module
-from postseal.recovery.archive import MANIFEST, read_manifest, stored_files, write_manifest
-from postseal.recovery.backup import back_up
-from postseal.recovery.restore import restore
+from postseal.recovery.backup import MANIFEST, back_up, hash_file, list_files, write_manifest
+from postseal.recovery.restore import read_manifest, require_unused, restore
 
 LATEST = migrations()[-1].version
 
@@ -44,9 +40,9 @@ def taken(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Pa
     return archive
 
 
-def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target, actor: Actor):
+def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target, account: str):
     """Rows, definitions, owners and grants are those of what was backed up; one act tells of the restore."""
-    restored = restore(target.access, taken, actor)
+    restored = restore(target.access, taken, account)
     assert definitions(target.access) == definitions(shared_access)
     before, after = contents(shared_access), contents(target.access)
     acts = set(after["platform_audit_events"]) - set(before["platform_audit_events"])
@@ -61,7 +57,7 @@ def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target
             "takenAtMs": manifest.taken_at_ms,
             "postsealVersion": manifest.postseal_version,
             "auditHead": msgspec.to_builtins(manifest.audit_head),
-            "breaches": 0,
+            "violations": 0,
         }
     ]
     assert restored.report.holds
@@ -70,12 +66,12 @@ def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target
     assert target.access.migrate() == []
 
 
-def test_into_a_database_that_was_migrated_and_not_used(taken: Path, target: Target, actor: Actor):
+def test_into_a_database_that_was_migrated_and_not_used(taken: Path, target: Target, account: str):
     """Such as an embedded one, which is migrated whenever it is opened; its extensions stay."""
     target.access.migrate()
     with as_owner(target.access) as owner:
         owner.execute("CREATE EXTENSION pg_stat_statements SCHEMA public")
-    restore(target.access, taken, actor)
+    restore(target.access, taken, account)
     with as_owner(target.access) as owner:
         assert owner.execute("SELECT device FROM devices").fetchall() == [("device-01",)]
         assert owner.execute("SELECT count(*) FROM pg_extension WHERE extname = 'pg_stat_statements'").fetchone() == (
@@ -83,38 +79,38 @@ def test_into_a_database_that_was_migrated_and_not_used(taken: Path, target: Tar
         )
 
 
-def test_roles_are_made_where_there_are_none(taken: Path, target: Target, actor: Actor, tmp_path: Path):
+def test_roles_are_made_where_there_are_none(taken: Path, target: Target, account: str, tmp_path: Path):
     """On a new server they get new passwords, or those of the roles file that was brought along."""
     unknown = replace(target.access, passfile=tmp_path / "roles.pgpass")
     with pytest.raises(StartupError, match="copy the roles file"):
-        restore(unknown, taken, actor)
+        restore(unknown, taken, account)
     shutil.copy(target.access.passfile, unknown.passfile)
-    restore(unknown, taken, actor)
+    restore(unknown, taken, account)
     unknown.check()
 
 
-def test_beside_tables_of_an_application(taken: Path, target: Target, actor: Actor):
+def test_beside_tables_of_an_application(taken: Path, target: Target, account: str):
     """A database that an application uses too can be restored into; its tables stay as they are."""
     with psycopg.connect(target.access.owner) as owner:
         owner.execute("CREATE TABLE public.orders AS SELECT 1 AS number")
-    restore(target.access, taken, actor)
+    restore(target.access, taken, account)
     with psycopg.connect(target.access.owner) as owner:
         assert owner.execute("SELECT number FROM public.orders").fetchall() == [(1,)]
 
 
-def test_a_database_that_is_not_empty(taken: Path, target: Target, actor: Actor):
+def test_a_database_that_is_not_empty(taken: Path, target: Target, account: str):
     """It is refused, and its rows stay."""
     target.access.migrate()
     with as_owner(target.access) as owner:
         owner.execute("INSERT INTO tenants VALUES ('acme')")
     before = contents(target.access)
     with pytest.raises(ArchiveError, match="is not empty"):
-        restore(target.access, taken, actor)
+        restore(target.access, taken, account)
     assert contents(target.access) == before
 
 
 def test_rows_that_are_committed_meanwhile_stay(
-    taken: Path, target: Target, actor: Actor, monkeypatch: pytest.MonkeyPatch
+    taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch
 ):
     """A tenant that appears after the database was found unused is there afterwards, and the restore is refused."""
 
@@ -126,22 +122,22 @@ def test_rows_that_are_committed_meanwhile_stay(
 
     monkeypatch.setattr(module, "require_unused", insert_late)
     with pytest.raises(ArchiveError, match="is not empty"):
-        restore(target.access, taken, actor)
+        restore(target.access, taken, account)
     with as_owner(target.access) as owner:
         assert owner.execute("SELECT tenant FROM tenants").fetchall() == [("late",)]
 
 
-def test_a_database_that_is_in_use(taken: Path, target: Target, actor: Actor, monkeypatch: pytest.MonkeyPatch):
+def test_a_database_that_is_in_use(taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch):
     """An open transaction, which another restore has too, keeps it from beginning."""
-    monkeypatch.setattr(tables, "LOCK_WAIT_MS", 200)
+    monkeypatch.setattr(module, "LOCK_WAIT_MS", 200)
     target.access.migrate()
     with as_owner(target.access) as owner, owner.transaction():
         owner.execute("INSERT INTO tenants VALUES ('open')")
         with pytest.raises(ArchiveError, match="Stop the service"):
-            restore(target.access, taken, actor)
+            restore(target.access, taken, account)
 
 
-def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, actor: Actor, tmp_path: Path):
+def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, account: str, tmp_path: Path):
     """A forged archive that names functions, tables and commands is data, or is refused."""
     shutil.copytree(taken, forged := tmp_path / "forged")
     rows = gzip.decompress((forged / "holds.copy.gz").read_bytes())
@@ -150,7 +146,7 @@ def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, actor: A
     (forged / "holds.copy.gz").write_bytes(gzip.compress(rows + hostile.encode()))
     (forged / "extra.copy.gz").write_bytes(gzip.compress(b"a\n"))
     sealed_again(forged, holds=1)
-    restore(target.access, forged, actor)
+    restore(target.access, forged, account)
     assert not marker.exists()
     with as_owner(target.access) as owner:
         assert owner.execute("SELECT to_regclass('extra'), (SELECT reason FROM holds)").fetchone() == (
@@ -159,15 +155,15 @@ def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, actor: A
         )
 
 
-def test_a_forged_archive_has_another_digest(taken: Path, target: Target, actor: Actor):
+def test_a_forged_archive_has_another_digest(taken: Path, target: Target, account: str):
     """With the digest that `backup` printed only that archive is restored."""
     with pytest.raises(ArchiveError, match="It is another archive"):
-        restore(target.access, taken, actor, sha256="0" * 64)
-    restore(target.access, taken, actor, sha256=read_manifest(taken).sha256)
+        restore(target.access, taken, account, sha256="0" * 64)
+    restore(target.access, taken, account, sha256=read_manifest(taken).sha256)
 
 
 def test_an_archive_that_is_changed_during_the_restore(
-    taken: Path, target: Target, actor: Actor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
     """The loaded bytes are those that were checked: somebody who can write to the archive changes none of them."""
     archive = tmp_path / "archive"
@@ -179,7 +175,7 @@ def test_an_archive_that_is_changed_during_the_restore(
 
     monkeypatch.setattr(module, "require_unused", change)
     with pytest.raises(ArchiveError, match="was changed during the restore"):
-        restore(target.access, archive, actor, sha256=read_manifest(taken).sha256)
+        restore(target.access, archive, account, sha256=read_manifest(taken).sha256)
     assert target.is_unused()
 
 
@@ -187,7 +183,14 @@ def sealed_again(archive: Path, **rows: int) -> None:
     """Write a manifest that fits the files, as somebody can who may write to the archive."""
     manifest = read_manifest(archive)
     (archive / MANIFEST).unlink()
-    write_manifest(archive, msgspec.structs.replace(manifest, files=stored_files(archive), rows=manifest.rows | rows))
+    write_manifest(
+        archive,
+        msgspec.structs.replace(
+            manifest,
+            files={name: hash_file(path) for name, path in list_files(archive).items()},
+            rows=manifest.rows | rows,
+        ),
+    )
 
 
 def cut(file: str) -> Callable[[Path], None]:
@@ -236,19 +239,20 @@ def by_hand(archive: Path) -> None:
 
 ROWS = "devices.copy.gz"
 SPOILT: dict[str, tuple[Callable[[Path], object], str]] = {
-    "no folder": (shutil.rmtree, "no archive, or only a part of one: it has no manifest.json"),
+    "no folder": (shutil.rmtree, "not a complete archive: it has no manifest.json"),
     "unfinished": (lambda archive: (archive / MANIFEST).unlink(), "it has no manifest.json"),
-    "manifest cut": (cut(MANIFEST), "manifest.json cannot be read: it is cut"),
-    "manifest replaced": (by_a_pipe, "manifest.json is no regular file"),
+    "manifest cut": (cut(MANIFEST), "manifest.json cannot be read: it is truncated"),
+    "manifest replaced": (by_a_pipe, "manifest.json is not a regular file"),
     "manifest edited": (by_hand, "manifest.json was edited or damaged"),
     "a time that is none": (changed(taken_at_ms=2**62), "manifest.json cannot be read"),
-    "rows cut": (cut(ROWS), f"{ROWS} was edited, cut or damaged"),
-    "rows edited": (edited(ROWS), f"{ROWS} was edited, cut or damaged"),
+    "rows cut": (cut(ROWS), f"{ROWS} was edited or damaged"),
+    "rows edited": (edited(ROWS), f"{ROWS} was edited or damaged"),
     "a file is missing": (lambda archive: (archive / ROWS).unlink(), f"{ROWS} is missing"),
-    "a file more": (lambda archive: (archive / "more").touch(), "knows nothing of more"),
-    "a link": (lambda archive: (archive / "link").symlink_to("/"), "is no regular file"),
+    "a file more": (lambda archive: (archive / "more").touch(), "does not list more"),
+    "a link": (lambda archive: (archive / "link").symlink_to("/"), "is not a regular file"),
     "older": (changed(schema_version=LATEST - 1), f"schema version {LATEST - 1}, older than this release's {LATEST}"),
     "newer": (changed(schema_version=LATEST + 1), f"schema version {LATEST + 1}, newer than this release's {LATEST}"),
+    "development build": (changed(format="postseal-backup/1", schema_version=LATEST + 20), r"that wrote it\.$"),
     "other tables": (changed(rows={"devices": 1}), "differ in the table attempts"),
 }
 
@@ -274,11 +278,11 @@ SPOILT |= {
     "half a gzip": (forged(gzip.compress(b"x" * 99)[:-9]), f"{ROWS} cannot be decompressed"),
     "other columns": (forged(gzip.compress(b"name\n")), "rows of devices do not fit the table"),
     "no rows": (forged(b""), "rows of devices do not fit the table"),
-    "a row less": (without_last_row, "0 rows of devices were loaded, the manifest says 1"),
+    "a row less": (without_last_row, "0 rows of devices were loaded, but the manifest says 1"),
 }
 
 
-def test_an_archive_that_is_not_as_it_was(taken: Path, target: Target, actor: Actor, tmp_path: Path):
+def test_an_archive_that_is_not_as_it_was(taken: Path, target: Target, account: str, tmp_path: Path):
     """It is refused by its fault, and the database stays unused."""
     target.access.migrate()
     for how, (spoil, why) in SPOILT.items():
@@ -286,12 +290,12 @@ def test_an_archive_that_is_not_as_it_was(taken: Path, target: Target, actor: Ac
         shutil.copytree(taken, copied)
         spoil(copied)
         with pytest.raises(ArchiveError, match=why):
-            restore(target.access, copied, actor)
+            restore(target.access, copied, account)
         assert target.is_unused()
 
 
 @pytest.fixture
-def breached(access: Access, archive: Path) -> Path:
+def inconsistent(access: Access, archive: Path) -> Path:
     """The archive of a database whose cursor says more than its identities, and whose next act has a used number."""
     enrol(access)
     with as_owner(access) as owner:
@@ -305,21 +309,21 @@ def breached(access: Access, archive: Path) -> Path:
     return archive
 
 
-def test_what_does_not_hold_is_not_restored(breached: Path, target: Target, actor: Actor):
-    """The archive is whole, and is refused with a breach and what can be done about it."""
-    with pytest.raises(ArchiveError, match=r"has 2 violations, the first: [a-z_]+: .*--despite-breaches"):
-        restore(target.access, breached, actor)
+def test_what_does_not_hold_is_not_restored(inconsistent: Path, target: Target, account: str):
+    """The archive is whole, and is refused with a violation and what can be done about it."""
+    with pytest.raises(ArchiveError, match=r"has 2 violations, the first: [a-z_]+: .*--allow-violations"):
+        restore(target.access, inconsistent, account)
     assert target.is_unused()
 
 
 def test_what_does_not_hold_is_restored_where_that_is_wanted(
-    access: Access, breached: Path, target: Target, actor: Actor
+    access: Access, inconsistent: Path, target: Target, account: str
 ):
-    """All of it is there as it was, breaches among it; they are named, and the trail has how many there are."""
-    restored = restore(target.access, breached, actor, despite_breaches=True)
+    """All of it is there as it was, violations among it; they are named, and the trail has how many there are."""
+    restored = restore(target.access, inconsistent, account, allow_violations=True)
     assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 1}
     assert contents(target.access)["streams"] == contents(access)["streams"]
-    assert [event["breaches"] for event in events(target.access, "database.restore")] == [2]
+    assert [event["violations"] for event in events(target.access, "database.restore")] == [2]
 
 
 @pytest.fixture
@@ -345,14 +349,14 @@ def deployer(cluster: Access, tmp_path: Path) -> Iterator[Access]:
                 owner.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(role)))
 
 
-def test_by_an_owner_who_is_no_superuser(deployer: Access, archive: Path, actor: Actor):
+def test_by_an_owner_who_is_no_superuser(deployer: Access, archive: Path, account: str):
     """A login that may make roles can back up and restore; all tables belong to the owning role as before."""
     deployer.passfile.parent.mkdir()
     deployer.migrate()
     enrol(deployer)
     back_up(deployer, archive)
     new = replace(deployer, owner=make_conninfo(deployer.owner, dbname=f"{deployer.prefix}_new"))
-    restore(new, archive, actor)
+    restore(new, archive, account)
     assert definitions(new) == definitions(deployer)
     assert contents(new)["devices"] == contents(deployer)["devices"]
     new.check()

@@ -14,11 +14,9 @@ import pytest
 from places import Target
 
 from fleet import Device, enrol, stored
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.outcomes import Outcome, Receipt
-from postseal.recovery.archive import Manifest
-from postseal.recovery.backup import back_up
+from postseal.recovery.backup import Manifest, back_up
 from postseal.recovery.restore import restore
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -92,7 +90,7 @@ def restored_and_sent_again(
     """One round."""
     histories = [History(enrol(access, f"device-{n}")) for n in range(devices)]
     manifest = asyncio.run(send(access, histories, archive, chance))
-    restore(target.access, archive, Actor("os:tester"))
+    restore(target.access, archive, "os:tester")
     total = sum(len(history.sent) for history in histories)
     assert 0 < manifest.rows["identities"] < total
     assert manifest.rows["payloads"] == manifest.rows["identities"]

@@ -8,7 +8,6 @@ from places import contents, new_target
 
 from fleet import enrol
 from own_server import own_server
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
 from postseal.recovery.backup import back_up
@@ -17,7 +16,7 @@ from postseal.recovery.restore import restore
 
 @pytest.mark.soak
 def test_an_archive_goes_to_an_older_server_and_to_a_newer_one(
-    monkeypatch: pytest.MonkeyPatch, access: Access, actor: Actor, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, access: Access, account: str, tmp_path: Path
 ):
     """A pg_dump of the newer server could not be restored into the older one."""
     with monkeypatch.context() as patch:
@@ -30,5 +29,5 @@ def test_an_archive_goes_to_an_older_server_and_to_a_newer_one(
                 archive = tmp_path / str(number)
                 back_up(source, archive)
                 with new_target(destination) as target:
-                    restore(target.access, archive, actor)
+                    restore(target.access, archive, account)
                     assert contents(target.access)["devices"] == contents(source)["devices"] != []

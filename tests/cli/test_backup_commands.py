@@ -52,7 +52,7 @@ def test_there_and_back(on_database: Cli, access: Access, tmp_path: Path, monkey
             restored = on_database(*command, first[4].split()[1], "--json").document
             assert (restored["database"], restored["takenAtMs"] > 0, restored["missingLogins"]) == (name, True, [])
             assert restored["rows"] == told["rows"]
-            assert (restored["holds"], restored["counts"], restored["breaches"]) == (True, {}, [])
+            assert (restored["holds"], restored["counts"], restored["violations"]) == (True, {}, [])
             assert "is not empty" in on_database("restore", "--from", tmp_path / "first").why
             assert [row["device"] for row in on_database("device", "list", "acme", "--json").document["items"]] == [
                 "device-01"
@@ -61,8 +61,10 @@ def test_there_and_back(on_database: Cli, access: Access, tmp_path: Path, monkey
             owner.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
-def test_a_breached_archive(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is restored only on demand; then the exit code is 3, and each breach is named, for people and for programs."""
+def test_an_inconsistent_archive(
+    on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is restored only on demand; then the exit code is 3, and each violation is named, for people and for programs."""
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 5")
@@ -74,14 +76,14 @@ def test_a_breached_archive(on_database: Cli, access: Access, tmp_path: Path, mo
             monkeypatch.setenv("POSTSEAL_DATABASE_URL", make_conninfo(access.owner, dbname=names[0]))
             command = ("restore", "--from", tmp_path / "archive")
             assert "highest_wrong: acme apollo device-01 5" in on_database(*command).why
-            shown = on_database(*command, "--despite-breaches")
+            shown = on_database(*command, "--allow-violations")
             assert (shown.code, shown.err) == (3, "")
             assert "highest_wrong: acme apollo device-01 5" in shown.out
             monkeypatch.setenv("POSTSEAL_DATABASE_URL", make_conninfo(access.owner, dbname=names[1]))
-            told = on_database(*command, "--despite-breaches", "--json")
+            told = on_database(*command, "--allow-violations", "--json")
             document = json.loads(told.out)
             assert (told.code, document["holds"], document["counts"]) == (3, False, {"highest_wrong": 1})
-            assert [breach["producer"] for breach in document["breaches"]] == ["device-01"]
+            assert [violation["producer"] for violation in document["violations"]] == ["device-01"]
         finally:
             for name in names:
                 owner.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))

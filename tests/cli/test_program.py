@@ -92,7 +92,7 @@ COMMANDS = {
     "hold list": ["TENANT"],
     "migrate": ["--plan", "--new-passwords"],
     "backup": ["--to"],
-    "restore": ["--from", "--sha256", "--despite-breaches"],
+    "restore": ["--from", "--sha256", "--allow-violations"],
     "verify": ["--signatures"],
     "recover": ["--since", "--skip", "--dry-run"],
     "tenant create": ["TENANT"],

@@ -17,7 +17,7 @@ from test_program import answers
 from fleet import as_owner, enrol
 from healthy import Healthy, populate
 from postseal.database.access import Access
-from postseal.recovery.verify import MAX_NAMED
+from postseal.recovery.verify import MAX_REPORTED
 
 
 @pytest.fixture
@@ -33,11 +33,11 @@ def test_a_healthy_database_is_said_to_be_so(on_database: Cli, healthy: Healthy)
         "settlements 4, audit events 56; signatures verified 32\n"
     )
     document = on_database("verify", "--signatures", "none", "--json").document
-    assert (document["holds"], document["counts"], document["breaches"]) == (True, {}, [])
+    assert (document["holds"], document["counts"], document["violations"]) == (True, {}, [])
     assert (document["rows"]["identities"], document["signatures"]) == (19, 0)
 
 
-def test_breaches_are_lines_and_the_end_is_a_failure(on_database: Cli, healthy: Healthy):
+def test_violations_are_lines_and_the_end_is_a_failure(on_database: Cli, healthy: Healthy):
     """Each has its place; of many a few are named; standard error says nothing."""
     with as_owner(healthy.access) as owner:
         owner.execute("DELETE FROM identities WHERE stream = %s AND sequence = 5", [healthy.whole.stream])
@@ -46,14 +46,14 @@ def test_breaches_are_lines_and_the_end_is_a_failure(on_database: Cli, healthy: 
     assert (ran.code, ran.err) == (1, "")
     lines = ran.out.splitlines()
     assert (
-        "identity_missing: acme apollo device-01 5: of 10 sequences above the floor up to the contiguous cursor 9 "
-        "are retained" in lines
+        "identity_missing: acme apollo device-01 5: expected 10 identities between the floor and the cursor, found 9"
+        in lines
     )
-    assert lines[-2:] == ["payload_orphaned: 30 more", "52 breaches of 3 invariants"]
+    assert lines[-2:] == ["payload_orphaned: 30 more", "52 violations of 3 invariants"]
     ran = on_database("verify", "--json")
     assert (ran.code, ran.err) == (1, "")
     assert '"payload_orphaned":50' in ran.out
-    assert ran.out.count('"invariant":"payload_orphaned"') == MAX_NAMED
+    assert ran.out.count('"invariant":"payload_orphaned"') == MAX_REPORTED
 
 
 def test_a_login_that_may_not_read_is_told_in_one_line(
@@ -73,7 +73,7 @@ def test_an_older_schema_is_named_and_not_migrated(on_database: Cli, access: Acc
         owner.execute("DELETE FROM schema_migrations")
     ran = on_database("verify")
     assert (ran.code, ran.err) == (1, "")
-    assert ran.out.startswith("schema: version 0, where this release has ")
+    assert ran.out.startswith("schema: version 0, expected ")
 
 
 def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):
@@ -81,10 +81,10 @@ def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monk
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
     for _ in range(2):
-        assert cli("verify").out.startswith("schema: version 0, where this release has ")
+        assert cli("verify").out.startswith("schema: version 0, expected ")
     assert cli("tenant", "create", "acme").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")
-    assert cli("recover").text.startswith("released, since their leases had ended: 0\n")
+    assert cli("recover").text.startswith("expired leases released: 0\n")
     assert not answers(home)
 
 
@@ -106,7 +106,7 @@ def test_a_bar_is_drawn_on_a_terminal_alone(healthy: Healthy):
         os.close(follower)
         os.close(leader)
     assert ran.stdout.startswith("all invariants hold: ")
-    assert "payloads are what was signed" in drawn
+    assert "payload contents" in drawn
 
 
 def test_proofs_end_on_a_signal(access: Access):
@@ -131,25 +131,25 @@ def test_recovery_tells_and_releases(on_database: Cli, healthy: Healthy):
     assert look["released"] == 0
     assert (look["wentBackMs"], look["sinceMs"], look["quiet"]) == (None, None, None)
     assert look["deadLetters"]["total"] == 1
-    assert [row["missing"] for row in look["holes"]["rows"]] == [
+    assert [row["missing"] for row in look["gaps"]["rows"]] == [
         [{"from": 11, "to": 11}, {"from": 14, "to": 14}],
         [{"from": 4, "to": 4}],
     ]
     lines = on_database("recover").text.splitlines()
-    assert lines[:3] == ["released, since their leases had ended: 2", "", "leases: 1"]
+    assert lines[:3] == ["expired leases released: 2", "", "leases: 1"]
     assert lines[4].split()[:4] == ["acme", "apollo", "orders", "1"]
-    assert "the database never went back, as far as is known; if it was restored, use --skip" in lines
+    assert "No restore or failover was detected. If the database was restored, use --skip." in lines
     ended = on_database("recover", "--since", "2000-01-01", "--json").document
     assert (ended["released"], ended["quiet"]) == (0, {"total": 0, "rows": []})
     for beyond in ("0001-01-01T00:00:00+14:00", "9999-12-31T23:59:59-14:00"):
         assert on_database("recover", "--since", beyond).code == 2
     text = on_database("recover", "--since", "2099-12-31T23:59:59Z").text
-    assert "streams that nobody has written to since 2099-12-31 23:59:59Z: 3\n" in text
+    assert "streams quiet since 2099-12-31 23:59:59Z: 3\n" in text
 
 
 def test_a_database_that_went_back_is_reported(on_database: Cli):
     """By `recover` and by `verify`, which finds no fault in it."""
-    assert "went back" not in on_database("verify").text
+    assert "was detected" not in on_database("verify").text
     assert on_database("recover", "--skip", "--dry-run").code == 2
     for told in (on_database("recover", "--skip").text, on_database("recover").text, on_database("verify").text):
-        assert "The database went back: a failover or a restore may have lost its last changes" in told
+        assert "A restore or failover was detected at" in told

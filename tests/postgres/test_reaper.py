@@ -9,10 +9,10 @@ import structlog
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.database import reaper, tables
+from postseal.database import reaper
 from postseal.database.access import Access, open_access
 from postseal.database.pool import Part
-from postseal.recovery import invariants
+from postseal.recovery import backup, verify
 from postseal.settings import Settings
 from until import until
 
@@ -70,7 +70,7 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
 
 def test_the_server_ends_idle_snapshots_by_itself(access: Access):
     """A frozen backup, restore, verify or recover has the same idle timeout as the service."""
-    for bounds, parameters in ((tables.BOUNDS, ["0"]), (invariants.SET_BOUNDS, None)):
+    for bounds, parameters in ((backup.COPY_SETTINGS, ["0"]), (verify.SCAN_SETTINGS, None)):
         with psycopg.connect(access.owner) as connection:
             connection.execute(bounds, parameters)
             assert connection.execute("SHOW idle_in_transaction_session_timeout").fetchone() == ("10s",)

@@ -93,7 +93,7 @@ async def campaign(folder: Path, seed: int, seconds: float) -> None:
         print(f"all ended {took_s:.1f} s after the last of {dict(chaos.acts)}")
         require_told_truly(chaos, receivers)
         report = await verify(server.access.owner)
-        assert report.holds, report.breaches
+        assert report.holds, report.violations
     print(f"{workers.notes.count('lost')} commits were not heard of")
     assert '"level": "error"' not in workers.log.read_text()
 

@@ -24,6 +24,8 @@ VERBS = {
     "demo": "Start everything and send real signed envelopes.",
     "echo": "Receive deliveries and check their signatures.",
 }
+MODULES = dict.fromkeys(("migrate", "backup", "restore", "verify", "recover"), "recovery")
+"""The module of each command that does not have its own."""
 NOUNS = {
     "tenant": "Tenants, which nothing crosses.",
     "project": "The projects of a tenant.",
@@ -59,7 +61,8 @@ def program(arguments: Sequence[str]) -> Typer:
     app.callback()(_program_options)
     for name, text in VERBS.items():
         if name == named:
-            app.add_typer(_commands(name))
+            commands = _commands(MODULES.get(name, name))
+            app.registered_commands += [command for command in commands.registered_commands if command.name == name]
         else:
             app.command(name, help=text)(_only_listed)
     for name, text in NOUNS.items():

@@ -1,25 +1,15 @@
-"""What holds in every snapshot of the database, asked of all of it; here what both directions share.
+"""The database's invariants, and the queries that find violations.
 
-A proof is one statement. It returns a row for each breach: the invariant that is broken, the place (tenant, project,
-producer or destination, sequence, as far as there is one), and what was found there. Statements read whole tables in
-whatever order the planner likes, spill to the server's disk where they must, and return nothing where all is well; so
-neither side's memory grows with the database. Those that go through a table stream by stream do it by lateral joins,
-which are index scans whatever the statistics say: a database that was just restored has none.
+Each query returns one row per violation: invariant, tenant, project, producer, destination, sequence and detail.
+Per-stream lookups use lateral joins, which get index scans even when the planner has no statistics.
 """
 
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass
-from datetime import datetime
 from enum import StrEnum
 from typing import LiteralString
 
-from psycopg.rows import TupleRow
-
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
-
 
 class Invariant(StrEnum):
-    """What can be broken: stable words. `docs/verifying.md` tells what each promises."""
+    """The stable codes of violations, as listed in docs/recovery.md."""
 
     SCHEMA = "schema"
     GRANTS = "grants"
@@ -55,127 +45,27 @@ class Invariant(StrEnum):
     SIGNATURE_WRONG = "signature_wrong"
 
 
-@dataclass(frozen=True, slots=True)
-class Breach:
-    """One place where an invariant does not hold. None of its members is a secret, a payload or a signature."""
-
-    invariant: Invariant
-    tenant: str | None
-    project: str | None
-    producer: str | None
-    """Of an inbound stream."""
-    destination: str | None
-    """Of an outbound one."""
-    sequence: int | None
-    detail: str
-
-    def __str__(self) -> str:
-        """One line for people."""
-        names = (self.tenant, self.project, self.producer or self.destination, self.sequence)
-        place = " ".join(str(name) for name in names if name is not None)
-        return f"{self.invariant}: {place}: {self.detail}" if place else f"{self.invariant}: {self.detail}"
-
-
-@dataclass(frozen=True, slots=True)
-class Proof:
-    """One statement, and what it proves in a few words."""
-
-    name: str
-    statement: LiteralString
-
-
-# The snapshot is taken by the first statement after these. A login for which row level security would leave rows out
-# gets an error instead. Its reads wait for nobody but a migration, and stop nobody but one.
-BEGIN: LiteralString = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
-SET_BOUNDS: LiteralString = f"""
-SELECT set_config('search_path', 'postseal', true), set_config('row_security', 'off', true),
-       set_config('lock_timeout', '5s', true), set_config('statement_timeout', '0', true),
-       set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
-       set_config('work_mem', '64MB', true), set_config('cursor_tuple_fraction', '1', true),
-       set_config('jit', 'off', true)
-"""
-NOW: LiteralString = "SELECT now()"
-
-
-async def open_snapshot(connection: Connection) -> None:
-    """Begin the one transaction in which everything is read. Nothing can be written in it."""
-    await connection.execute(BEGIN)
-    await bound_reads(connection)
-
-
-async def bound_reads(connection: Connection) -> None:
-    """Set the schema and the limits under which the proofs run, for the current transaction."""
-    await connection.execute(SET_BOUNDS)
-
-
-async def read_time(connection: Connection) -> datetime:
-    """When the transaction began, by the database's clock."""
-    [now] = await _row(connection, NOW)
-    return now
-
-
-HAS_SCHEMA: LiteralString = "SELECT to_regclass('postseal.schema_migrations') IS NOT NULL"
-VERSION: LiteralString = "SELECT coalesce(max(version), 0) FROM schema_migrations"
-
-
-async def read_version(connection: Connection) -> int:
-    """The version of the database's schema; 0 for none."""
-    [has_schema] = await _row(connection, HAS_SCHEMA)
-    if not has_schema:
-        return 0
-    [version] = await _row(connection, VERSION)
-    return version
-
-
-async def find_breaches(connection: Connection, proof: Proof) -> AsyncGenerator[Breach]:
-    """What a proof finds, however much that is. Each fetch shows the reaper that this client is not frozen."""
-    async with connection.cursor("violations") as cursor:
-        await cursor.execute(proof.statement)
-        async for invariant, *columns in cursor:
-            yield Breach(Invariant(invariant), *columns)
-
-
-COUNT_ROWS: LiteralString = """
-SELECT (SELECT count(*) FROM streams), (SELECT count(*) FROM identities), (SELECT count(*) FROM payloads),
-       (SELECT count(*) FROM destinations), (SELECT count(*) FROM deliveries), (SELECT count(*) FROM queue),
-       (SELECT count(*) FROM settlements), (SELECT count(*) FROM audit_events)
-"""
-COUNTED = ("streams", "identities", "payloads", "destinations", "deliveries", "queue", "settlements", "audit_events")
-
-
-async def count_rows(connection: Connection) -> dict[str, int]:
-    """How many rows the tables have that grow, by name."""
-    return dict(zip(COUNTED, await _row(connection, COUNT_ROWS), strict=True))
-
-
-async def _row(connection: Connection, statement: LiteralString) -> TupleRow:
-    row = await (await connection.execute(statement)).fetchone()
-    assert row is not None  # noqa: S101 - each of them has one row
-    return row
-
-
-# Streams of both directions, by the number that their rows carry.
-_PLACES: LiteralString = """
+# Inbound and outbound streams share one range of ids.
+_ALL_STREAMS: LiteralString = """
     SELECT tenant, stream, project, producer, NULL AS destination FROM streams
     UNION ALL
     SELECT tenant, stream, project, NULL, destination FROM destinations
 """
 
 STREAM_IDS: LiteralString = """
-WITH places AS ({places})
+WITH all_streams AS ({all_streams})
 SELECT 'stream_id_shared', p.tenant, p.project, p.producer, p.destination, NULL::bigint,
-       format('stream %s is another one''s too', p.stream)
-FROM (SELECT *, count(*) OVER (PARTITION BY stream) AS number FROM places) AS p WHERE p.number > 1
-""".replace("{places}", _PLACES)
+       format('stream id %s is not unique', p.stream)
+FROM (SELECT *, count(*) OVER (PARTITION BY stream) AS number FROM all_streams) AS p WHERE p.number > 1
+""".replace("{all_streams}", _ALL_STREAMS)
 
-# A generator that stands behind what it gave out would give it out again. They are no part of a snapshot, and never
-# stand behind one that was taken before.
-GENERATORS: LiteralString = """
+# A PostgreSQL sequence that is behind would repeat ids. Sequences ignore snapshots, so being ahead is normal.
+ID_SEQUENCES: LiteralString = """
 SELECT 'numbers_behind', NULL, NULL, NULL, NULL, NULL::bigint,
-       format('%s gives %s next, and there is %s', g.generator, g.upcoming, g.used)
+       format('the next value of %s is %s, but %s is in use', g.generator, g.upcoming, g.used)
 FROM (
     SELECT 'stream_ids' AS generator, last_value + is_called::int AS upcoming, (
-               SELECT max(stream) FROM ({places}) AS p
+               SELECT max(stream) FROM ({all_streams}) AS p
            ) AS used FROM stream_ids
     UNION ALL
     SELECT 'audit_events_id_seq', last_value + is_called::int, (SELECT max(id) FROM audit_events)
@@ -184,9 +74,9 @@ FROM (
     SELECT 'platform_audit_events_id_seq', last_value + is_called::int, (SELECT max(id) FROM platform_audit_events)
     FROM platform_audit_events_id_seq
 ) AS g WHERE g.upcoming <= g.used
-""".replace("{places}", _PLACES)
+""".replace("{all_streams}", _ALL_STREAMS)
 
-# What foreign keys do not hold: hot tables have none, and arrays cannot.
+# References without a foreign key: busy tables have none, and arrays cannot have one.
 REFERENCES: LiteralString = """
 SELECT 'reference_broken', s.tenant, s.project, s.producer, NULL, NULL::bigint,
        CASE WHEN p.project IS NULL THEN 'the tenant has no such project' ELSE 'the tenant has no such device' END
@@ -195,11 +85,11 @@ LEFT JOIN devices d ON d.tenant = s.tenant AND d.device = s.producer
 WHERE p.project IS NULL OR d.device IS NULL
 UNION ALL
 SELECT 'reference_broken', h.tenant, NULL, NULL, NULL, NULL,
-       format('destination_health has stream %s, which is no destination of the tenant', h.stream)
+       format('destination_health has stream %s, which is not a destination of the tenant', h.stream)
 FROM destination_health h LEFT JOIN destinations d USING (tenant, stream) WHERE d.stream IS NULL
 UNION ALL
 SELECT 'reference_broken', c.tenant, NULL, NULL, NULL, NULL,
-       format('credential %s is of device %s, which the tenant does not have', c.credential_id, c.device)
+       format('credential %s belongs to device %s, which the tenant does not have', c.credential_id, c.device)
 FROM credentials c LEFT JOIN devices d USING (tenant, device) WHERE c.device IS NOT NULL AND d.device IS NULL
 UNION ALL
 SELECT 'reference_broken', n.tenant, n.project, NULL, NULL, NULL,
@@ -213,13 +103,13 @@ FROM (
 ) AS n LEFT JOIN projects p USING (tenant, project) WHERE p.project IS NULL
 UNION ALL
 SELECT 'reference_broken', a.tenant, a.project, NULL, NULL, NULL,
-       format('%s audit events are of this, which there is not', a.number)
+       format('%s audit events refer to an unknown tenant or project', a.number)
 FROM (SELECT tenant, project, count(*) AS number FROM audit_events GROUP BY tenant, project) AS a
 LEFT JOIN tenants t USING (tenant) LEFT JOIN projects p USING (tenant, project)
 WHERE t.tenant IS NULL OR (a.project IS NOT NULL AND p.project IS NULL)
 """
 
-# The thumbprint as envelope/ed25519.py makes it.
+# Computes the same value as `ed25519.thumbprint`.
 KEY_IDS: LiteralString = """
 SELECT 'key_misnamed', k.tenant, NULL, k.device, NULL, NULL::bigint,
        format('key %s is not the thumbprint of its public key', k.keyid)
@@ -234,7 +124,7 @@ WHERE k.keyid <> rtrim(translate(encode(sha256(convert_to(format(
 """
 
 PAYLOADS: LiteralString = """
-WITH places AS ({places})
+WITH all_streams AS ({all_streams})
 SELECT 'payload_orphaned', o.tenant, p.project, p.producer, p.destination, o.sequence,
        CASE WHEN p.destination IS NOT NULL THEN 'a payload without a delivery'
             WHEN p.producer IS NOT NULL THEN 'a payload without an identity'
@@ -244,13 +134,335 @@ FROM (
     LEFT JOIN identities i USING (tenant, stream, sequence)
     LEFT JOIN deliveries v USING (tenant, stream, sequence)
     WHERE i.sequence IS NULL AND v.sequence IS NULL
-) AS o LEFT JOIN places p USING (tenant, stream)
-""".replace("{places}", _PLACES)
+) AS o LEFT JOIN all_streams p USING (tenant, stream)
+""".replace("{all_streams}", _ALL_STREAMS)
 
-GENERAL = (
-    Proof("streams are told apart", STREAM_IDS),
-    Proof("numbers are not given out again", GENERATORS),
-    Proof("nothing names what its tenant does not have", REFERENCES),
-    Proof("keys bear their own names", KEY_IDS),
-    Proof("payloads have their identities", PAYLOADS),
+# Whether identity i is marked in the bitmap of stream s. CASE keeps get_bit from reading out of range.
+_MARKED: LiteralString = """
+CASE WHEN i.sequence > s.contiguous AND i.sequence <= s.contiguous + 8 * octet_length(s.above)
+     THEN get_bit(s.above, i.sequence - s.contiguous - 1) = 1 ELSE false END
+"""
+_OF_STREAM: LiteralString = "i.tenant = s.tenant AND i.stream = s.stream"
+
+# Sequences are unique per stream, so a count shows whether any is missing. Only streams with a wrong count are searched
+# for the first missing sequence. Identities at or below the replay floor are ignored.
+CURSORS: LiteralString = """
+WITH counted AS MATERIALIZED (
+    SELECT s.*, i.*
+    FROM streams s
+    CROSS JOIN LATERAL (
+        SELECT count(*) FILTER (WHERE i.sequence <= s.contiguous) AS below,
+               count(*) FILTER (WHERE i.sequence > s.contiguous) AS beyond,
+               count(*) FILTER (WHERE {marked}) AS marked,
+               coalesce(max(i.sequence), s.floor) AS last
+        FROM identities i WHERE {of_stream} AND i.sequence > s.floor
+    ) AS i
+    WHERE i.below <> s.contiguous - s.floor OR i.beyond <> i.marked OR i.marked <> bit_count(s.above)
+       OR i.last <> s.highest OR substr(s.above, octet_length(s.above)) = '\\x00'
+       OR CASE WHEN s.above <> '' THEN get_bit(s.above, 0) = 1 ELSE false END
 )
+SELECT 'identity_missing', s.tenant, s.project, s.producer, NULL, (
+           SELECT p.at + 1
+           FROM (
+               SELECT s.floor AS at
+               UNION ALL
+               SELECT i.sequence FROM identities i
+               WHERE {of_stream} AND i.sequence > s.floor AND i.sequence < s.contiguous
+           ) AS p
+           WHERE NOT EXISTS (SELECT FROM identities i WHERE {of_stream} AND i.sequence = p.at + 1)
+           ORDER BY p.at LIMIT 1
+       ), format('expected %s identities between the floor and the cursor, found %s',
+                 s.contiguous - s.floor, s.below)
+FROM counted s WHERE s.below <> s.contiguous - s.floor
+UNION ALL
+SELECT 'identity_missing', s.tenant, s.project, s.producer, NULL, (
+           SELECT s.contiguous + 1 + bit FROM generate_series(0, 8 * octet_length(s.above)::bigint - 1) AS bit
+           WHERE get_bit(s.above, bit) = 1
+             AND NOT EXISTS (SELECT FROM identities i WHERE {of_stream} AND i.sequence = s.contiguous + 1 + bit)
+           ORDER BY bit LIMIT 1
+       ), format('the bitmap marks %s sequences, but %s are stored', bit_count(s.above), s.marked)
+FROM counted s WHERE s.marked <> bit_count(s.above)
+UNION ALL
+SELECT 'identity_unmarked', s.tenant, s.project, s.producer, NULL, (
+           SELECT i.sequence FROM identities i WHERE {of_stream} AND i.sequence > s.contiguous AND NOT {marked}
+           ORDER BY i.sequence LIMIT 1
+       ), format('%s identities are above the cursor, but the bitmap marks %s', s.beyond, s.marked)
+FROM counted s WHERE s.beyond <> s.marked
+UNION ALL
+SELECT 'highest_wrong', s.tenant, s.project, s.producer, NULL, s.highest,
+       format('the highest stored sequence is %s', s.last)
+FROM counted s WHERE s.highest <> s.last
+UNION ALL
+SELECT 'bitmap_malformed', s.tenant, s.project, s.producer, NULL, s.contiguous + 1,
+       'the bitmap starts with a set bit or ends with a zero byte'
+FROM counted s
+WHERE substr(s.above, octet_length(s.above)) = '\\x00'
+   OR CASE WHEN s.above <> '' THEN get_bit(s.above, 0) = 1 ELSE false END
+""".replace("{marked}", _MARKED).replace("{of_stream}", _OF_STREAM)
+
+FLOORS: LiteralString = """
+SELECT 'floor_unexplained', s.tenant, s.project, s.producer, NULL, s.floor,
+       format('the audited floor is %s', coalesce(a.floor, 0))
+FROM streams s
+LEFT JOIN (
+    SELECT tenant, project, detail->>'producer' AS producer, max((detail->>'to')::bigint) AS floor
+    FROM audit_events WHERE action = 'stream.raise-floor' GROUP BY 1, 2, 3
+) AS a USING (tenant, project, producer)
+WHERE s.floor <> coalesce(a.floor, 0)
+"""
+
+EVENT_KEYS: LiteralString = """
+SELECT CASE WHEN s.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
+       i.tenant, s.project, s.producer, NULL, i.sequence,
+       CASE WHEN s.stream IS NULL
+            THEN format('%s identities of stream %s, which the tenant does not have', i.number, i.stream)
+            ELSE format('%s identities by key %s, which the device never had', i.number, i.keyid) END
+FROM (
+    SELECT tenant, stream, keyid, min(sequence) AS sequence, count(*) AS number FROM identities GROUP BY 1, 2, 3
+) AS i
+LEFT JOIN streams s USING (tenant, stream)
+LEFT JOIN keys k ON k.tenant = i.tenant AND k.keyid = i.keyid AND k.device = s.producer
+WHERE k.keyid IS NULL
+"""
+
+# An identity and its audit event are committed together. If one is missing, data was lost. If either exists twice, the
+# event took effect twice.
+EVENT_ACCEPTANCE: LiteralString = """
+SELECT CASE WHEN f.kept = 0 THEN 'accepted_lost' WHEN f.audited = 0 THEN 'audit_missing' ELSE 'accepted_twice' END,
+       f.tenant, s.project, s.producer, NULL, f.sequence,
+       format('event %s is stored %s times and was accepted %s times', encode(f.event_identity, 'hex'), f.kept,
+              f.audited)
+FROM (
+    SELECT tenant, stream, event_identity, sum(kept) AS kept, sum(audited) AS audited, max(sequence) AS sequence
+    FROM (
+        SELECT tenant, stream, event_identity, sequence, 1 AS kept, 0 AS audited FROM identities
+        UNION ALL
+        SELECT a.tenant, s.stream, a.event_identity, NULL, 0, 1
+        FROM audit_events a
+        LEFT JOIN streams s ON s.tenant = a.tenant AND s.project = a.project AND s.producer = a.device
+        WHERE a.action = 'envelope' AND a.outcome IN ('accepted', 'reordered', 'gap')
+    ) AS each
+    GROUP BY tenant, stream, event_identity
+    HAVING sum(kept) <> 1 OR sum(audited) <> 1
+) AS f
+LEFT JOIN streams s USING (tenant, stream)
+"""
+
+EXPIRY: LiteralString = """
+SELECT 'payload_expiry', s.tenant, s.project, s.producer, NULL, p.sequence, 'a payload that never expires'
+FROM payloads p JOIN streams s USING (tenant, stream) WHERE p.expires_at IS NULL
+"""
+
+# `skipped` has the audited ranges of skipped sequences, (after, through]. `passed` has their total size per stream, and
+# the number of deliveries that wrongly lie inside them.
+_SKIPPED: LiteralString = """
+skipped AS MATERIALIZED (
+    SELECT d.tenant, d.stream, a.after, a.through
+    FROM destinations d
+    JOIN (
+        SELECT tenant, project, detail->>'destination' AS destination, (detail->>'from')::bigint AS after,
+               (detail->>'to')::bigint AS through
+        FROM audit_events WHERE action = 'destination.skip'
+    ) AS a USING (tenant, project, destination)
+), passed AS MATERIALIZED (
+    SELECT s.tenant, s.stream, sum(s.through - s.after) AS number, sum(v.number) AS signed
+    FROM skipped s
+    CROSS JOIN LATERAL (
+        SELECT count(*) AS number FROM deliveries v
+        WHERE v.tenant = s.tenant AND v.stream = s.stream AND v.sequence BETWEEN s.after + 1 AND s.through
+    ) AS v
+    GROUP BY s.tenant, s.stream
+)
+"""
+
+SEQUENCES: LiteralString = """
+WITH {skipped}, counted AS MATERIALIZED (
+    SELECT d.*, v.number, v.last, v.numbered - coalesce(p.signed, 0) AS numbered,
+           d.highest - coalesce(p.number, 0) AS assigned
+    FROM destinations d
+    LEFT JOIN passed p USING (tenant, stream)
+    CROSS JOIN LATERAL (
+        SELECT count(*) AS number, count(*) FILTER (WHERE v.sequence BETWEEN 1 AND d.highest) AS numbered,
+               max(v.sequence) AS last
+        FROM deliveries v WHERE v.tenant = d.tenant AND v.stream = d.stream
+    ) AS v
+    WHERE v.number <> v.numbered OR p.signed <> 0 OR v.numbered <> d.highest - coalesce(p.number, 0)
+)
+SELECT 'delivery_missing', d.tenant, d.project, NULL, d.destination, (
+           SELECT p.at + 1
+           FROM (
+               SELECT 0 AS at
+               UNION ALL
+               SELECT v.sequence FROM deliveries v
+               WHERE v.tenant = d.tenant AND v.stream = d.stream AND v.sequence BETWEEN 1 AND d.highest - 1
+               UNION ALL
+               SELECT s.through FROM skipped s
+               WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.through < d.highest
+           ) AS p
+           WHERE NOT EXISTS (
+               SELECT FROM deliveries v WHERE v.tenant = d.tenant AND v.stream = d.stream AND v.sequence = p.at + 1
+           ) AND NOT EXISTS (
+               SELECT FROM skipped s WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.after = p.at
+           )
+           ORDER BY p.at LIMIT 1
+       ), format('%s sequences were assigned, but %s have a delivery', d.assigned, d.numbered)
+FROM counted d WHERE d.numbered <> d.assigned
+UNION ALL
+SELECT 'delivery_unnumbered', d.tenant, d.project, NULL, d.destination, d.last,
+       format('%s deliveries have sequences that were never assigned', d.number - d.numbered)
+FROM counted d WHERE d.number <> d.numbered
+""".replace("{skipped}", _SKIPPED)
+
+DELIVERY_STATES: LiteralString = """
+SELECT CASE WHEN f.signed = 0 THEN 'delivery_unknown' WHEN f.queued + f.settled = 0 THEN 'delivery_nowhere'
+            ELSE 'delivery_twice' END,
+       f.tenant, d.project, NULL, d.destination, f.sequence,
+       CASE WHEN f.signed = 0 THEN format('queued or settled in stream %s without a delivery', f.stream)
+            WHEN f.queued + f.settled = 0 THEN 'neither queued nor settled'
+            ELSE 'both queued and settled' END
+FROM (
+    SELECT tenant, stream, sequence, sum(signed) AS signed, sum(queued) AS queued, sum(settled) AS settled
+    FROM (
+        SELECT tenant, stream, sequence, 1 AS signed, 0 AS queued, 0 AS settled FROM deliveries
+        UNION ALL
+        SELECT tenant, stream, sequence, 0, 1, 0 FROM queue
+        UNION ALL
+        SELECT tenant, stream, sequence, 0, 0, 1 FROM settlements
+    ) AS each
+    GROUP BY tenant, stream, sequence
+    HAVING sum(signed) <> 1 OR sum(queued + settled) <> 1
+) AS f
+LEFT JOIN destinations d USING (tenant, stream)
+"""
+
+COUNTERS: LiteralString = """
+WITH {skipped}
+SELECT 'settled_wrong', d.tenant, d.project, NULL, d.destination, NULL::bigint,
+       format('the settled counter is %s, with %s settled, %s skipped, %s assigned and %s queued',
+              coalesce(h.settled::text, 'none'), s.number, n.passed, d.highest - n.passed, q.number)
+FROM destinations d
+LEFT JOIN destination_health h USING (tenant, stream)
+LEFT JOIN passed p USING (tenant, stream)
+CROSS JOIN LATERAL (SELECT coalesce(p.number, 0) AS passed) AS n
+CROSS JOIN LATERAL (
+    SELECT count(*) AS number FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream
+) AS s
+CROSS JOIN LATERAL (
+    SELECT count(*) AS number FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream
+) AS q
+WHERE h.settled IS DISTINCT FROM s.number + n.passed OR d.highest - h.settled IS DISTINCT FROM q.number
+""".replace("{skipped}", _SKIPPED)
+
+QUEUE: LiteralString = """
+SELECT f.invariant, q.tenant, d.project, NULL, d.destination, q.sequence, f.detail
+FROM queue q
+JOIN destinations d USING (tenant, stream)
+JOIN deliveries v USING (tenant, stream, sequence)
+LEFT JOIN payloads p USING (tenant, stream, sequence)
+CROSS JOIN LATERAL (VALUES
+    ('payload_missing', p.sequence IS NULL, 'queued without a payload'),
+    ('payload_expiry', p.expires_at IS NOT NULL, 'queued with an expiring payload'),
+    ('delivery_impossible', p.sequence IS NOT NULL AND (p.delivery, p.keyid) IS DISTINCT FROM (v.delivery, v.keyid),
+     'the payload has a different delivery id or key id'),
+    ('delivery_impossible', (q.stage = 'leased') <> (q.token IS NOT NULL),
+     'a lease without a token, or a token without a lease'),
+    ('delivery_impossible', q.attempt < 0 OR q.attempt > q.attempt_limit,
+     format('attempt %s of %s', q.attempt, q.attempt_limit)),
+    ('delivery_impossible', q.stage <> 'leased' AND q.attempt >= q.attempt_limit,
+     format('queued for attempt %s of %s', q.attempt + 1, q.attempt_limit)),
+    ('delivery_impossible', q.stage = 'leased' AND q.attempt = 0, 'leased without an attempt'),
+    ('delivery_impossible', q.stage NOT IN ('fresh', 'retry', 'leased'), format('stage %s', q.stage)),
+    ('delivery_impossible', q.lane <> d.mode,
+     format('queued for %s, but the destination mode is %s', q.lane, d.mode)),
+    ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at, 'the expiry differs from the signed one'),
+    ('delivery_impossible', q.stage <> 'leased' AND q.due_at > q.expires_at, 'due after its expiry')
+) AS f (invariant, broken, detail)
+WHERE f.broken
+"""
+
+SETTLEMENTS: LiteralString = """
+SELECT 'delivery_impossible', s.tenant, d.project, NULL, d.destination, s.sequence, f.detail
+FROM settlements s
+JOIN destinations d USING (tenant, stream)
+CROSS JOIN LATERAL (VALUES
+    (s.state NOT IN ('delivered', 'dead', 'expired', 'cancelled'), format('state %s', s.state)),
+    (s.attempt < 0 OR s.attempt > s.attempt_limit, format('attempt %s of %s', s.attempt, s.attempt_limit)),
+    (s.state = 'delivered' AND s.attempt = 0, 'delivered without an attempt'),
+    ((s.state = 'dead') <> (s.code IS NOT NULL), 'dead without a code, or has a code but is not dead'),
+    (s.project IS DISTINCT FROM CASE WHEN s.state = 'dead' THEN d.project END,
+     'the dead letter project is wrong')
+) AS f (broken, detail)
+WHERE f.broken
+"""
+
+ATTEMPTS: LiteralString = """
+SELECT 'delivery_impossible', a.tenant, d.project, NULL, d.destination, a.sequence,
+       format('attempt %s is recorded as failed, but %s', a.attempt,
+              CASE WHEN q.sequence IS NULL AND s.sequence IS NULL THEN 'there is no such delivery'
+                   WHEN a.attempt > coalesce(q.attempt, s.attempt) THEN 'was never made'
+                   ELSE 'is in flight or succeeded' END)
+FROM attempts a
+LEFT JOIN destinations d USING (tenant, stream)
+LEFT JOIN queue q USING (tenant, stream, sequence)
+LEFT JOIN settlements s USING (tenant, stream, sequence)
+WHERE (q.sequence IS NULL AND s.sequence IS NULL)
+   OR a.attempt < 1 OR a.attempt > coalesce(q.attempt, s.attempt)
+   OR (a.attempt = q.attempt AND q.stage = 'leased')
+   OR (a.attempt = s.attempt AND s.state = 'delivered')
+"""
+
+DELIVERY_KEYS: LiteralString = """
+SELECT CASE WHEN d.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
+       v.tenant, d.project, NULL, d.destination, v.sequence,
+       CASE WHEN d.stream IS NULL
+            THEN format('%s deliveries of stream %s, which the tenant does not have', v.number, v.stream)
+            ELSE format('%s deliveries by key %s, which is not a signing key of the tenant', v.number, v.keyid) END
+FROM (
+    SELECT tenant, stream, keyid, min(sequence) AS sequence, count(*) AS number FROM deliveries GROUP BY 1, 2, 3
+) AS v
+LEFT JOIN destinations d USING (tenant, stream)
+LEFT JOIN signing_keys k USING (tenant, keyid)
+WHERE d.stream IS NULL OR k.keyid IS NULL
+"""
+
+# Like EVENT_ACCEPTANCE. The event identity covers the destination, so grouping by project is enough.
+DELIVERY_ACCEPTANCE: LiteralString = """
+SELECT CASE WHEN f.kept = 0 THEN 'accepted_lost' WHEN f.audited = 0 THEN 'audit_missing' ELSE 'accepted_twice' END,
+       f.tenant, f.project, NULL, f.destination, f.sequence,
+       format('event %s is stored %s times and was accepted %s times', encode(f.event_identity, 'hex'), f.kept,
+              f.audited)
+FROM (
+    SELECT tenant, project, event_identity, sum(kept) AS kept, sum(audited) AS audited, max(destination) AS destination,
+           max(sequence) AS sequence
+    FROM (
+        SELECT v.tenant, d.project, v.event_identity, d.destination, v.sequence, 1 AS kept, 0 AS audited
+        FROM deliveries v JOIN destinations d USING (tenant, stream)
+        UNION ALL
+        SELECT tenant, project, event_identity, NULL, NULL, 0, 1 FROM audit_events
+        WHERE action = 'enqueue' AND outcome = 'accepted'
+    ) AS each
+    GROUP BY tenant, project, event_identity
+    HAVING sum(kept) <> 1 OR sum(audited) <> 1
+) AS f
+"""
+
+CHECKS: dict[str, LiteralString] = {
+    "stream ids": STREAM_IDS,
+    "id sequences": ID_SEQUENCES,
+    "references": REFERENCES,
+    "key ids": KEY_IDS,
+    "payloads": PAYLOADS,
+    "cursors": CURSORS,
+    "floors": FLOORS,
+    "event keys": EVENT_KEYS,
+    "event acceptance": EVENT_ACCEPTANCE,
+    "expiry": EXPIRY,
+    "sequences": SEQUENCES,
+    "delivery states": DELIVERY_STATES,
+    "counters": COUNTERS,
+    "queue": QUEUE,
+    "settlements": SETTLEMENTS,
+    "attempts": ATTEMPTS,
+    "delivery keys": DELIVERY_KEYS,
+    "delivery acceptance": DELIVERY_ACCEPTANCE,
+}

@@ -1,99 +1,187 @@
-"""After a crash or a restore: what waits, what was given up, what is missing; and ended leases are taken back.
+"""After a crash or a restore, report leases, dead letters and gaps, and release expired leases.
 
-1. notice whether the database went back, as the service does (`postgres/timelines.py`): then destinations skip the
-   sequences that their receivers may know
-2. read, in one snapshot: leases, dead letters, holes in devices' streams; and the streams that nobody has written to
-   since the database went back
-3. release what is out under leases that have ended, so that no worker waits for one that is dead
-
-Nothing else is written. No attempt, limit, cursor, floor or identity is reset: what is missing stays missing until a
-device sends it or an operator raises the floor, and what was given up is sent again by `dead-letter redrive` alone.
+Recovery never resets an attempt count, cursor or replay floor, and never redrives a dead letter.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
+from typing import Generic, LiteralString, TypeVar
 
-from postseal.admin.actor import Actor
+from psycopg.rows import TupleRow
+
 from postseal.database.pool import Database, connect
-from postseal.database.recovery import (
-    DeadLetters,
-    Leases,
-    Listed,
-    list_dead_letters,
-    list_holes,
-    list_leases,
-    list_quiet,
-    release_ended,
-    tenants_with_ended_leases,
-)
 from postseal.database.timelines import begin_timeline, last_return, notice_return
 from postseal.database.transaction import Connection
-from postseal.recovery.invariants import open_snapshot, read_time
-from postseal.registry.streams import Stream
+from postseal.recovery.verify import open_snapshot
+from postseal.registry.operation import record_event
+from postseal.registry.streams import COLUMNS, Stream, stream_of
+
+MAX_LISTED = 1_000
+MAX_RELEASED = 1_000  # per transaction
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Listed(Generic[T]):
+    """The first MAX_LISTED rows of a result, and its total row count."""
+
+    rows: list[T]
+    total: int
+
+
+@dataclass(frozen=True, slots=True)
+class Leases:
+    """The lease counts of one destination."""
+
+    tenant: str
+    project: str
+    destination: str
+    active: int
+    last_ends_at: datetime | None
+    expired: int
+    exhausted: int  # expired with no attempt left; the next claim dead-letters these
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetters:
+    """The dead letters of one destination with one failure code."""
+
+    tenant: str
+    project: str
+    destination: str
+    code: str
+    count: int
+    last_at: datetime
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What was found, and what was done."""
+    """The state that `recover` found, and the number of leases that it then released."""
 
     at: datetime
-    """Of the snapshot, by the database's clock."""
-    went_back: datetime | None
-    """When it was noticed last that the database went back; None if it never was."""
+    went_back: datetime | None  # when a restore or failover was last detected
     since: datetime | None
-    """From when on a stream counts as written to: that time, or the one that was asked for."""
     leases: Listed[Leases]
     dead_letters: Listed[DeadLetters]
-    holes: Listed[Stream]
-    quiet: Listed[Stream] | None
-    """Streams that nobody has written to since; None where `since` is."""
+    gaps: Listed[Stream]
+    quiet: Listed[Stream] | None  # streams with no activity after `since`
     released: int
-    """Deliveries whose leases had ended, and that wait again."""
+
+
+# As in a claim, the attempt of a crashed push worker does not count against the limit.
+_FREE: LiteralString = "(q.lane <> 'pull' AND q.attempt < 5000)"
+_RETRIED: LiteralString = f"(q.attempt < q.attempt_limit OR {_FREE})"
+
+LEASES: LiteralString = """
+SELECT q.tenant, d.project, d.destination,
+       count(*) FILTER (WHERE q.due_at > now()), max(q.due_at) FILTER (WHERE q.due_at > now()),
+       count(*) FILTER (WHERE q.due_at <= now()), count(*) FILTER (WHERE q.due_at <= now() AND NOT {retried})
+FROM queue q JOIN destinations d USING (tenant, stream)
+WHERE q.stage = 'leased' GROUP BY 1, 2, 3
+""".replace("{retried}", _RETRIED)
+
+DEAD_LETTERS: LiteralString = """
+SELECT s.tenant, s.project, d.destination, s.code, count(*), max(s.settled_at)
+FROM settlements s JOIN destinations d USING (tenant, stream)
+WHERE s.state = 'dead' GROUP BY 1, 2, 3, 4
+"""
+
+GAPS: LiteralString = f"{COLUMNS} WHERE above <> ''"
+
+# A duplicate counts as activity, because it shows that the device is resending.
+QUIET: LiteralString = """
+{columns}
+WHERE NOT retired AND NOT EXISTS (
+    SELECT FROM audit_events a
+    WHERE a.tenant = streams.tenant AND a.project = streams.project AND a.device = streams.producer
+      AND a.action = 'envelope' AND a.outcome <> 'refused' AND a.at >= %(since)s
+)
+""".replace("{columns}", COLUMNS)
+
+TENANTS_TO_RELEASE: LiteralString = """
+SELECT DISTINCT q.tenant FROM queue q
+WHERE q.stage = 'leased' AND q.due_at <= now() AND {retried} ORDER BY q.tenant
+""".replace("{retried}", _RETRIED)
+
+# Records the lost attempt and clears the token, which fences the previous holder. The delivery becomes due now, because
+# a claim resumes from its scan position and would miss an earlier time.
+RELEASE: LiteralString = """
+WITH expired AS MATERIALIZED (
+    SELECT q.tenant, q.stream, q.sequence, q.attempt, {free}::integer AS free FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stage = 'leased' AND q.due_at <= statement_timestamp()
+      AND {retried}
+    ORDER BY q.stream, q.sequence LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+), tried AS (
+    INSERT INTO attempts (tenant, stream, sequence, attempt, code)
+    SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM expired
+), released AS (
+    UPDATE queue q
+    SET stage = 'retry', due_at = least(clock_timestamp(), q.expires_at), token = NULL, code = 'lease_expired',
+        attempt_limit = q.attempt_limit + m.free, schedule_attempt = q.schedule_attempt + m.free
+    FROM expired m WHERE (q.tenant, q.stream, q.sequence) = (m.tenant, m.stream, m.sequence)
+)
+SELECT count(*) FROM expired
+""".replace("{free}", _FREE).replace("{retried}", _RETRIED)
 
 
 async def recover(
-    reading: str,
+    admin_conninfo: str,
     delivery: Database,
-    actor: Actor,
+    account: str,
     *,
     since: datetime | None = None,
     skip: bool = False,
     writes: bool = True,
 ) -> Recovery:
-    """Look at everything, and release what is out under leases that have ended, unless nothing may be written.
+    """Report the database's state and, if `writes` is set, release expired leases.
 
-    `reading` is the connection string of the role for administrators. `skip` says that the database was restored in a
-    way that the service cannot notice. `since` is by default when the database went back last. Each tenant's trail
-    tells what was released (`lease.release`).
-    Raises psycopg.Error, and Unavailable: then some of it may be done, and the same call does the rest.
+    `skip` declares a restore that the service could not detect, so destinations skip ahead. `since` defaults to the
+    last detected restore or failover. After psycopg.Error or Unavailable, it is safe to call again.
     """
     if writes and skip:
-        # Only the administrators' role may write this event. It comes first, so that no skip is without one.
-        async with Database(reading, prepare=False, size=1) as admin:
-            await admin.transact(lambda connection: actor.acted_on_platform(connection, "recover.skip"), tenant=None)
+        # Only the admin role may write this event. Write it first, so that every skip is audited.
+        audit = partial(record_event, tenant=None, account=account, action="recover.skip", detail={})
+        async with Database(admin_conninfo, prepare=False, size=1) as admin:
+            await admin.transact(audit, tenant=None)
     if writes:
         await delivery.transact(begin_timeline if skip else notice_return, tenant=None)
-    async with await connect(reading, prepare=False) as connection:
+    async with await connect(admin_conninfo, prepare=False) as connection:
         await open_snapshot(connection)
-        at = await read_time(connection)
+        [[at]] = await (await connection.execute("SELECT now()")).fetchall()
         went_back = await last_return(connection)
         since = since or went_back
-        leases, dead_letters = await list_leases(connection), await list_dead_letters(connection)
-        holes = await list_holes(connection)
-        quiet = None if since is None else await list_quiet(connection, since)
-        tenants = await tenants_with_ended_leases(connection)
+        leases = await _list(connection, LEASES, "destination", lambda row: Leases(*row))
+        dead_letters = await _list(connection, DEAD_LETTERS, "destination, code", lambda row: DeadLetters(*row))
+        gaps = await _list(connection, GAPS, "producer", stream_of)
+        quiet = await _list(connection, QUIET, "producer", stream_of, since) if since else None
+        tenants = [tenant async for (tenant,) in await connection.execute(TENANTS_TO_RELEASE)]
         await connection.execute("COMMIT")
     released = 0
     for tenant in tenants if writes else ():
-        while number := await delivery.transact(
-            lambda connection, t=tenant: _release(connection, actor, t), tenant=None
-        ):
-            released += number
-    return Recovery(at, went_back, since, leases, dead_letters, holes, quiet, released)
+        while count := await delivery.transact(partial(_release, tenant=tenant, account=account), tenant=None):
+            released += count
+    return Recovery(at, went_back, since, leases, dead_letters, gaps, quiet, released)
 
 
-async def _release(connection: Connection, actor: Actor, tenant: str) -> int:
-    released = await release_ended(connection, tenant)
-    if released:
-        await actor.acted(connection, "lease.release", tenant=tenant, released=released)
-    return released
+async def _list(
+    connection: Connection,
+    query: LiteralString,
+    order: LiteralString,
+    parse: Callable[[TupleRow], T],
+    since: datetime | None = None,
+) -> Listed[T]:
+    counted = f"SELECT *, count(*) OVER () FROM ({query}) AS l ORDER BY tenant, project, {order} LIMIT %(limit)s"  # noqa: S608 - constants
+    rows = await (await connection.execute(counted, {"limit": MAX_LISTED, "since": since})).fetchall()
+    return Listed([parse(row[:-1]) for row in rows], rows[0][-1] if rows else 0)
+
+
+async def _release(connection: Connection, tenant: str, account: str) -> int:
+    [[count]] = await (await connection.execute(RELEASE, {"tenant": tenant, "limit": MAX_RELEASED})).fetchall()
+    if count:
+        await record_event(
+            connection, tenant=tenant, account=account, action="lease.release", detail={"released": count}
+        )
+    return count

@@ -1,18 +1,4 @@
-"""Proving a database: every invariant held against every row of one snapshot, and each breach named.
-
-1. one transaction, repeatable read and read only: nothing is changed, and what goes on meanwhile is not seen
-2. the schema is this release's; else nothing further can be asked
-3. grants and roles are as listed
-4. each proof of `postgres/invariants*.py`: a statement that returns what breaks an invariant
-5. each payload that is kept: its event identity, its signature, and the names in it
-
-It needs a login that may read everything, the service's tables and those for administrators alike. No part of the
-service may, so it is the owner's; a login that is a member of PostgreSQL's own `pg_read_all_data`, and nothing else, is
-the least that will do.
-
-The snapshot lasts as long as the proofs: meanwhile the server keeps what is deleted or replaced. A migration waits for
-it, and gives up.
-"""
+"""Check the schema version, grants, invariants and signatures in one read-only snapshot of the database."""
 
 import hashlib
 import random
@@ -20,97 +6,99 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from datetime import datetime
-from enum import StrEnum
-from typing import TypeAlias
+from typing import Any, Literal, LiteralString, TypeAlias
+from uuid import UUID
 
 import msgspec
 import psycopg
 from msgspec import Struct
 
 from postseal.database.access import first_line
-from postseal.database.contents import Content, read_contents
-from postseal.database.invariants_inbound import INBOUND
-from postseal.database.invariants_outbound import OUTBOUND
 from postseal.database.migrate import listed_grants, migrations, read_grants, read_special_roles
 from postseal.database.pool import connect
 from postseal.database.timelines import last_return
-from postseal.database.transaction import Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.delivery.enqueue import PRODUCER
 from postseal.errors import StartupError
-from postseal.recovery.invariants import (
-    GENERAL,
-    Breach,
-    Invariant,
-    count_rows,
-    find_breaches,
-    open_snapshot,
-    read_time,
-    read_version,
-)
+from postseal.recovery.invariants import CHECKS, Invariant
 from postseal.wire import dsse, ed25519
 
-MAX_NAMED = 20
-"""Of each invariant so many breaches are named; all are counted."""
-SAMPLE = 100
-"""Of a sample, one signature in so many is verified."""
-TOLD_EVERY = 1_000
-"""After so many payloads progress is told again."""
+MAX_REPORTED = 20  # violations per invariant; the rest are only counted
+SAMPLE_ONE_IN = 100
+BATCH_ROWS = 1_000
+COUNTED = ("streams", "identities", "payloads", "destinations", "deliveries", "queue", "settlements", "audit_events")
 
-PROOFS = (*GENERAL, *INBOUND, *OUTBOUND)
-CONTENTS = "payloads are what was signed"
+BEGIN_SNAPSHOT: LiteralString = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+# With row_security off, a login that cannot see every row gets an error instead of a partial result.
+SCAN_SETTINGS: LiteralString = f"""
+SELECT set_config('search_path', 'postseal', true), set_config('row_security', 'off', true),
+       set_config('lock_timeout', '5s', true), set_config('statement_timeout', '0', true),
+       set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
+       set_config('work_mem', '64MB', true), set_config('cursor_tuple_fraction', '1', true),
+       set_config('jit', 'off', true)
+"""
 
-
-class Signatures(StrEnum):
-    """Whose signatures are verified; a payload's event identity and names are looked at in any case."""
-
-    ALL = "all"
-    SAMPLE = "sample"
-    NONE = "none"
-
-
+Signatures: TypeAlias = Literal["all", "sample", "none"]
 Progress: TypeAlias = Callable[[str, int, int], None]
-"""Is told now and then which proof is under way, and how much of how much is done; one statement is 0, then 1, of 1."""
+"""Called with the name of the current check, the steps done, and the total steps."""
 
 
-def no_progress(_proof: str, _done: int, _of: int) -> None:
-    """Tell nobody."""
+def no_progress(_check: str, _done: int, _total: int) -> None:
+    """Ignore progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """One violation of an invariant. Never contains a secret, payload or signature."""
+
+    invariant: Invariant
+    tenant: str | None = None
+    project: str | None = None
+    producer: str | None = None
+    destination: str | None = None
+    sequence: int | None = None
+    detail: str = ""
+
+    def __str__(self) -> str:
+        names = (self.tenant, self.project, self.producer or self.destination, self.sequence)
+        place = " ".join(str(name) for name in names if name is not None)
+        return f"{self.invariant}: {place}: {self.detail}" if place else f"{self.invariant}: {self.detail}"
 
 
 @dataclass(slots=True)
 class Report:
-    """What was proved, and what was not."""
+    """The result of a verification."""
 
     at: datetime
-    """When the snapshot was taken, by the database's clock."""
     schema_version: int
     rows: dict[str, int] = field(default_factory=dict[str, int])
-    """How many rows the tables had that grow, by name."""
-    went_back: datetime | None = None
-    """When it was noticed last that the database went back, which breaks no invariant; None if it never was."""
+    went_back: datetime | None = None  # when a restore or failover was last detected; not a violation
     signatures: int = 0
-    """How many were verified."""
-    breaches: list[Breach] = field(default_factory=list[Breach])
-    """At most MAX_NAMED of each invariant."""
+    violations: list[Violation] = field(default_factory=list[Violation])
     counts: Counter[Invariant] = field(default_factory=Counter[Invariant])
-    """How many there are of each invariant that is broken."""
 
     @property
     def holds(self) -> bool:
-        """Whether no invariant is broken."""
+        """Whether every invariant holds."""
         return not self.counts
 
-    def add(self, breach: Breach) -> None:
-        """Count a breach, and name it unless enough of its kind are."""
-        self.counts[breach.invariant] += 1
-        if self.counts[breach.invariant] <= MAX_NAMED:
-            self.breaches.append(breach)
+    def add(self, violation: Violation) -> None:
+        """Count a violation, and keep the first MAX_REPORTED of each invariant."""
+        self.counts[violation.invariant] += 1
+        if self.counts[violation.invariant] <= MAX_REPORTED:
+            self.violations.append(violation)
 
 
-async def verify(conninfo: str, *, signatures: Signatures = Signatures.ALL, progress: Progress = no_progress) -> Report:
-    """Prove the database of `conninfo`, whatever it is, and change nothing.
+async def open_snapshot(connection: Connection) -> None:
+    """Begin a read-only transaction with settings for scanning whole tables."""
+    await connection.execute(BEGIN_SNAPSHOT)
+    await connection.execute(SCAN_SETTINGS)
 
-    Memory does not grow with the database; time does (see docs/verifying.md). Raises StartupError if it cannot be
-    reached, and psycopg.Error if the login may not read everything or the connection is lost.
+
+async def verify(conninfo: str, *, signatures: Signatures = "all", progress: Progress = no_progress) -> Report:
+    """Verify a database in constant memory. The login must be the owner or a member of `pg_read_all_data`.
+
+    Raises StartupError if the database is unreachable, and psycopg.Error if a read fails.
     """
     try:
         connection = await connect(conninfo, prepare=False)
@@ -118,64 +106,85 @@ async def verify(conninfo: str, *, signatures: Signatures = Signatures.ALL, prog
         raise StartupError(f"cannot reach the database: {first_line(error)}") from None
     async with connection:
         await open_snapshot(connection)
-        return await prove(connection, signatures, progress)
+        return await run_checks(connection, signatures, progress)
 
 
-async def prove(connection: Connection, signatures: Signatures, progress: Progress) -> Report:
-    """The report on what the caller's transaction sees, which has the bounds of `open_snapshot`."""
-    report = Report(await read_time(connection), await read_version(connection))
-    known = migrations()[-1].version
-    if report.schema_version != known:
-        report.add(_breach(Invariant.SCHEMA, f"version {report.schema_version}, where this release has {known}"))
+async def run_checks(
+    connection: Connection, signatures: Signatures = "all", progress: Progress = no_progress
+) -> Report:
+    """Run all checks in the caller's transaction, which must have applied SCAN_SETTINGS."""
+    report = Report(await _scalar(connection, "SELECT now()"), schema_version=0)
+    if await _scalar(connection, "SELECT to_regclass('postseal.schema_migrations') IS NOT NULL"):
+        report.schema_version = await _scalar(connection, "SELECT coalesce(max(version), 0) FROM schema_migrations")
+    expected = migrations()[-1].version
+    if report.schema_version != expected:
+        report.add(Violation(Invariant.SCHEMA, detail=f"version {report.schema_version}, expected {expected}"))
         return report
-    report.rows = await count_rows(connection)
+    for table in COUNTED:
+        report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.went_back = await last_return(connection)
-    await _prove_grants(connection, report)
-    for proof in PROOFS:
-        progress(proof.name, 0, 1)
-        async for breach in find_breaches(connection, proof):
-            report.add(breach)
-        progress(proof.name, 1, 1)
-    await _prove_contents(connection, report, signatures, progress)
+    await _check_grants(connection, report)
+    for name, query in CHECKS.items():
+        progress(name, 0, 1)
+        # A server-side cursor limits memory, and each fetch shows the reaper that this client is not frozen.
+        async with connection.cursor("violations") as cursor:
+            async for invariant, *columns in await cursor.execute(query):
+                report.add(Violation(Invariant(invariant), *columns))
+        progress(name, 1, 1)
+    await _check_payloads(connection, report, signatures, progress)
     return report
 
 
-async def _prove_grants(connection: Connection, report: Report) -> None:
-    there, listed = set(await read_grants(connection)), set(listed_grants())
-    for grant in sorted(there - listed):
-        report.add(_breach(Invariant.GRANTS, f"there is, and must not be: {grant}"))
-    for grant in sorted(listed - there):
-        report.add(_breach(Invariant.GRANTS, f"there must be, and is not: {grant}"))
+async def _scalar(connection: Connection, query: LiteralString) -> Any:
+    [[value]] = await (await connection.execute(query)).fetchall()
+    return value
+
+
+async def _check_grants(connection: Connection, report: Report) -> None:
+    actual, expected = set(await read_grants(connection)), set(listed_grants())
+    for grant in sorted(actual - expected):
+        report.add(Violation(Invariant.GRANTS, detail=f"unexpected grant: {grant}"))
+    for grant in sorted(expected - actual):
+        report.add(Violation(Invariant.GRANTS, detail=f"missing grant: {grant}"))
     for role in await read_special_roles(connection):
-        report.add(_breach(Invariant.GRANTS, f"the role {role} is more than a login with grants"))
+        report.add(Violation(Invariant.GRANTS, detail=f"the role {role} has privileges beyond its grants"))
 
 
-async def _prove_contents(connection: Connection, report: Report, signatures: Signatures, progress: Progress) -> None:
-    total, done = report.rows["payloads"], 0
-    progress(CONTENTS, 0, total)
-    async for content in read_contents(connection):
-        signed_bytes = dsse.pae(dsse.PAYLOAD_TYPE, content.payload)
-        for invariant, detail in _faults(content, signed_bytes):
-            report.add(_breach_of(content, invariant, detail))
-        # Where there is no such key, another proof has said so.
-        if content.public_key is not None and _wanted(signatures):
-            report.signatures += 1
-            if not ed25519.verify(content.public_key, signed_bytes, content.signature):
-                report.add(_breach_of(content, Invariant.SIGNATURE_WRONG, "the signature does not hold"))
-        done += 1
-        if done % TOLD_EVERY == 0:
-            progress(CONTENTS, done, total)
-    progress(CONTENTS, done, total)
+INBOUND: LiteralString = """
+SELECT i.tenant, s.project, s.producer, NULL::text, i.sequence, i.event_id, i.idempotency_hash, NULL::text,
+       i.event_identity, k.public_key, p.payload, p.signature
+FROM payloads p
+JOIN identities i USING (tenant, stream, sequence)
+JOIN streams s USING (tenant, stream)
+LEFT JOIN keys k ON k.tenant = i.tenant AND k.keyid = i.keyid AND k.device = s.producer
+"""
+
+OUTBOUND: LiteralString = """
+SELECT v.tenant, d.project, NULL::text, d.destination, v.sequence, v.event_id, NULL::uuid, v.idempotency_key,
+       v.event_identity, k.public_key, p.payload, p.signature
+FROM payloads p
+JOIN deliveries v USING (tenant, stream, sequence)
+JOIN destinations d USING (tenant, stream)
+LEFT JOIN signing_keys k ON k.tenant = v.tenant AND k.keyid = v.keyid
+"""
 
 
-def _wanted(signatures: Signatures) -> bool:
-    match signatures:
-        case Signatures.ALL:
-            return True
-        case Signatures.SAMPLE:
-            return random.randrange(SAMPLE) == 0  # noqa: S311 - which ones is no secret
-        case Signatures.NONE:
-            return False
+class _Stored(Struct, frozen=True, gc=False):
+    tenant: str
+    project: str
+    producer: str | None
+    destination: str | None
+    sequence: int
+    event_id: UUID
+    idempotency_hash: UUID | None
+    idempotency_key: str | None
+    event_identity: bytes
+    public_key: bytes | None
+    payload: bytes
+    signature: bytes
+
+    def __repr__(self) -> str:
+        return f"_Stored({self.event_identity.hex()})"  # keeps the payload and signature out of logs
 
 
 class _Route(Struct):
@@ -185,48 +194,61 @@ class _Route(Struct):
     audience: str | None = None
 
 
-class _Named(Struct, rename="camel"):
-    """The members of a payload under which it is kept."""
-
+class _Claims(Struct, rename="camel"):
     route: _Route
     event_id: str
     idempotency_key: str
     sequence: int
 
 
-_NAMED = msgspec.json.Decoder(_Named)
+_CLAIMS = msgspec.json.Decoder(_Claims)
 
 
-def _faults(content: Content, signed_bytes: bytes) -> Generator[tuple[Invariant, str]]:
-    """How a payload differs from what the tables say of it."""
-    identity = hashlib.sha256(signed_bytes).digest()
-    if identity != content.event_identity:
-        yield Invariant.EVENT_IDENTITY_WRONG, f"it is kept as {content.event_identity.hex()}, and is {identity.hex()}"
+async def _check_payloads(connection: Connection, report: Report, signatures: Signatures, progress: Progress) -> None:
+    total, done = report.rows["payloads"], 0
+    progress("payload contents", 0, total)
+    for query in (INBOUND, OUTBOUND):
+        async with connection.cursor("contents", binary=True) as cursor:
+            cursor.itersize = BATCH_ROWS
+            async for row in await cursor.execute(query):
+                _check_payload(_Stored(*row), report, signatures)
+                done += 1
+                if done % BATCH_ROWS == 0:
+                    progress("payload contents", done, total)
+    progress("payload contents", done, total)
+
+
+def _check_payload(stored: _Stored, report: Report, signatures: Signatures) -> None:
+    place = (stored.tenant, stored.project, stored.producer, stored.destination, stored.sequence)
+    signed = dsse.pae(dsse.PAYLOAD_TYPE, stored.payload)
+    identity = hashlib.sha256(signed).digest()
+    if identity != stored.event_identity:
+        detail = f"stored as {stored.event_identity.hex()}, but hashes to {identity.hex()}"
+        report.add(Violation(Invariant.EVENT_IDENTITY_WRONG, *place, detail))
+    for detail in _compare_claims(stored):
+        report.add(Violation(Invariant.CONTENT_WRONG, *place, detail))
+    is_sampled = signatures == "sample" and random.randrange(SAMPLE_ONE_IN) == 0  # noqa: S311 - not a secret
+    # A missing key is already reported as key_unknown.
+    if stored.public_key is not None and (signatures == "all" or is_sampled):
+        report.signatures += 1
+        if not ed25519.verify(stored.public_key, signed, stored.signature):
+            report.add(Violation(Invariant.SIGNATURE_WRONG, *place, "the signature is invalid"))
+
+
+def _compare_claims(stored: _Stored) -> Generator[str]:
+    """Yield each difference between a payload and the columns stored with it."""
     try:
-        named = _NAMED.decode(content.payload)
+        claims = _CLAIMS.decode(stored.payload)
     except (ValueError, RecursionError):
-        yield Invariant.CONTENT_WRONG, "the payload cannot be read"
+        yield "the payload cannot be parsed"
         return
-    producer = content.producer or PRODUCER
-    if named.route != _Route(content.tenant, content.project, producer, content.destination):
-        yield Invariant.CONTENT_WRONG, "the payload's route is another stream's"
-    if (named.event_id, named.sequence) != (str(content.event_id), content.sequence):
-        yield Invariant.CONTENT_WRONG, "the payload has another event id or sequence"
-    if not _has_key(content, named.idempotency_key):
-        yield Invariant.CONTENT_WRONG, "the payload has another idempotency key"
-
-
-def _has_key(content: Content, idempotency_key: str) -> bool:
-    if content.idempotency_hash is None:
-        return content.idempotency_key == idempotency_key
-    return content.idempotency_hash.bytes == hashlib.sha256(idempotency_key.encode()).digest()[:16]
-
-
-def _breach(invariant: Invariant, detail: str) -> Breach:
-    return Breach(invariant, None, None, None, None, None, detail)
-
-
-def _breach_of(content: Content, invariant: Invariant, detail: str) -> Breach:
-    return Breach(
-        invariant, content.tenant, content.project, content.producer, content.destination, content.sequence, detail
-    )
+    if claims.route != _Route(stored.tenant, stored.project, stored.producer or PRODUCER, stored.destination):
+        yield "the payload has a different route"
+    if (claims.event_id, claims.sequence) != (str(stored.event_id), stored.sequence):
+        yield "the payload has a different event id or sequence"
+    if stored.idempotency_hash is None:
+        is_same_key = stored.idempotency_key == claims.idempotency_key
+    else:
+        is_same_key = stored.idempotency_hash.bytes == hashlib.sha256(claims.idempotency_key.encode()).digest()[:16]
+    if not is_same_key:
+        yield "the payload has a different idempotency key"

@@ -1,0 +1,287 @@
+"""The commands `backup`, `restore`, `verify`, `recover` and `migrate`."""
+
+# ruff: noqa: PLC0415 - each command imports its own dependencies, so that the others start quickly
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+from typer import BadParameter, Exit, Option, Typer, echo
+
+from postseal.cli.arguments import parse_time
+from postseal.cli.command import Session, command
+from postseal.cli.output import Record, print_json, print_record, print_table, record, text
+from postseal.database.access import Access, connect_at_startup
+from postseal.database.embedded import home_of, make_data_folder
+from postseal.database.migrate import pending
+from postseal.database.pool import Database, Part
+from postseal.database.postmaster import Home
+from postseal.process import run_until_signal
+from postseal.registry.operation import record_event
+
+if TYPE_CHECKING:
+    from postseal.recovery.verify import Progress, Report
+
+RESTORED_WITH_VIOLATIONS = 3
+STREAM_COLUMNS = ("tenant", "project", "producer", "contiguousThrough", "highest", "replayFloor", "missing")
+WENT_BACK = (
+    "A restore or failover was detected at {}. The latest changes may be lost.\n"
+    "Destinations skip the sequences that receivers may have seen. Enqueue lost deliveries again."
+)
+
+app = Typer()
+
+
+@command(app, "backup")
+def backup_database(
+    session: Session, *, to: Annotated[Path, Option(metavar="FOLDER", help="New folder for the archive.")]
+) -> None:
+    """Write an archive of the database while the service runs. Key and password files are not included."""
+    from postseal.recovery.backup import back_up
+    from postseal.registry.signer import folder_of
+    from postseal.worker_service import deployment_key_file
+
+    settings, archive = session.settings, to.expanduser().absolute()
+    with session.access(migrates=False) as access:  # a backup taken before an upgrade must keep the old schema
+        manifest = back_up(access, archive)
+    excluded = {
+        "deploymentKeyFile": str(deployment_key_file(settings)),
+        "signingKeysDir": str(folder_of(settings)),
+        "rolesFile": str(access.passfile),
+    }
+    if settings.database_url is None:
+        excluded["superuserFile"] = str(Home(home_of(settings)).passfile)
+    if settings.kinds_dir is not None:
+        excluded["kindsDir"] = str(settings.kinds_dir)
+    result = {
+        "archive": str(archive),
+        "takenAtMs": manifest.taken_at_ms,
+        "schemaVersion": manifest.schema_version,
+        "sizeBytes": manifest.size_bytes,
+        "sha256": manifest.sha256,
+    }
+    if session.as_json:
+        print_json(result | {"rows": manifest.rows, "notIncluded": excluded})
+    else:
+        print_record(result | {"rows": sum(manifest.rows.values())})
+        echo("These files are not in the archive. Keep copies of them, and the SHA-256, in another place:")
+        print_record(excluded)
+
+
+@command(app, "restore")
+def restore_database(
+    session: Session,
+    *,
+    archive: Annotated[Path, Option("--from", metavar="FOLDER", help="The archive that `backup` wrote.")],
+    sha256: Annotated[str | None, Option(help="The SHA-256 that `backup` printed. Refuse any other archive.")] = None,
+    allow_violations: Annotated[
+        bool, Option("--allow-violations", help="Restore even if `verify` finds violations. The exit code is then 3.")
+    ] = False,
+) -> None:
+    """Restore an archive into an unused database and verify it. All rows are restored or none."""
+    from postseal.recovery.restore import restore
+
+    archive = archive.expanduser().absolute()
+    with session.access(migrates=False) as access:  # `restore` migrates after checking that the database is unused
+        restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
+    manifest, report = restored.manifest, restored.report
+    result = {
+        "database": restored.database,
+        "takenAtMs": manifest.taken_at_ms,
+        "schemaVersion": manifest.schema_version,
+        "rows": manifest.rows if session.as_json else sum(manifest.rows.values()),
+        "missingLogins": restored.missing_logins,
+    }
+    if session.as_json:
+        print_json(result | _findings(report))
+    else:
+        print_record(result)
+        echo("Changes made after the backup are lost. Run `postseal recover` for a report.")
+        echo("Repeat later legal holds and revocations before `postseal serve`, which deletes expired payloads.")
+        if not report.holds:
+            echo("The archive has these violations:")
+            _print_report(report)
+    if not report.holds:
+        raise Exit(RESTORED_WITH_VIOLATIONS)
+
+
+@command(app, "verify")
+def verify_database(
+    session: Session,
+    *,
+    signatures: Annotated[
+        Literal["all", "sample", "none"], Option(help="Signatures to check; a sample is 1%.")
+    ] = "all",
+) -> None:
+    """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
+    from postseal.recovery.verify import no_progress, verify
+
+    with session.access(migrates=False) as access, _progress_bar() as progress:
+        report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress or no_progress))
+    if session.as_json:
+        print_json(record(report) | _findings(report))
+    else:
+        _print_report(report)
+    if not report.holds:
+        raise Exit(1)
+
+
+@contextmanager
+def _progress_bar() -> Generator["Progress | None"]:
+    from rich import progress
+    from rich.console import Console
+
+    console = Console(stderr=True)
+    if not console.is_terminal:
+        yield None
+        return
+    columns = ("{task.description}", progress.BarColumn(), progress.MofNCompleteColumn(), progress.TimeElapsedColumn())
+    with progress.Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("", total=None)
+        yield lambda check, done, total: bar.update(task, description=check, completed=done, total=total)
+
+
+def _findings(report: "Report") -> dict[str, Any]:
+    return {"holds": report.holds, "counts": report.counts, "violations": list(map(record, report.violations))}
+
+
+def _print_report(report: "Report") -> None:
+    omitted = report.counts.copy()
+    for violation in report.violations:
+        echo(str(violation))
+        omitted[violation.invariant] -= 1
+    for invariant, count in omitted.items():
+        if count:
+            echo(f"{invariant}: {count} more")
+    if report.went_back is not None:
+        echo(WENT_BACK.format(text(report.went_back)))
+    rows = ", ".join(f"{table.replace('_', ' ')} {count}" for table, count in report.rows.items())
+    if report.holds:
+        echo(f"all invariants hold: {rows}; signatures verified {report.signatures}")
+    else:
+        echo(f"{report.counts.total()} violations of {len(report.counts)} invariants")
+
+
+@command(app, "recover")
+def recover_database(
+    session: Session,
+    *,
+    since: Annotated[
+        datetime | None,
+        Option(metavar="TIME", parser=parse_time, help="List streams quiet since TIME. Default: the last restore."),
+    ] = None,
+    skip: Annotated[bool, Option("--skip", help="Make destinations skip ahead after an undetected restore.")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", help="Change nothing.")] = False,
+) -> None:
+    """Report leases, dead letters and gaps, and release expired leases."""
+    from postseal.recovery.recover import Listed, Recovery, recover
+    from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
+
+    async def run(access: Access) -> Recovery:
+        async with Database(access.of(Part.DELIVERY), prepare=session.settings.prepared_statements, size=1) as delivery:
+            return await recover(
+                access.of(Part.ADMIN), delivery, session.account, since=since, skip=skip, writes=not dry_run
+            )
+
+    def describe(row: object) -> Record:
+        if not isinstance(row, Stream):
+            return record(row)
+        status: Record = {"tenant": row.key.tenant, **msgspec.to_builtins(row.status(MAX_RANGES_IN_LISTS))}
+        return status if session.as_json else {**status, "missing": format_ranges(status["missing"])}
+
+    def section(listed: Listed[Any] | None) -> Record | None:
+        return listed and {"total": listed.total, "rows": list(map(describe, listed.rows))}
+
+    if skip and dry_run:
+        raise BadParameter("Use --skip or --dry-run, not both.")
+    with session.access() as access:
+        access.check()
+        result = record(run_until_signal(run(access)))
+    result |= {name: section(result[name]) for name in ("leases", "deadLetters", "gaps", "quiet")}
+    (print_json if session.as_json else _print_recovery)(result)
+
+
+def _print_recovery(result: Record) -> None:
+    echo(f"expired leases released: {result['released']}")
+    _print_section("leases", result["leases"])
+    _print_section("dead letters", result["deadLetters"])
+    _print_section("streams with gaps", result["gaps"], STREAM_COLUMNS)
+    if result["wentBackMs"]:
+        echo("\n" + WENT_BACK.format(text(result["wentBackMs"])))
+    if result["quiet"]:
+        _print_section(f"streams quiet since {text(result['sinceMs'])}", result["quiet"], STREAM_COLUMNS)
+    else:
+        echo("\nNo restore or failover was detected. If the database was restored, use --skip.")
+
+
+def _print_section(title: str, section: Record, columns: tuple[str, ...] = ()) -> None:
+    total, rows = section["total"], section["rows"]
+    echo(f"\n{title}: {total or 'none'}")
+    if rows:
+        print_table(rows, columns or rows[0])
+    if total > len(rows):
+        echo(f"and {total - len(rows)} more")
+
+
+@command(app, "migrate")
+def migrate(
+    session: Session,
+    *,
+    plan: Annotated[bool, Option("--plan", help="Only show what would be applied.")] = False,
+    new_passwords: Annotated[
+        bool, Option("--new-passwords", help="Replace the passwords of the service's roles immediately.")
+    ] = False,
+    new_deployment_key: Annotated[
+        bool,
+        Option("--new-deployment-key", help="Replace a lost deployment key. Push destinations then need new secrets."),
+    ] = False,
+) -> None:
+    """Apply pending migrations as the database's owner. An embedded database migrates automatically."""
+    from postseal.worker_service import deployment_key_file
+
+    key_file = deployment_key_file(session.settings)
+    with session.access() as access:
+        if plan:
+            with connect_at_startup(access.owner) as connection:
+                migrations = pending(connection)
+        else:
+            make_data_folder(home_of(session.settings))
+            for file in (access.passfile, key_file):
+                file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            migrations = access.migrate(new_passwords=new_passwords)
+            # Only after migrating, which fails if the roles file, and therefore the key, is on another machine.
+            _prepare_key(key_file, access, is_new=new_deployment_key)
+    if new_deployment_key and not plan:
+        session.transact(
+            partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
+        )
+    names = [migration.name for migration in migrations]
+    if session.as_json:
+        indexes = [index for migration in migrations for index in migration.indexes]
+        print_json({"pending": names, "indexes": indexes} if plan else {"applied": names})
+        return
+    for migration in migrations:
+        builds = f": builds {', '.join(migration.indexes)}, which may take long" if migration.indexes else ""
+        echo(f"would apply {migration.name}{builds}" if plan else f"applied {migration.name}")
+    if not migrations:
+        echo("the database is up to date")
+    if new_deployment_key and not plan:
+        echo(
+            f"The deployment key is now {key_file}. Copy it to the other machines, "
+            "then run `postseal destination rotate-secret` for each push destination."
+        )
+
+
+def _prepare_key(file: Path, access: Access, *, is_new: bool) -> None:
+    """Create or check the deployment key. An existing file is never overwritten."""
+    from postseal.database.deployment_key import migrate_fingerprint
+    from postseal.delivery.push.secrets import load_deployment_key
+
+    replacement = load_deployment_key(file, make=True).fingerprint if is_new else None
+    with connect_at_startup(access.owner) as owner:
+        fingerprint = migrate_fingerprint(owner, access.prefix, replacement=replacement)
+    load_deployment_key(file, make=True, fingerprint=fingerprint)
