@@ -64,7 +64,7 @@ def test_there_and_back(on_database: Cli, access: Access, tmp_path: Path, monkey
 def test_an_inconsistent_archive(
     on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is restored only on demand; then the exit code is 3, and each violation is named, for people and for programs."""
+    """It is restored only with --allow-violations, which lists the violations and exits with 3."""
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 5")

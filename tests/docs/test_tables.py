@@ -6,7 +6,7 @@ from postseal.http import responses
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal
 from postseal.recovery.invariants import Invariant
 
-VERIFYING = list(tables.rows((tables.DOCS / "verifying.md").read_text()))
+VERIFYING = list(tables.rows((tables.DOCS / "recovery.md").read_text().partition("\n## Verify\n")[2]))
 SETTINGS = (tables.DOCS / "settings.md").read_text()
 REASONS = list(tables.rows((tables.DOCS / "reasons.md").read_text()))
 WIRE_WORDS = {"yes": True, "no": False}
