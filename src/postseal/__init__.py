@@ -1,1 +1,1 @@
-"""Durable signed mail between devices and a hosted control plane, on PostgreSQL."""
+"""Durable, signed messaging between devices and a service, on PostgreSQL."""

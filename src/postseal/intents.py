@@ -1,7 +1,6 @@
-"""What an application writes in its own transaction to have something sent (protocol section 7, "Outbox").
+"""Transactional outbox: request a delivery inside the application's own transaction (protocol section 7).
 
-An intent is one row: it locks no stream, needs no key and is nothing if its transaction rolls back. The service seals
-it within a second or so after the commit; the delivery then has the intent's id.
+An intent is one row. Writing it locks no stream and needs no key. After the commit, the outbox relay signs it.
 
     with connection.transaction():                                       # psycopg
         cursor.execute("UPDATE orders SET state = 'accepted' WHERE id = %s", [order])
@@ -11,7 +10,7 @@ it within a second or so after the commit; the delivery then has the intent's id
     statement, parameters = intent(…).named()                            # SQLAlchemy
     session.execute(text(statement), parameters)
 
-The statement is all there is to it; any language can run it. Nothing of the service is imported here.
+Any language can run the same statement. This module needs only the standard library.
 """
 
 import json
@@ -26,21 +25,18 @@ _INSERT: Final[LiteralString] = (
     " (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at) VALUES "
 )
 INSERT_INTENT: Final[LiteralString] = _INSERT + "(%s, %s, %s, %s, %s, %s, %s, %s)"
-"""The statement, in the form of psycopg. `data` is JSON text with its member `kind`; NULL leaves the last two open."""
 INSERT_INTENT_NUMBERED: Final[LiteralString] = _INSERT + "($1, $2, $3, $4, $5, $6, $7, $8)"
-"""The same in PostgreSQL's own form, as asyncpg takes it."""
 INSERT_INTENT_NAMED: Final[LiteralString] = (
     _INSERT + "(:tenant, :delivery, :project, :destination, :idempotency_key, :data, :attempt_limit, :expires_at)"
 )
-"""The same with names, as SQLAlchemy's `text` takes it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Intent:
-    """One intent, ready to be written; its statements raise ValueError where `data` has no form in JSON.
+    """A delivery request. The methods raise ValueError if `data` cannot be encoded as JSON.
 
-    `delivery` is the id under which the delivery is found later, unless the idempotency key came before: then the first
-    one's delivery stands for this one too, and nothing is found under its id.
+    `delivery` becomes the delivery's id. If the idempotency key was used before, the earlier delivery keeps its id and
+    this id is never used.
     """
 
     tenant: str
@@ -53,20 +49,20 @@ class Intent:
     delivery: UUID
 
     def psycopg(self) -> tuple[LiteralString, tuple[Any, ...]]:
-        """Statement and parameters for `cursor.execute(*…)`."""
+        """Return the statement and parameters for `cursor.execute(*…)`."""
         return INSERT_INTENT, self._parameters()
 
     def asyncpg(self) -> tuple[Any, ...]:
-        """Statement and parameters for `await connection.execute(*…)`."""
+        """Return the statement and parameters for `await connection.execute(*…)`."""
         return INSERT_INTENT_NUMBERED, *self._parameters()
 
     def named(self) -> tuple[LiteralString, dict[str, Any]]:
-        """Statement and parameters for SQLAlchemy's `session.execute(text(…), …)`."""
+        """Return the statement and parameters for SQLAlchemy's `session.execute(text(…), …)`."""
         names = "tenant delivery project destination idempotency_key data attempt_limit expires_at"
         return INSERT_INTENT_NAMED, dict(zip(names.split(), self._parameters(), strict=True))
 
     def _parameters(self) -> tuple[Any, ...]:
-        # Texts, which every driver passes: the columns say what they are.
+        # Every driver can pass strings. PostgreSQL converts them to the column types.
         return (
             self.tenant,
             str(self.delivery),
@@ -80,12 +76,12 @@ class Intent:
 
 
 def _json(data: Mapping[str, Any]) -> str:
-    # Escapes would triple what is not ASCII, and the database takes 8,192 bytes.
+    # Escaping would triple the size of non-ASCII text, and the column is limited to 8,192 bytes.
     text = json.dumps(data, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError("a text in the data has half a surrogate pair, which has no form in JSON") from None
+        raise ValueError("the data contains half a surrogate pair, which JSON cannot encode") from None
     return text
 
 
@@ -98,10 +94,10 @@ def intent(
     attempt_limit: int | None = None,
     expires_at: datetime | None = None,
 ) -> Intent:
-    """An intent with a new delivery id. `data` is one of the payload's kinds, its member `kind` included.
+    """Create an intent with a new delivery id. `data` is the payload data, including `kind`.
 
-    `idempotency_key` is what makes it one: written again with the same content it sends nothing new. ValueError for an
-    `expires_at` without a time zone, which the database would read in a zone of its own.
+    Repeating `idempotency_key` with the same content sends nothing new. Raises ValueError if `expires_at` has no time
+    zone.
     """
     if expires_at is not None and expires_at.tzinfo is None:
         raise ValueError("expires_at needs a time zone")

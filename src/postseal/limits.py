@@ -1,9 +1,4 @@
-"""Rate limits, and how long the requests of one tenant may hold the event loop.
-
-A rate limiter has a token bucket for each key, in process, and a bound on how many keys are remembered.
-
-Permits are all or nothing: a batch of n lines costs n. `door.py` says which limits there are.
-"""
+"""Per-process resource limits: each tenant's share of the event loop, token buckets and a bounded cache."""
 
 import asyncio
 import ipaddress
@@ -15,10 +10,10 @@ from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 MAX_KEYS = 100_000
-"""Beyond this the key that was used longest ago is forgotten, and with it at most one burst."""
+"""Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
 
 MAX_HOLD_S = 0.005
-"""How long the requests of one tenant may hold the event loop together, in one pass of the loop."""
+"""A tenant's time slice in one pass of the event loop."""
 
 
 class _LoopShare:
@@ -43,9 +38,9 @@ _loop_shares: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _LoopSh
 
 
 class EventLoopTurn:
-    """The turns of one request on the event loop. Requests of one tenant take turns, so that many cost others no more.
+    """A request's part of its tenant's time slice, which keeps a busy tenant from delaying others.
 
-    Work waits for `begin` first, and calls `pass_on_if_over` after each step.
+    Await `begin` first, and `pass_on_if_over` after each step of CPU-bound work.
     """
 
     def __init__(self, tenant: str) -> None:
@@ -53,14 +48,14 @@ class EventLoopTurn:
         self._began_s = time.perf_counter()
 
     async def begin(self) -> None:
-        """Wait until the tenant has time left, and its earlier requests had their turn."""
+        """Wait until the tenant has time left and its earlier requests have run."""
         async with self._share.next:
             if self._share.used_s > MAX_HOLD_S:
                 await asyncio.sleep(0)
         self._began_s = time.perf_counter()
 
     async def pass_on_if_over(self) -> None:
-        """Let other requests run if this tenant has had its time."""
+        """Yield to other requests if the tenant has used its time slice."""
         self.end_step()
         if self._share.used_s > MAX_HOLD_S:
             await self.begin()
@@ -74,7 +69,7 @@ class EventLoopTurn:
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """`per_s` permits a second flow in, up to `burst`."""
+    """A bucket refills at `per_s` permits per second and holds at most `burst`."""
 
     per_s: float
     burst: int
@@ -82,10 +77,7 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """What a limiter says of one request.
-
-    `retry_after_s` is 0 when it was granted, or the time after which a permit that was taken in advance is there.
-    """
+    """A limiter's decision. `retry_after_s` is the time until the permits are available, even if granted in advance."""
 
     granted: bool
     limit: int
@@ -97,7 +89,7 @@ class Quota:
 
 @dataclass(slots=True)
 class Tally:
-    """What a limiter was asked for and answered alike, since it was made."""
+    """Running totals for metrics."""
 
     requests: int = 0
     permits: int = 0
@@ -110,7 +102,7 @@ class _Bucket:
 
 
 class RateLimiter:
-    """Token buckets of one rate. `clock` is monotonic, in seconds."""
+    """One token bucket per key. `clock` returns monotonic seconds."""
 
     def __init__(self, rate: Rate, clock: Callable[[], float]) -> None:
         self.rate = rate
@@ -121,8 +113,8 @@ class RateLimiter:
         self._buckets: OrderedDict[str, _Bucket] = OrderedDict()
 
     def take(self, key: str, permits: int = 1, *, within_s: float = 0.0) -> Quota:
-        """Take `permits` for `key` if all of them are there, or will be `within_s`; else none."""
-        bucket = self._refilled(key)
+        """Take all `permits` if they are available within `within_s` seconds. Otherwise take none."""
+        bucket = self._refill(key)
         granted = bucket.tokens + within_s * self.rate.per_s >= permits
         if granted:
             bucket.tokens -= permits
@@ -139,18 +131,18 @@ class RateLimiter:
         )
 
     def charge(self, key: str, permits: int) -> None:
-        """Take `permits` for what turned out to cost more, whether they are there or not."""
-        bucket = self._refilled(key)
+        """Take `permits` unconditionally. The debt is capped at one burst."""
+        bucket = self._refill(key)
         bucket.tokens = max(-float(self.rate.burst), bucket.tokens - permits)
         self.granted.permits += permits
 
     def give_back(self, key: str, permits: int = 1) -> None:
-        """Return what was taken for work that turned out to be welcome."""
-        bucket = self._refilled(key)
+        """Refund permits."""
+        bucket = self._refill(key)
         bucket.tokens = min(self.rate.burst, bucket.tokens + permits)
         self.returned_permits += permits
 
-    def _refilled(self, key: str) -> _Bucket:
+    def _refill(self, key: str) -> _Bucket:
         now_s = self._clock()
         bucket = self._buckets.get(key)
         if bucket is None:
@@ -165,7 +157,7 @@ class RateLimiter:
 
 
 def peer_key(address: str) -> str:
-    """The key of a network peer: an IPv4 address, or an IPv6 address's /64, which one host can roam in."""
+    """Return a peer's rate limit key: its IPv4 address, or its IPv6 /64, since one host can use the whole prefix."""
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -177,22 +169,20 @@ def peer_key(address: str) -> str:
     return str(ip)
 
 
-# A small memory of what was looked up: bounded in entries and in age.
-
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
 
 @dataclass(slots=True)
 class Lookups:
-    """How often what was looked up was there, and how often not."""
+    """Cache statistics."""
 
     hits: int = 0
     misses: int = 0
 
 
 class Cache(Generic[K, V]):
-    """At most `entries` values, each for `ttl_s` seconds of the monotonic `clock`; the oldest is forgotten first."""
+    """Holds up to `entries` values for `ttl_s` seconds each, and evicts the oldest first."""
 
     def __init__(self, *, entries: int, ttl_s: float, clock: Callable[[], float]) -> None:
         self.lookups = Lookups()
@@ -202,7 +192,7 @@ class Cache(Generic[K, V]):
         self._values: OrderedDict[K, tuple[float, V]] = OrderedDict()
 
     def recall(self, key: K) -> V | None:
-        """The value, unless it is too old or was never there; counted in `lookups`."""
+        """Return the value, or None if it is missing or expired. Counts a hit or a miss."""
         value = self.peek(key)
         if value is None:
             self.lookups.misses += 1
@@ -211,7 +201,7 @@ class Cache(Generic[K, V]):
         return value
 
     def peek(self, key: K) -> V | None:
-        """The same, not counted."""
+        """Like `recall`, but without counting."""
         found = self._values.get(key)
         if found is None:
             return None
@@ -222,11 +212,11 @@ class Cache(Generic[K, V]):
         return value
 
     def forget(self, key: K) -> None:
-        """Keep nothing for `key`."""
+        """Remove `key` if it is present."""
         self._values.pop(key, None)
 
     def remember(self, key: K, value: V) -> None:
-        """Keep `value` from now on."""
+        """Store `value` and restart its lifetime."""
         self._values.pop(key, None)
         self._values[key] = (self._clock() + self._ttl_s, value)
         if len(self._values) > self._entries:

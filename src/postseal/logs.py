@@ -1,7 +1,6 @@
-"""Logs on stderr: one line an event, JSON unless a person is watching.
+"""Logging to stderr: one event per line, as JSON unless stderr is a terminal.
 
-What libraries log through the standard library comes out the same way. No event carries a credential, a code, a key, a
-signature or a payload.
+Records from libraries get the same format. No event contains a credential, code, key, signature or payload.
 """
 
 import logging
@@ -11,64 +10,62 @@ import traceback
 
 import structlog
 
-FIRST: tuple[structlog.typing.Processor, ...] = (
+_PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
     structlog.contextvars.merge_contextvars,
     structlog.stdlib.add_log_level,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
 )
 
 TRACED_FRAMES = 5
-
-CUT = "discarding closed connection"
-"""With this psycopg's pool warns of each connection that was cut here; one that broke is told as `database_failed`."""
-REPEATED_AFTER_S = 60.0
-"""psycopg logs each attempt to connect. During an outage one line of a kind a minute says as much."""
+REPEAT_INTERVAL_S = 60.0
+_DISCARDED = "discarding closed connection"
+"""The pool's warning about connections that we closed. Broken connections are logged as `database_failed`."""
 
 
-class _SeldomPsycopg(logging.Filter):
-    """Lets each kind of message of psycopg through once in REPEATED_AFTER_S."""
+class _ThrottlePsycopg(logging.Filter):
+    """Passes each psycopg message once per interval. During an outage, psycopg logs every connection attempt."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._told_s: dict[str, float] = {}
+        self._last_s: dict[str, float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether a record is written."""
+        """Return whether to log the record."""
         if record.name.partition(".")[0] != "psycopg":
             return True
         kind, now_s = str(record.msg), time.monotonic()
-        if kind.startswith(CUT) or now_s - self._told_s.get(kind, -REPEATED_AFTER_S) < REPEATED_AFTER_S:
+        if kind.startswith(_DISCARDED) or now_s - self._last_s.get(kind, -REPEAT_INTERVAL_S) < REPEAT_INTERVAL_S:
             return False
-        self._told_s[kind] = now_s
+        self._last_s[kind] = now_s
         return True
 
 
 def configure(level: str) -> None:
-    """Write events of `level` (debug, info, warning or error) and above to stderr, from here on."""
+    """Log events at `level` (debug, info, warning or error) and above."""
     threshold = logging.getLevelNamesMapping()[level.upper()]
     structlog.configure(
-        processors=[*FIRST, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
+        processors=[*_PRE_CHAIN, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=False,
     )
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=FIRST, processors=_last_processors()))
-    # On the handler too: psycopg's logger has a level of its own.
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=_renderers()))
+    # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
-    handler.addFilter(_SeldomPsycopg())
+    handler.addFilter(_ThrottlePsycopg())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)
 
 
 def where(error: Exception) -> list[str]:
-    """Where an error arose, innermost last. To be logged in place of its message, which may quote what was sent."""
+    """Return an error's innermost frames. Log them instead of its message, which may quote request data."""
     frames = traceback.extract_tb(error.__traceback__)[-TRACED_FRAMES:]
     return [f"{frame.filename.rpartition('/')[2]}:{frame.lineno} {frame.name}" for frame in frames]
 
 
-def _last_processors() -> list[structlog.typing.Processor]:
+def _renderers() -> list[structlog.typing.Processor]:
     strip = structlog.stdlib.ProcessorFormatter.remove_processors_meta
     if sys.stderr.isatty():
         return [strip, structlog.dev.ConsoleRenderer()]

@@ -1,4 +1,4 @@
-"""The public, stable words with which an envelope is answered (protocol section 5)."""
+"""Outcomes and refusal reasons. Their values are part of the protocol (section 5)."""
 
 from enum import StrEnum
 
@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Outcome(StrEnum):
-    """How an acknowledged envelope stands in its stream."""
+    """The position of an acknowledged envelope in its stream."""
 
     DUPLICATE = "duplicate"
     REORDERED = "reordered"
@@ -15,7 +15,7 @@ class Outcome(StrEnum):
 
 
 class Reason(StrEnum):
-    """Why a request was refused. In the order in which the checks are made: the earliest that fails decides."""
+    """Why a request was refused, in the order of the checks. The first failing check decides."""
 
     BODY_TOO_LARGE = "body_too_large"
     REQUEST_TIMEOUT = "request_timeout"
@@ -40,7 +40,7 @@ class Reason(StrEnum):
     SEQUENCE_CONFLICT = "sequence_conflict"
     SEQUENCE_BEYOND_WINDOW = "sequence_beyond_window"
     UNAVAILABLE = "unavailable"
-    # Problems of the HTTP surface that no envelope meets.
+    # The remaining reasons never apply to envelopes.
     ENROLMENT_REFUSED = "enrolment_refused"
     CLAIM_REPEATED = "claim_repeated"
     NOT_FOUND = "not_found"
@@ -53,26 +53,11 @@ class Reason(StrEnum):
 
     @property
     def retryable(self) -> bool:
-        """Whether the same request may succeed later without any change to it."""
+        """Whether the unchanged request may succeed later."""
         return self in _RETRYABLE
 
 
-_OF_OTHER_CALLS = frozenset(
-    {
-        Reason.ENROLMENT_REFUSED,
-        Reason.CLAIM_REPEATED,
-        Reason.NOT_FOUND,
-        Reason.METHOD_NOT_ALLOWED,
-        Reason.REQUEST_INVALID,
-        Reason.CONFLICT,
-        Reason.IDEMPOTENCY_KEY_MISSING,
-        Reason.DESTINATION_FULL,
-        Reason.SIGNING_UNAVAILABLE,
-    }
-)
-
-REASONS_OF_ENVELOPES = tuple(reason for reason in Reason if reason not in _OF_OTHER_CALLS)
-"""Why an envelope can be refused; all others belong to other calls."""
+REASONS_OF_ENVELOPES = tuple(Reason)[: tuple(Reason).index(Reason.UNAVAILABLE) + 1]
 
 _RETRYABLE = frozenset(
     {
@@ -87,11 +72,8 @@ _RETRYABLE = frozenset(
 )
 
 
-# What becomes of an envelope, as every adapter is told: a Receipt or a Refusal.
-
-
 class Receipt(Struct, frozen=True, gc=False):
-    """The acknowledgement of an envelope that is retained for certain."""
+    """The acknowledgement of a committed envelope."""
 
     outcome: Outcome
     event_identity: bytes
@@ -102,7 +84,7 @@ class Receipt(Struct, frozen=True, gc=False):
 
 
 class Refusal(Struct, frozen=True, gc=False):
-    """Why an envelope was not taken. `contiguous` and `highest` are there for refusals by the stream (advice)."""
+    """A refused request. `contiguous` and `highest` are set if the stream's state caused the refusal."""
 
     reason: Reason
     correlation_id: bytes
@@ -110,13 +92,13 @@ class Refusal(Struct, frozen=True, gc=False):
     contiguous: int | None = None
     highest: int | None = None
     event_identity: bytes | None = None
-    """For the log line; None where the refusal came before there was one."""
+    """For logging. None if the envelope was refused before its identity was known."""
 
 
 Verdict = Receipt | Refusal
 
 
 def unavailable(correlation_id: bytes, event_identity: bytes | None = None) -> Refusal:
-    """The refusal of what may or may not have been committed."""
-    detail = "nothing is known to be committed; send it again"
+    """Return the refusal for a request that may or may not have been committed."""
+    detail = "the outcome is unknown; retry the request"
     return Refusal(Reason.UNAVAILABLE, correlation_id, detail, event_identity=event_identity)

@@ -1,4 +1,4 @@
-"""Keys and passwords as files: for one account alone (0600), and on the disk before what they are for begins."""
+"""Durable, owner-only (0600) files for keys and passwords. All functions except `close_to_group` can raise OSError."""
 
 import os
 import stat
@@ -7,43 +7,40 @@ from pathlib import Path
 
 
 class NotPrivate(ValueError):
-    """Somebody else could have read or written the file; the message says how it stands, and quotes nothing of it."""
+    """Another user could read or write the file. The message never quotes the content."""
 
 
-def read_private(file: Path, most_bytes: int) -> bytes:
-    """What a regular file of this account or of root holds, up to `most_bytes`. Raises OSError and NotPrivate.
+def read_private(file: Path, max_bytes: int) -> bytes:
+    """Read up to `max_bytes` of a regular file owned by this user or root. Raises NotPrivate.
 
-    A Secret of Kubernetes is a link to a file of root's that the group may read. Root may read a file of whoever owns
-    the folder.
+    Kubernetes mounts a Secret as a link to a group-readable file owned by root. Root may also read files that belong to
+    the directory's owner.
     """
-    descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a pipe would be waited for
+    descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # Do not block on a pipe.
     with os.fdopen(descriptor, "rb") as opened:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
-            raise NotPrivate("it is no regular file")
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode):
+            raise NotPrivate("it is not a regular file")
         owners = {0, os.geteuid()} if os.geteuid() else {0, file.parent.stat().st_uid}
-        if found.st_uid not in owners:
-            raise NotPrivate(f"it belongs to user id {found.st_uid}: let it belong to {os.geteuid()}")
-        if found.st_mode & 0o007:
-            raise NotPrivate("others may read it: chmod 600 it, and change what is in it")
-        if found.st_uid != 0 or found.st_gid == 0:  # The service may read root's file through its group.
+        if status.st_uid not in owners:
+            raise NotPrivate(f"it belongs to user id {status.st_uid}: change its owner to {os.geteuid()}")
+        if status.st_mode & 0o007:
+            raise NotPrivate("others may read it: chmod 600 it, and replace the secret")
+        if status.st_uid != 0 or status.st_gid == 0:  # The service may read root's file through its group.
             close_to_group(file)
-        return opened.read(most_bytes)
+        return opened.read(max_bytes)
 
 
 def close_to_group(path: Path) -> None:
-    """Take a file or folder of this account away from its group.
-
-    With `fsGroup`, Kubernetes lets the group read and write all of a volume at each mount.
-    """
-    with suppress(OSError):  # also where it is read-only, or root's: then it is as somebody wanted it
+    """Remove group permissions if possible. With `fsGroup`, Kubernetes adds them at every mount."""
+    with suppress(OSError):  # The path may be read-only or owned by root.
         mode = path.stat().st_mode
         if mode & 0o070:
             path.chmod(stat.S_IMODE(mode) & ~0o070)
 
 
 def open_private(file: Path, flags: int = 0) -> int:
-    """Open a file for reading and writing; where it is missing it is made, for one account alone. Raises OSError."""
+    """Open or create a private file for reading and writing, and return its descriptor."""
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC | flags, 0o600)
     try:
         _give_to_owner(descriptor, file.parent)
@@ -54,10 +51,10 @@ def open_private(file: Path, flags: int = 0) -> int:
 
 
 def make_private_folder(folder: Path) -> None:
-    """Make a folder for one account alone, unless it is there. Raises OSError."""
+    """Create a private directory unless it exists."""
     if folder.is_dir():
         return
-    folder.mkdir(mode=0o700, exist_ok=True)  # another process may be quicker
+    folder.mkdir(mode=0o700, exist_ok=True)  # Another process may create it first.
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         _give_to_owner(descriptor, folder.parent)
@@ -65,20 +62,17 @@ def make_private_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _give_to_owner(made: int, folder: Path) -> None:
-    """Let a file of root's belong to the owner of its folder.
-
-    After a command with `sudo` the service's own account must still be able to use everything.
-    """
+def _give_to_owner(descriptor: int, folder: Path) -> None:
+    """Give a file created under `sudo` to the directory's owner, so that the service can still use it."""
     if os.geteuid() == 0:
-        found, owner = os.fstat(made), folder.stat()
-        is_linked = stat.S_ISREG(found.st_mode) and found.st_nlink > 1  # perhaps from a place that is only root's
-        if found.st_uid == 0 != owner.st_uid and not is_linked:
-            os.fchown(made, owner.st_uid, owner.st_gid)
+        status, owner = os.fstat(descriptor), folder.stat()
+        is_linked = stat.S_ISREG(status.st_mode) and status.st_nlink > 1  # It may be a hard link to a system file.
+        if status.st_uid == 0 != owner.st_uid and not is_linked:
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def write_private(file: Path, content: bytes) -> None:
-    """Make a file that is not there yet, whole or not at all. Raises OSError, of which FileExistsError is one."""
+    """Create and sync a file, and remove it if writing fails. Raises FileExistsError if it exists."""
     descriptor = open_private(file, os.O_EXCL)
     try:
         with os.fdopen(descriptor, "wb") as opened:
@@ -92,7 +86,7 @@ def write_private(file: Path, content: bytes) -> None:
 
 
 def replace_private(file: Path, content: bytes) -> None:
-    """Make the file or put another one in its place: it holds the old content or the new, at every moment."""
+    """Create or replace a file atomically."""
     unfinished = file.with_name(file.name + ".new")
     unfinished.unlink(missing_ok=True)
     write_private(unfinished, content)
@@ -101,7 +95,7 @@ def replace_private(file: Path, content: bytes) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Put on the disk which files the folder has."""
+    """Flush a directory's entries to disk."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -83,9 +83,7 @@ def test_a_setting_that_is_none_is_named(cli: Cli, tmp_path: Path):
     """A slip in the settings file is told by its name."""
     file = tmp_path / "settings.toml"
     file.write_text("prot = 99\n")
-    assert cli("tenant", "list", "--config", file).why == (
-        "postseal: there is no setting 'prot': mend its name, or take it out\n"
-    )
+    assert cli("tenant", "list", "--config", file).why == ("postseal: unknown setting 'prot': correct or remove it\n")
 
 
 def test_a_word_that_the_trail_does_not_know_is_wrong_usage(on_database: Cli, access: Access):

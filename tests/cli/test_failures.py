@@ -108,13 +108,13 @@ def unknown_setting(access: Access, environment: pytest.MonkeyPatch, folder: Pat
     file = folder / "postseal.toml"
     file.write_text(f'databaseurl = "{CANARY}"\n')
     environment.setenv("POSTSEAL_CONFIG", str(file))
-    return "there is no setting 'databaseurl'"
+    return "unknown setting 'databaseurl'"
 
 
 def misspelt_variable(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
     """A variable that would be a setting but for a letter."""
     environment.setenv("POSTSEAL_DATABSE_URL", CANARY)
-    return "the variable POSTSEAL_DATABSE_URL is no setting: mend its name, or take it out"
+    return "the variable POSTSEAL_DATABSE_URL is not a setting: correct or remove it"
 
 
 def no_settings_file(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:

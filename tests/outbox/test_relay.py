@@ -18,8 +18,8 @@ from fleet import as_owner
 from outgoing import Destination, audited, decision, new_destination, new_tenant, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.database.timelines import notice_return
 from postseal.delivery.enqueue import Outbox
+from postseal.delivery.failover import notice_return
 from postseal.delivery.relay import Relay
 from postseal.registry.signer import PemFolder, SigningKeys
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode

@@ -9,12 +9,11 @@ from orders import empty, place, settled, transact
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.database import clock
 from postseal.database.access import Access
-from postseal.database.clock import START, Walk, follow_clock
 from postseal.database.pool import Database, Part
-from postseal.database.timelines import watched_database
 from postseal.database.transaction import Connection
+from postseal.delivery import failover
+from postseal.delivery.failover import START, ClockScan, follow_clock, watched_database
 from postseal.rules.delivery import Code, Verdict
 from until import until_async
 
@@ -28,10 +27,10 @@ def set_back(access: Access) -> None:
         owner.execute("UPDATE timelines SET seen_at = clock_timestamp() + interval '1 hour'")
 
 
-def follow(access: Access, walk: Walk = START) -> Walk:
+def follow(access: Access, walk: ClockScan = START) -> ClockScan:
     """One step."""
 
-    async def work(connection: Connection) -> Walk:
+    async def work(connection: Connection) -> ClockScan:
         return await follow_clock(connection, walk, lease_s=60)
 
     return transact(access, work)
@@ -119,7 +118,7 @@ def test_a_difference_between_clocks_is_logged(shared_access: Access, monkeypatc
     empty(shared_access)
     place(shared_access).seal()
     real = time.time
-    monkeypatch.setattr(clock.time, "time", lambda: real() - 600)
+    monkeypatch.setattr(failover.time, "time", lambda: real() - 600)
     with capture_logs() as logs:
         follow(shared_access)
         follow(shared_access)

@@ -14,8 +14,9 @@ from fleet import as_owner
 from outgoing import signing_key
 from own_server import own_server
 from postseal import readiness
-from postseal.database import pool, timelines
+from postseal.database import pool
 from postseal.database.access import Access
+from postseal.delivery import failover
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
 from postseal.ingest.commit import Lane
@@ -107,7 +108,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
 
 def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests only timed out."""
-    monkeypatch.setattr(timelines, "CHECK_EVERY_S", 0.1)
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.1)
     monkeypatch.setattr(pool, "DATABASE_DEADLINE_S", 1.0)
     with (
         own_server() as server,

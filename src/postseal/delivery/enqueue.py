@@ -22,8 +22,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.pool import Database
-from postseal.database.timelines import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.errors import PATTERNS, Refused, Unavailable
 from postseal.limits import EventLoopTurn
 from postseal.outcomes import Reason

@@ -12,8 +12,8 @@ from typing import Generic, LiteralString, TypeVar
 from psycopg.rows import TupleRow
 
 from postseal.database.pool import Database, connect
-from postseal.database.timelines import begin_timeline, last_return, notice_return
 from postseal.database.transaction import Connection
+from postseal.delivery.failover import begin_timeline, last_return, notice_return
 from postseal.recovery.verify import open_snapshot
 from postseal.registry.operation import record_event
 from postseal.registry.streams import COLUMNS, Stream, stream_of

@@ -21,8 +21,8 @@ from psycopg import errors, sql
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import migrations, schema_version
 from postseal.database.pool import connect
-from postseal.database.timelines import begin_timeline
 from postseal.database.transaction import CommitWitness, Connection
+from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.process import run_until_signal
 from postseal.recovery.backup import (

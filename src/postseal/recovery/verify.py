@@ -16,9 +16,9 @@ from msgspec import Struct
 from postseal.database.access import first_line
 from postseal.database.migrate import listed_grants, migrations, read_grants, read_special_roles
 from postseal.database.pool import connect
-from postseal.database.timelines import last_return
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.delivery.enqueue import PRODUCER
+from postseal.delivery.failover import last_return
 from postseal.errors import StartupError
 from postseal.recovery.invariants import CHECKS, Invariant
 from postseal.wire import dsse, ed25519

@@ -12,8 +12,8 @@ from functools import partial
 
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
-from postseal.database.timelines import watched_database
 from postseal.delivery.enqueue import Enqueued, Outbox
+from postseal.delivery.failover import watched_database
 from postseal.delivery.pull import Pulling
 from postseal.delivery.push import Sender
 from postseal.ingest.commit import Committer, Lane

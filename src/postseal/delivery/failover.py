@@ -1,0 +1,292 @@
+"""Keeps deliveries correct when the database loses commits or its clock is set back.
+
+A failover to an asynchronous standby or a restore rolls the database back. Receivers remember the lost sequences and
+would refuse new deliveries that reuse them, so each destination skips ahead.
+
+The newest row of `timelines` identifies the last known server. Every transaction that assigns sequences compares that
+row with its own server, so detection survives restarts. Older files under the same server identity are detected only by
+a process that remembers a later write-ahead log (WAL) position.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+import structlog
+from structlog.typing import FilteringBoundLogger
+
+from postseal.database.migrate import find_durability_problem
+from postseal.database.pool import Database
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.errors import Unavailable
+from postseal.logs import where
+from postseal.rules.delivery import Backoff
+
+CHECK_EVERY_S: Final = 2.0
+CLOCK_TOLERANCE_S: Final = 10.0
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.database")
+
+_positions: dict[datetime, int] = {}
+"""The latest WAL position that this process has seen, keyed by the timeline's start time."""
+
+# A server is identified by its cluster, database, tables and PostgreSQL timeline. Promotion and point-in-time recovery
+# change that timeline. A crash loses nothing before the flushed position.
+_SERVER: LiteralString = """
+SELECT concat_ws('/', c.system_identifier, d.oid, 'destinations'::regclass::oid,
+                 left(pg_walfile_name(pg_current_wal_flush_lsn()), 8)) AS server,
+       (pg_current_wal_flush_lsn() - '0/0')::bigint AS position
+FROM pg_control_system() c, pg_database d WHERE d.datname = current_database()
+"""
+READ_TIMELINE: LiteralString = """
+SELECT t.timeline, t.began_at, s.position, t.server = s.server
+FROM ({server}) AS s LEFT JOIN (SELECT * FROM timelines ORDER BY timeline DESC LIMIT 1) AS t ON true
+""".replace("{server}", _SERVER)
+# If several processes detect the rollback at once, only one insert succeeds.
+BEGIN_TIMELINE: LiteralString = """
+INSERT INTO timelines (timeline, server)
+SELECT coalesce(%(after)s, (SELECT max(timeline) FROM timelines), 1) + 1, s.server FROM ({server}) AS s
+ON CONFLICT DO NOTHING
+""".replace("{server}", _SERVER)
+
+
+def seen_positions() -> dict[datetime, int]:
+    """Return the known WAL positions. Call this before sending READ_TIMELINE, since results can arrive out of order."""
+    return _positions.copy()
+
+
+async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: dict[datetime, int]) -> int:
+    """Return the current timeline, given the row from READ_TIMELINE. Begins a new timeline after a rollback."""
+    assert read is not None  # noqa: S101 - there is always a server
+    timeline, began_at, position, is_same_server = read
+    if is_same_server and position >= seen.get(began_at, 0):
+        _positions[began_at] = max(position, _positions.get(began_at, 0))
+        return timeline
+    await begin_timeline(connection, after=timeline or 0)
+    if timeline:
+        _log.warning("database_went_back", action="destinations skip the sequences that receivers may know")
+    return (timeline or 0) + 1
+
+
+async def begin_timeline(connection: Connection, *, after: int | None = None) -> None:
+    """End timeline `after` (default: the newest). Each destination skips ahead before it assigns another sequence."""
+    await connection.execute(BEGIN_TIMELINE, {"after": after})
+
+
+async def notice_return(connection: Connection) -> None:
+    """Begin a new timeline if the database was rolled back."""
+    seen = seen_positions()
+    await check_timeline(connection, await (await connection.execute(READ_TIMELINE)).fetchone(), seen)
+
+
+async def last_return(connection: Connection) -> datetime | None:
+    """Return when a rollback was last detected, or None."""
+    row = await (await connection.execute("SELECT max(began_at) FROM timelines WHERE timeline > 1")).fetchone()
+    return row[0] if row else None
+
+
+# Unix time in milliseconds exceeds any sequence assigned earlier, so the backup's age does not matter. Skipped
+# sequences count as settled, which keeps the pending count unchanged.
+SKIP_LOST: LiteralString = """
+WITH behind AS MATERIALIZED (
+    SELECT tenant, stream, project, destination, highest,
+           greatest(highest + 1000000, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) AS through
+    FROM destinations WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s)
+), settled AS (
+    UPDATE destination_health h SET settled = h.settled + b.through - b.highest
+    FROM behind b WHERE (h.tenant, h.stream) = (b.tenant, b.stream)
+), audited AS (
+    INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
+    SELECT tenant, project, 'controlplane', 'destination.skip', 'done',
+           jsonb_build_object('destination', destination, 'reason', 'the database went back', 'from', highest,
+                              'to', through), gen_random_uuid()
+    FROM behind
+)
+UPDATE destinations d SET highest = b.through, timeline = %(timeline)s
+FROM behind b WHERE (d.tenant, d.stream) = (b.tenant, b.stream)
+RETURNING d.stream, d.highest
+"""
+
+
+async def skip_lost(connection: Connection, tenant: str, streams: Sequence[int], timeline: int) -> dict[int, int]:
+    """Advance destinations that the caller has locked to `timeline`. Returns their highest sequences by stream."""
+    parameters = {"tenant": tenant, "streams": list(streams), "timeline": timeline}
+    return dict(await (await connection.execute(SKIP_LOST, parameters)).fetchall())
+
+
+READ_CLOCK: LiteralString = """
+SELECT extract(epoch FROM clock_timestamp())::float8, extract(epoch FROM clock_timestamp() - seen_at)::float8
+FROM timelines ORDER BY timeline DESC LIMIT 1
+"""
+RECORD_CLOCK: LiteralString = """
+UPDATE timelines SET seen_at = clock_timestamp() WHERE timeline = (
+    SELECT timeline FROM timelines
+    WHERE timeline = (SELECT max(timeline) FROM timelines)
+      AND abs(extract(epoch FROM clock_timestamp() - seen_at)) > %(tolerated_s)s
+    FOR UPDATE SKIP LOCKED
+)
+"""
+# A receiver that is still overloaded asks for a new pause. Returns the number of locked rows that were skipped.
+END_PAUSES: LiteralString = """
+WITH paused AS MATERIALIZED (
+    SELECT tenant, stream FROM destination_health WHERE paused_until > clock_timestamp()
+), locked_rows AS MATERIALIZED (
+    SELECT h.ctid AS place FROM paused p JOIN destination_health h USING (tenant, stream)
+    WHERE h.paused_until > clock_timestamp()
+    FOR NO KEY UPDATE OF h SKIP LOCKED
+), ended AS (
+    UPDATE destination_health h SET paused_until = NULL FROM locked_rows m WHERE h.ctid = m.place
+)
+SELECT (SELECT count(*) FROM paused) - (SELECT count(*) FROM locked_rows)
+"""
+# `longest` is a row's maximum legitimate wait. A row that is due later was scheduled before the clock was set back.
+# This holds at any time, so processes can run the scan concurrently and stop anywhere.
+_MOVE: LiteralString = """
+WITH scanned AS MATERIALIZED (
+    SELECT {key}, due_at, {longest} AS longest
+    FROM {table} WHERE ({key}) > ({after}) ORDER BY {key} LIMIT 1000
+), late AS MATERIALIZED (
+    SELECT * FROM scanned WHERE due_at > clock_timestamp() + longest AND due_at < 'infinity'
+), locked_rows AS MATERIALIZED (
+    SELECT t.ctid AS place, l.longest
+    FROM late l JOIN {table} t USING ({key})
+    WHERE t.due_at > clock_timestamp() + l.longest
+    FOR NO KEY UPDATE OF t SKIP LOCKED
+), moved AS (
+    UPDATE {table} t SET due_at = clock_timestamp() + m.longest * {part} FROM locked_rows m WHERE t.ctid = m.place
+)
+SELECT {key}, (SELECT count(*) FROM late) - (SELECT count(*) FROM locked_rows)
+FROM scanned ORDER BY {key_from_the_end} LIMIT 1
+"""
+MOVE_DELIVERIES: LiteralString = (
+    _MOVE.replace("{table}", "queue")
+    .replace("{key}", "tenant, stream, sequence")
+    .replace("{key_from_the_end}", "tenant DESC, stream DESC, sequence DESC")
+    .replace("{after}", "%(tenant)s, %(stream)s, %(sequence)s")
+    .replace(
+        "{longest}",
+        """CASE stage
+        WHEN 'fresh' THEN interval '0'
+        WHEN 'leased' THEN make_interval(secs => %(lease_s)s)
+        ELSE make_interval(secs => least(
+            %(cap_s)s, %(base_s)s * %(factor)s ^ least(greatest(attempt - schedule_attempt - 1, 0), 20)
+        ))
+    END""",
+    )
+    .replace("{part}", "CASE t.stage WHEN 'leased' THEN 1 ELSE random() END")
+)
+MOVE_INTENTS: LiteralString = (
+    _MOVE.replace("{table}", "intents")
+    .replace("{key}", "tenant, delivery")
+    .replace("{key_from_the_end}", "tenant DESC, delivery DESC")
+    .replace("{after}", "%(tenant)s, %(delivery)s")
+    .replace("{longest}", "CASE tries WHEN 0 THEN interval '0' ELSE interval '5 minutes' END")
+    .replace("{part}", "random()")
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ClockScan:
+    """The position of a rescheduling scan: the last delivery and intent that it examined."""
+
+    delivery: tuple[str, int, int] = ("", 0, 0)
+    intent: tuple[str, UUID] = ("", UUID(int=0))
+    locked: int = 0
+    """Rows skipped because they were locked. They require another scan."""
+
+
+START: Final = ClockScan()
+
+
+async def follow_clock(connection: Connection, scan: ClockScan = START, *, lease_s: float) -> ClockScan:
+    """Warn about clock skew, and reschedule deliveries and intents if the database's clock was set back.
+
+    Each call examines up to 1,000 rows per table. Returns the position for the next call, or START when done.
+    """
+    before_s = time.time()
+    row = await (await connection.execute(READ_CLOCK)).fetchone()
+    if row is None:
+        return START
+    now_s, passed_s = row
+    ahead_s = now_s - (before_s + time.time()) / 2
+    if abs(ahead_s) > CLOCK_TOLERANCE_S:
+        _warn_of_skew(round(ahead_s, -1))
+    if passed_s < -CLOCK_TOLERANCE_S:
+        following = await _reschedule(connection, scan, lease_s)
+        if following != scan:
+            return following
+        [[locked]] = await (await connection.execute(END_PAUSES)).fetchall()
+        if scan.locked or locked:
+            return START
+    if abs(passed_s) > CLOCK_TOLERANCE_S:
+        recorded = await connection.execute(RECORD_CLOCK, {"tolerated_s": CLOCK_TOLERANCE_S})
+        if passed_s < 0 and recorded.rowcount:
+            _log.warning("database_clock_set_back", seconds=round(-passed_s))
+    return START
+
+
+async def _reschedule(connection: Connection, scan: ClockScan, lease_s: float) -> ClockScan:
+    """Reschedule the next rows. Returns an unchanged position at the end of both tables."""
+    tenant, stream, sequence = scan.delivery
+    retries = Backoff()
+    parameters = {"tenant": tenant, "stream": stream, "sequence": sequence, "lease_s": lease_s}
+    parameters |= {"base_s": retries.base_s, "factor": retries.factor, "cap_s": retries.cap_s}
+    await connection.execute(f"SELECT {SET_PLANS}")
+    delivery = await (await connection.execute(MOVE_DELIVERIES, parameters)).fetchone()
+    tenant, identifier = scan.intent
+    intent = await (await connection.execute(MOVE_INTENTS, {"tenant": tenant, "delivery": identifier})).fetchone()
+    return ClockScan(
+        delivery[:3] if delivery else scan.delivery,
+        intent[:2] if intent else scan.intent,
+        scan.locked + (delivery[3] if delivery else 0) + (intent[2] if intent else 0),
+    )
+
+
+@lru_cache(maxsize=100)
+def _warn_of_skew(ahead_s: float) -> None:
+    """Log each distinct skew once per process."""
+    advice = "Synchronise the clocks of the database's machine and of this one."
+    _log.warning("clocks_differ", database_ahead_s=ahead_s, advice=advice)
+
+
+@asynccontextmanager
+async def watched_database(database: Database, *, lease_s: float) -> AsyncGenerator[None]:
+    """Monitor the database for rollbacks, clock changes and durability problems until the block exits."""
+    scan = START
+    problem: str | None = None
+
+    async def check(connection: Connection) -> ClockScan:
+        nonlocal problem
+        # This comes first: without the standby, the rest of the transaction does not finish.
+        before, problem = problem, await find_durability_problem(connection)
+        if problem not in (None, before):
+            _log.error("durability_problem", why=problem)
+        await notice_return(connection)
+        return await follow_clock(connection, scan, lease_s=lease_s)
+
+    async def run() -> None:
+        nonlocal scan
+        while True:
+            try:
+                scan = await database.transact(check, tenant=None)
+            except Unavailable:
+                pass  # Already logged as `database_failed`.
+            except Exception as fault:  # noqa: BLE001 - the monitor must survive any database failure
+                _log.warning("database_not_checked", error=type(fault).__name__, at=where(fault))
+            else:
+                if scan != START:
+                    continue
+            await asyncio.sleep(CHECK_EVERY_S)
+
+    task = asyncio.create_task(run())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
