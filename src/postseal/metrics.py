@@ -1,17 +1,16 @@
-"""Every metric of the service: its name, labels and meaning, as docs/metrics.md lists them.
+"""Prometheus metrics, as listed in docs/metrics.md.
 
-Labels take the members of closed sets as values, and each series is made at the start: nothing that a caller sends can
-make one or stand in one. No tenant, project, device or peer is a label.
-
-On the path of an envelope these are touched once a group. What happens more often its part counts in plain numbers,
-which `sampler.py` brings here. Where several processes share a port, each writes its numbers into files of one folder,
-and whichever process is asked adds them up.
+Label values come from fixed sets and every series exists from the start, so no request can create a series. Hot paths
+keep plain counts, which `service.status` copies here. Several processes share their metrics through a directory.
 """
 
 import os
+from collections.abc import Iterable
 from enum import StrEnum
+from functools import partial
 from importlib.metadata import version
-from typing import Literal
+from itertools import product
+from typing import Literal, TypeVar
 
 from prometheus_client import (
     CollectorRegistry,
@@ -26,28 +25,26 @@ from prometheus_client import (
 from postseal.outcomes import Outcome, Reason
 
 FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
-"""The client library's own name. Where it is set, processes share a folder."""
 
 ENTRIES = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 SECONDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
 
-Of = Literal["livesum", "livemax", "livemin", "livemostrecent"]
-"""How the gauges of the processes that live become one: queues add up, a disk is the same for all."""
+K = TypeVar("K", bound=str)
+M = TypeVar("M", Counter, Gauge)
+Aggregation = Literal["livesum", "livemax", "livemin", "livemostrecent"]
 
 
 class CommitResult(StrEnum):
-    """How one transaction of a group ended."""
+    """How a group's transaction ended."""
 
     CERTAIN = "certain"
-    RETRIED = "retried"
-    """A serialisation failure or a deadlock: the group runs once more."""
-    RERUN = "rerun"
-    """A fault of ours: its entries run again one by one."""
+    RETRIED = "retried"  # The group runs again after a serialisation failure or deadlock.
+    RERUN = "rerun"  # The entries run again one by one after an internal error.
     UNAVAILABLE = "unavailable"
 
 
 class Limiter(StrEnum):
-    """The limiters of checks 0 and 1 (protocol section 4), and that of all other calls."""
+    """The rate limiters: checks 0 and 1 of protocol section 4, and all other calls."""
 
     PEER = "peer"
     SYNC = "sync"
@@ -64,191 +61,103 @@ class Pool(StrEnum):
     WORKER = "worker"
 
 
-class Became(StrEnum):
-    """What came of a delivery that a worker claimed, as `means.Counts` has it."""
-
-    DELIVERED = "delivered"
-    RETRIED = "retried"
-    DEAD = "dead"
-    ENDED = "ended"
-    RELEASED = "released"
-    FENCED = "fenced"
-    LEFT = "left"
-
-
-class Lost(StrEnum):
-    """Why a tenant's turn was not used to its end."""
-
-    LIMITED = "limited"
-    FAILED = "failed"
-    CUT_OFF = "cut_off"
-
-
-class Memory(StrEnum):
-    """What is remembered of earlier look-ups."""
-
-    CREDENTIALS = "credentials"
-    SIGNERS = "signers"
+DELIVERY_RESULTS = ("delivered", "retried", "dead", "ended", "released", "fenced", "left")
+"""Each is also the name of a total that the worker keeps."""
 
 
 class Metrics:
-    """The metrics of one process, each series at its start value."""
+    """The metrics of one process."""
 
     def __init__(self) -> None:
-        disable_created_metrics()  # which a shared folder has not, and nobody asks for
+        disable_created_metrics()  # Multiprocess mode does not support them.
         self.registry = CollectorRegistry()
-        self._make_inbound()
-        self._make_outbound()
-        self._make_callers()
-        self._make_database()
-        self._make_process()
+        self._define_ingest()
+        self._define_delivery()
+        self._define_backlog()
+        self._define_resources()
 
     def exposed(self) -> CollectorRegistry:
-        """What a scrape shows: this process, or all that share its folder."""
+        """Return the registry to scrape, which covers all processes that share the directory."""
         if FOLDER_VARIABLE not in os.environ:
             return self.registry
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry)
         return registry
 
-    def _make_inbound(self) -> None:
-        outcomes = self._counter("envelopes_total", "Envelopes acknowledged, once their commit was certain", "outcome")
-        self.envelopes = {outcome: outcomes.labels(outcome) for outcome in Outcome}
-        refusals = self._counter(
-            "refusals_total",
-            "Refusals answered: each line of a batch for itself, a request that was refused whole once",
-            "reason",
-        )
-        self.refusals = {reason: refusals.labels(reason) for reason in Reason}
-        self.group_entries = self._histogram(
-            "group_entries", "Entries that were committed together; a readiness probe is a group of none", ENTRIES
-        )
-        self.group_wait = self._histogram(
-            "group_wait_seconds", "How long the oldest entry of a group waited until the group began", SECONDS
-        )
-        self.commit_seconds = self._histogram(
-            "commit_seconds", "How long one transaction of a group took, whatever its result", SECONDS
-        )
-        commits = self._counter(
-            "commits_total",
-            "Transactions of groups: certain; unavailable (nothing is known); retried (the group ran once more); "
-            "rerun (a fault of the service: its entries ran again one by one)",
-            "result",
-        )
-        self.commits = {result: commits.labels(result) for result in CommitResult}
-        self.queue_entries = self._gauge(
-            "queue_entries",
-            "Entries that wait for a group; a process takes about 20,000, shared by the tenants that have some",
-        )
-        self.signatures = self._counter("signatures_verified_total", "Signatures verified, good ones and bad ones")
-        self.signature_seconds = self._counter("signature_seconds_total", "Seconds spent on verifying signatures")
+    def _define_ingest(self) -> None:
+        counter, histogram = self._counter, self._histogram
+        self.envelopes = _series(counter("envelopes_total", "Acknowledged envelopes", "outcome"), Outcome)
+        self.refusals = _series(counter("refusals_total", "Refused requests and batch lines", "reason"), Reason)
+        self.group_entries = histogram("group_entries", "Entries per group commit; 0 for a readiness probe", ENTRIES)
+        self.group_wait = histogram("group_wait_seconds", "Queue time of each group's oldest entry", SECONDS)
+        self.commit_seconds = histogram("commit_seconds", "Duration of group transactions", SECONDS)
+        self.commits = _series(counter("commits_total", "Group transactions", "result"), CommitResult)
+        self.queue_entries = self._gauge("queue_entries", "Entries awaiting commit; up to about 20,000 per process")
+        self.signatures = counter("signatures_verified_total", "Signatures checked, valid or not")
+        self.signature_seconds = counter("signature_seconds_total", "Time spent checking signatures")
+        self.limiter_requests = counter("limiter_requests_total", "Rate limit decisions", "limiter", "decision")
+        self.limiter_permits = counter("limiter_permits_total", "Permits requested or refunded", "limiter", "decision")
+        self.cache_lookups = counter("cache_lookups_total", "Cache lookups", "cache", "result")
+        for limiter, decision in product(Limiter, ("granted", "refused", "returned")):
+            self.limiter_permits.labels(limiter, decision)
+            if decision != "returned":
+                self.limiter_requests.labels(limiter, decision)
+        for cache, result in product(("credentials", "signers"), ("hit", "miss")):
+            self.cache_lookups.labels(cache, result)
 
-    def _make_outbound(self) -> None:
-        deliveries = self._counter(
-            "deliveries_total",
-            "What came of deliveries that a worker claimed; ended: expired or out of attempts, nothing was sent; "
-            "released: given back unsent; fenced: somebody else's by now; left: to the end of their leases",
-            "became",
-        )
-        self.deliveries = {became: deliveries.labels(became) for became in Became}
-        self.leases_renewed = self._counter("leases_renewed_total", "Leases made longer because a push took long")
-        self.turns = self._counter("turns_total", "Turns of tenants that a worker began")
-        lost = self._counter("turns_lost_total", "Those of them that were not used to their end", "why")
-        self.turns_lost = {why: lost.labels(why) for why in Lost}
-        self.deliveries_out = self._gauge("deliveries_out", "Deliveries that workers push, or are about to")
-        self.pending = self._database_gauge(
-            "pending_deliveries", "Deliveries that wait or are out, pulled and held ones among them"
-        )
-        self.held = self._database_gauge("held_deliveries", "Those of them whose destination is disabled")
-        self.failing = self._database_gauge(
-            "failing_destinations",
-            "Destinations whose last attempt failed and that have pending deliveries or dead letters",
-        )
-        self.overdue = self._database_gauge(
-            "overdue_seconds", "How long ago, in seconds, the delivery became due that waits longest for a worker"
-        )
-        self.dead_letters = self._database_gauge("dead_letters", "Dead letters, counted up to 10,000")
-        self.intents = self._database_gauge("intents", "Intents that are not sealed yet, counted up to 10,000")
-        self.intent_age = self._database_gauge("intent_age_seconds", "Age in seconds of the oldest of them")
+    def _define_delivery(self) -> None:
+        counter = self._counter
+        self.deliveries = _series(counter("deliveries_total", "Results of claimed pushes", "result"), DELIVERY_RESULTS)
+        self.leases_renewed = counter("leases_renewed_total", "Leases extended during slow pushes")
+        self.batches = counter("worker_batches_total", "Batches started, each for one tenant")
+        aborted = counter("worker_batches_aborted_total", "Batches that ended early", "cause")
+        self.batches_aborted = _series(aborted, ("rate_limited", "failed", "timed_out"))
+        self.in_flight = self._gauge("deliveries_in_flight", "Deliveries that workers have claimed")
+        self.swept = counter("payloads_swept_total", "Expired payloads deleted")
+        self.expiries_set = counter("payload_expiries_set_total", "Payloads of settled deliveries given an expiry")
+        self.sweeps_failed = counter("sweep_failures_total", "Failed sweep batches")
 
-    def _make_callers(self) -> None:
-        requests = self._counter("limiter_requests_total", "Requests, by what a limiter answered", "limiter", "answer")
-        permits = self._counter(
-            "limiter_permits_total",
-            "Permits that were asked for; those of the peer limiter are returned where the credential was valid",
-            "limiter",
-            "answer",
-        )
-        lookups = self._counter(
-            "lookups_total",
-            "Look-ups of what may be remembered; what is not is asked of the database",
-            "memory",
-            "found",
-        )
-        answers = {True: "granted", False: "refused"}
-        found = {True: "yes", False: "no"}
-        self.limiter_requests = {(of, yes): requests.labels(of, answers[yes]) for of in Limiter for yes in answers}
-        self.limiter_permits = {(of, yes): permits.labels(of, answers[yes]) for of in Limiter for yes in answers}
-        self.permits_returned = {of: permits.labels(of, "returned") for of in Limiter}
-        self.lookups = {(of, yes): lookups.labels(of, found[yes]) for of in Memory for yes in found}
+    def _define_backlog(self) -> None:
+        gauge = partial(self._gauge, mode="livemostrecent")
+        self.backlog_read_at = gauge("backlog_read_timestamp_seconds", "Unix time of the last backlog query")
+        # The keys are the fields of the backlog types in `service.status`.
+        self.backlog = {
+            "pending": gauge("pending_deliveries", "Unsettled push and pull deliveries"),
+            "paused": gauge("paused_deliveries", "Pending deliveries of disabled destinations"),
+            "failing_destinations": gauge(
+                "failing_destinations", "Destinations with a failed last attempt and pending or dead deliveries"
+            ),
+            "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery for a worker"),
+            "dead_letters": gauge("dead_letters", "Dead letters"),
+            "intents": gauge("intents", "Intents awaiting the outbox relay"),
+            "intent_age_s": gauge("intent_age_seconds", "Age of the oldest counted intent"),
+            "streams": gauge("streams_read", "Streams scanned for gaps"),
+            "streams_with_gaps": gauge("streams_with_gaps", "Streams missing a sequence below their highest"),
+            "missing_sequences": gauge("missing_sequences", "Sequences missing from streams"),
+            "oldest_payload_age_s": gauge(
+                "oldest_payload_age_seconds", "Greatest age of a tenant's next event to expire"
+            ),
+            "tenants_on_hold": gauge("tenants_on_hold", "Tenants under a legal hold"),
+            "expired_payloads": gauge("expired_payloads", "Expired payloads awaiting deletion, excluding legal holds"),
+            "expired_age_s": gauge("expired_payload_age_seconds", "Longest wait of an expired payload for deletion"),
+        }
 
-    def _make_database(self) -> None:
-        size = self._gauge("pool_connections", "Connections of a pool, in use and idle", "pool", "state")
-        self.pool_in_use = {pool: size.labels(pool, "in_use") for pool in Pool}
-        self.pool_idle = {pool: size.labels(pool, "idle") for pool in Pool}
-        waiting = self._gauge("pool_waiting", "Requests that wait for a connection of a pool", "pool")
-        self.pool_waiting = {pool: waiting.labels(pool) for pool in Pool}
-        timeouts = self._counter("pool_timeouts_total", "Requests that got no connection of a pool in time", "pool")
-        self.pool_timeouts = {pool: timeouts.labels(pool) for pool in Pool}
-        self.accepting = self._gauge(
-            "accepting", "1 while the database has room for envelopes, 0 while none are taken in", of="livemin"
-        )
-        self.disk_free = self._gauge(
-            "disk_free_bytes", "Bytes free on the disk of an embedded database; NaN for any other", of="livemostrecent"
-        )
-        self.backlog_read_at = self._database_gauge(
-            "backlog_read_timestamp_seconds", "Unix time at which the figures on streams and payloads were read"
-        )
-        self.streams_read = self._database_gauge(
-            "streams_read", "Streams looked at for holes; from 200,000 on there may be more, and more holes"
-        )
-        self.streams_with_holes = self._database_gauge(
-            "streams_with_holes", "Those that miss a sequence below their highest"
-        )
-        self.missing_sequences = self._database_gauge("missing_sequences", "Sequences that they miss")
-        self.payload_age = self._database_gauge(
-            "oldest_payload_age_seconds",
-            "Age of the payload that expires next: the oldest, where all are kept equally long",
-        )
-        self.tenants_on_hold = self._database_gauge("tenants_on_hold", "Tenants whose payloads a hold keeps")
-        self.expired_payloads = self._database_gauge(
-            "expired_payloads",
-            "Payloads that have expired and are not deleted yet, counted up to 10,000; without those on hold",
-        )
-        self.expired_age = self._database_gauge(
-            "expired_payload_age_seconds", "How long ago the first of those expired"
-        )
-        self.swept = self._counter("payloads_swept_total", "Expired payloads that were deleted")
-        self.dated = self._counter(
-            "payloads_dated_total", "Payloads of deliveries that ended, which were given their time of expiry"
-        )
-        self.sweeps_failed = self._counter(
-            "sweep_failures_total", "Batches of the sweep that failed; it goes on with a smaller one"
-        )
-
-    def _make_process(self) -> None:
-        self.processes = self._gauge("processes", "Processes that serve")
-        self.cpu_seconds = self._counter("process_cpu_seconds_total", "Seconds of CPU that the processes used")
-        self.resident_bytes = self._gauge("process_resident_bytes", "Memory that the processes hold, in bytes")
-        self.open_files = self._gauge(
-            "process_open_files", "File descriptors of the process that has the most", of="livemax"
-        )
-        self.max_files = self._gauge("process_max_files", "File descriptors that a process may have", of="livemin")
-        self.start_time = self._gauge(
-            "process_start_time_seconds", "Unix time at which the last of the processes started", of="livemax"
-        )
-        build = self._gauge("build_info", "1, under the version of postseal", "version", of="livemax")
-        build.labels(version("postseal")).set(1)
+    def _define_resources(self) -> None:
+        counter, gauge = self._counter, self._gauge
+        connections = gauge("pool_connections", "Open database connections", "pool", "state")
+        self.pool_in_use = {pool: connections.labels(pool, "in_use") for pool in Pool}
+        self.pool_idle = {pool: connections.labels(pool, "idle") for pool in Pool}
+        self.pool_waiting = _series(gauge("pool_waiting", "Requests waiting for a connection", "pool"), Pool)
+        self.pool_timeouts = _series(counter("pool_timeouts_total", "Timeouts waiting for a connection", "pool"), Pool)
+        self.accepting = gauge("accepting", "0 if low disk space stops ingest, otherwise 1", mode="livemin")
+        self.disk_free = gauge("disk_free_bytes", "Free database disk space; NaN if external", mode="livemostrecent")
+        self.processes = gauge("processes", "Serving processes")
+        self.cpu_seconds = counter("process_cpu_seconds_total", "CPU time of all processes")
+        self.resident_bytes = gauge("process_resident_bytes", "Resident memory of all processes")
+        self.open_files = gauge("process_open_files", "Most file descriptors open in one process", mode="livemax")
+        self.max_files = gauge("process_max_files", "File descriptor limit per process", mode="livemin")
+        self.start_time = gauge("process_start_time_seconds", "Unix time of the latest process start", mode="livemax")
+        gauge("build_info", "Always 1", "version", mode="livemax").labels(version("postseal")).set(1)
 
     def _counter(self, name: str, meaning: str, *labels: str) -> Counter:
         return Counter(f"postseal_{name}", meaning, labels, registry=self.registry)
@@ -256,22 +165,22 @@ class Metrics:
     def _histogram(self, name: str, meaning: str, bounds: tuple[float, ...]) -> Histogram:
         return Histogram(f"postseal_{name}", meaning, registry=self.registry, buckets=bounds)
 
-    def _gauge(self, name: str, meaning: str, *labels: str, of: Of = "livesum") -> Gauge:
-        return Gauge(f"postseal_{name}", meaning, labels, registry=self.registry, multiprocess_mode=of)
+    def _gauge(self, name: str, meaning: str, *labels: str, mode: Aggregation = "livesum") -> Gauge:
+        return Gauge(f"postseal_{name}", meaning, labels, registry=self.registry, multiprocess_mode=mode)
 
-    def _database_gauge(self, name: str, meaning: str) -> Gauge:
-        return self._gauge(name, meaning, of="livemostrecent")
+
+def _series(metric: M, label_values: Iterable[K]) -> dict[K, M]:
+    return {value: metric.labels(value) for value in label_values}
 
 
 def share_as(number: int) -> None:
-    """Write the metrics made from here on into the shared folder, under `number`.
+    """Store metrics created from now on in the shared directory, under the process's `number`.
 
-    The library would name the files by process id, and leave a set of them behind with each process that ends. Under
-    a number, the process that takes a dead one's place goes on with its counters, and the files do not grow in number.
+    By default the files are named by process id and would accumulate. A replacement process reuses the number instead.
     """
     values.ValueClass = values.MultiProcessValue(lambda: number)  # pyright: ignore[reportUnknownMemberType] - untyped there
 
 
 def mark_dead(number: int, folder: str) -> None:
-    """Take the gauges of a process that ended out of those of its folder; its counters stay."""
+    """Drop the gauges of a process that exited. Its counters remain."""
     multiprocess.mark_process_dead(number, folder)  # pyright: ignore[reportUnknownMemberType] - untyped there

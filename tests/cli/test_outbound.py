@@ -17,11 +17,11 @@ from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant, require_whole
 from postseal.database import delivery_pages, pending
 from postseal.database.access import Access
-from postseal.database.backlog import OutboundBacklog, read_outbound_backlog
 from postseal.database.pool import Database, Part
 from postseal.delivery.push.http import classify_response
 from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import AttemptResult
+from postseal.service.status import OutboundBacklog, read_outbound_backlog
 from postseal.wire import ed25519
 
 URL = "https://receiver.example.net/hook"
@@ -537,7 +537,7 @@ def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: De
     enqueue = ("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
     assert "destination_unknown" in outbound(*enqueue).why
     backlog = asyncio.run(backlog_of(access))
-    assert (backlog.pending, backlog.held, backlog.dead_letters, backlog.failing_destinations) == (0, 0, 0, 0)
+    assert (backlog.pending, backlog.paused, backlog.dead_letters, backlog.failing_destinations) == (0, 0, 0, 0)
     assert outbound("verify").code == 0
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5

@@ -6,13 +6,13 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from postseal.settings import ENVIRONMENT_PREFIX, Settings
+from postseal.settings import Settings
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted({*DOCS.rglob("*.md"), *ROOT.glob("*.md")})
 
-SETTINGS_HEAD = "| setting | variable | default | allowed | meaning |\n|---|---|---|---|---|\n"
+SETTINGS_HEAD = "| setting | default | allowed | meaning |\n|---|---|---|---|\n"
 
 
 def rows(page: str) -> Iterator[list[str]]:
@@ -26,7 +26,7 @@ def settings_table() -> str:
     """The table of docs/settings.md as it must be."""
     hints = get_type_hints(Settings, include_extras=True)
     return SETTINGS_HEAD + "".join(
-        f"| `{field.name}` | `{ENVIRONMENT_PREFIX}{field.name.upper()}` | {_default(field.default)} "
+        f"| `{field.name}` | {_default(field.default)} "
         f"| {_allowed(hints[field.name])} | {_meta(hints[field.name]).description} |\n"
         for field in msgspec.structs.fields(Settings)
     )

@@ -1,7 +1,4 @@
-"""docs/metrics.md lists the metrics that the service has, with their labels and meanings.
-
-Run this file to print the tables anew.
-"""
+"""docs/metrics.md matches the code. Run this file to print its tables."""
 
 import re
 from collections.abc import Iterator
@@ -18,7 +15,7 @@ PAGE = (tables.DOCS / "metrics.md").read_text()
 
 
 def metrics_table() -> str:
-    """The first table of the page as it must be."""
+    """Return the expected table of metrics."""
     return HEAD + "".join(
         f"| `{name}` | {family.type} | {', '.join(map('`{}`'.format, labels)) or 'none'} | {family.documentation} |\n"
         for name, family, labels in families()
@@ -26,7 +23,7 @@ def metrics_table() -> str:
 
 
 def labels_table() -> str:
-    """The second: each label and its values."""
+    """Return the expected table of label values."""
     values: dict[str, dict[str, None]] = {}
     for _, family, labels in families():
         for label in labels:
@@ -38,14 +35,14 @@ def labels_table() -> str:
 
 
 def families() -> Iterator[tuple[str, Metric, list[str]]]:
-    """Each metric: its name as it is scraped, its family, the names of its labels. Each has its series at the start."""
+    """Yield each metric's scraped name, family and label names."""
     for family in Metrics().registry.collect():
         labels = [label for label in family.samples[0].labels if label != "le"]
         yield family.name + ("_total" if family.type == "counter" else ""), family, labels
 
 
-def test_the_list_is_that_of_the_code():
-    """Every metric stands on the page with its type, labels and meaning, and no other does."""
+def test_tables_match_the_code():
+    """The page lists every metric and mentions no unknown one."""
     assert metrics_table() in PAGE
     assert labels_table() in PAGE
     known = {name.removesuffix("_total") for name, _, _ in families()}
@@ -54,7 +51,7 @@ def test_the_list_is_that_of_the_code():
 
 
 def test_names_say_their_unit():
-    """All begin alike; counters, and only they, end in `_total`; times are in seconds, sizes in bytes."""
+    """Only counters end in `_total`. Times are in seconds and sizes in bytes."""
     for name, family, _ in families():
         assert name.startswith("postseal_")
         assert name.endswith("_total") == (family.type == "counter")

@@ -20,7 +20,6 @@ from orders import (
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.backlog import read_outbound_backlog
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery.destinations import Mode
@@ -29,6 +28,7 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Lease, bring_forward, c
 from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
+from postseal.service.status import read_outbound_backlog
 from postseal.wire import dsse
 
 

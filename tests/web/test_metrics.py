@@ -127,24 +127,24 @@ def test_counters_are_exact(fresh: Site) -> None:
         "{reason=peer_rate_limited}": 2,
     }
     assert moved(before, after, "postseal_limiter_requests_total") == {
-        "{answer=granted}{limiter=sync}": 4,
-        "{answer=refused}{limiter=sync}": 1,
-        "{answer=granted}{limiter=peer}": 6,
-        "{answer=refused}{limiter=peer}": 2,
+        "{decision=granted}{limiter=sync}": 4,
+        "{decision=refused}{limiter=sync}": 1,
+        "{decision=granted}{limiter=peer}": 6,
+        "{decision=refused}{limiter=peer}": 2,
     }
     assert moved(before, after, "postseal_limiter_permits_total") == {
-        "{answer=granted}{limiter=sync}": 9,
-        "{answer=refused}{limiter=sync}": 95,
-        "{answer=granted}{limiter=peer}": 6,
-        "{answer=refused}{limiter=peer}": 2,
-        "{answer=returned}{limiter=peer}": 1,
+        "{decision=granted}{limiter=sync}": 9,
+        "{decision=refused}{limiter=sync}": 95,
+        "{decision=granted}{limiter=peer}": 6,
+        "{decision=refused}{limiter=peer}": 2,
+        "{decision=returned}{limiter=peer}": 1,
     }
     assert moved(before, after, "postseal_signatures_verified_total") == {"": 6}
-    assert moved(before, after, "postseal_lookups_total") == {
-        "{found=no}{memory=credentials}": 8,
-        "{found=yes}{memory=credentials}": 4,
-        "{found=no}{memory=signers}": 1,
-        "{found=yes}{memory=signers}": 5,
+    assert moved(before, after, "postseal_cache_lookups_total") == {
+        "{cache=credentials}{result=miss}": 8,
+        "{cache=credentials}{result=hit}": 4,
+        "{cache=signers}{result=miss}": 1,
+        "{cache=signers}{result=hit}": 5,
     }
     commits = after["postseal_commit_seconds_count"]
     assert moved(before, after, "postseal_commits_total") == {"{result=certain}": commits}
@@ -195,7 +195,7 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
     on_hold = scrape(fresh.port)
     assert on_hold["postseal_tenants_on_hold"] == 1
     assert on_hold["postseal_expired_payloads"] == on_hold["postseal_expired_payload_age_seconds"] == 0
-    monkeypatch.setattr("postseal.database.backlog.MAX_STREAMS", 1)
+    monkeypatch.setattr("postseal.service.status.MAX_STREAMS", 1)
     assert scrape(fresh.port)["postseal_streams_read"] == 1
 
 

@@ -54,14 +54,17 @@ async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: 
     async with serving(access, tmp_path, sender) as (service, worker):
         await until_async(lambda: worker.totals.retried + worker.totals.dead == 5 and worker.in_flight == 0)
         for _ in range(2):
-            assert shown(service, "deliveries_total", became="dead") == 2
-            assert shown(service, "deliveries_total", became="retried") == 3
-        assert shown(service, "turns_total") == worker.turns >= 1
-        assert [shown(service, "turns_lost_total", why=why) for why in ("limited", "failed", "cut_off")] == [0, 0, 0]
+            assert shown(service, "deliveries_total", result="dead") == 2
+            assert shown(service, "deliveries_total", result="retried") == 3
+        assert shown(service, "worker_batches_total") == worker.turns >= 1
+        assert [
+            shown(service, "worker_batches_aborted_total", cause=cause)
+            for cause in ("rate_limited", "failed", "timed_out")
+        ] == [0, 0, 0]
         sender.answer = at_once().answer
         make_all_due(access)
         await until_async(lambda: worker.totals.delivered == 3)
-        assert shown(service, "deliveries_total", became="delivered") == 3
+        assert shown(service, "deliveries_total", result="delivered") == 3
         await until_async(lambda: worker.in_flight == 0)
 
         async def wait(_mail: object) -> AttemptResult:
@@ -71,11 +74,11 @@ async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: 
         sender.answer = wait
         fill(access, box, 4)
         await until_async(lambda: worker.in_flight == 4)
-        assert shown(service, "deliveries_out") == 4
+        assert shown(service, "deliveries_in_flight") == 4
         assert (shown(service, "pool_connections", pool="worker", state="idle") or 0) > 0
         gate.set()
         await until_async(lambda: worker.in_flight == 0)
-        assert shown(service, "deliveries_out") == 0
+        assert shown(service, "deliveries_in_flight") == 0
 
 
 async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
@@ -106,7 +109,7 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
     async with running_service(settings, access) as service:
         await service.sampler.sample_backlog()
         assert shown(service, "pending_deliveries") == 3 + 2 + 4 + 5
-        assert shown(service, "held_deliveries") == 4
+        assert shown(service, "paused_deliveries") == 4
         assert shown(service, "failing_destinations") == 1
         assert 120 <= (shown(service, "overdue_seconds") or 0) < 150
         assert shown(service, "dead_letters") == 1

@@ -1,8 +1,4 @@
-"""What the running parts know of themselves, brought into the metrics.
-
-Every second, so that a process which is not asked itself shows in the sum of all, and again when this one is asked. The
-backlog of the database is read only when somebody asks, and at most every BACKLOG_FOR_S.
-"""
+"""The status of a running process: the database backlog, metric sampling and the readiness probe."""
 
 import asyncio
 import math
@@ -10,15 +6,18 @@ import time
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import LiteralString, NamedTuple
 
 import psycopg
 import structlog
 from prometheus_client import Counter, ProcessCollector
+from psycopg.rows import TupleRow
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
-from postseal.database.backlog import Backlog, OutboundBacklog, read_backlog, read_outbound_backlog
 from postseal.database.pool import Database
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.destinations import FAILING
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import Unavailable
@@ -26,7 +25,7 @@ from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import RateLimiter
 from postseal.logs import where
-from postseal.metrics import Became, Limiter, Lost, Memory, Metrics, Pool
+from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 
 SAMPLE_EVERY_S = 1.0
@@ -38,9 +37,163 @@ BACKLOG_DEADLINE_S = 2.0
 _log: FilteringBoundLogger = structlog.get_logger("postseal.metrics")
 
 
+# Row limits keep the backlog queries cheap. Beyond a limit, the figure is a lower bound.
+MAX_STREAMS = 200_000
+MAX_EXPIRED = 10_000
+MAX_TENANTS = 20_000
+MAX_DESTINATIONS = 200_000
+MAX_QUEUED_STREAMS = 2_000
+MAX_DEAD = 10_000
+MAX_INTENTS = 10_000
+
+
+class Backlog(NamedTuple):
+    """Gaps and expired payloads of all tenants. `Metrics.backlog` describes the fields."""
+
+    streams: int
+    streams_with_gaps: int
+    missing_sequences: int
+    oldest_payload_age_s: float
+    tenants_on_hold: int
+    expired_payloads: int
+    expired_age_s: float
+
+
+class OutboundBacklog(NamedTuple):
+    """Unsent deliveries of all tenants. `Metrics.backlog` describes the fields."""
+
+    pending: int
+    paused: int
+    failing_destinations: int
+    intents: int
+    intent_age_s: float
+    overdue_s: float
+    dead_letters: int
+
+
+LIMIT_TIME: LiteralString = "SET LOCAL statement_timeout = '1s'"
+
+# Cursors have no index, so that their updates stay heap-only. Scanning 200,000 streams takes about 0.1 s.
+READ_GAPS: LiteralString = """
+SELECT count(*),
+       count(*) FILTER (WHERE above <> ''),
+       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE above <> ''), 0)::bigint
+FROM (SELECT contiguous, highest, above FROM streams LIMIT %(limit)s) AS s
+"""
+
+# Unlike clock_timestamp(), now() can bound an index scan. Payloads of deliveries have no row in `identities`.
+READ_EXPIRY: LiteralString = """
+WITH of_tenants AS MATERIALIZED (
+    SELECT t.tenant, EXISTS (SELECT FROM holds h WHERE h.tenant = t.tenant) AS on_hold, first.expires_at, i.accepted_at
+    FROM (SELECT tenant FROM tenants ORDER BY tenant LIMIT %(tenants)s) AS t
+    LEFT JOIN LATERAL (
+        SELECT p.expires_at FROM payloads p WHERE p.tenant = t.tenant AND p.expires_at <= now()
+        ORDER BY p.expires_at LIMIT 1
+    ) AS first ON true
+    LEFT JOIN LATERAL (
+        SELECT p.stream, p.sequence FROM payloads p WHERE p.tenant = t.tenant AND p.expires_at > now()
+        ORDER BY p.expires_at LIMIT 1
+    ) AS next ON true
+    LEFT JOIN identities i ON i.tenant = t.tenant AND i.stream = next.stream AND i.sequence = next.sequence
+), counted AS (
+    SELECT FROM of_tenants o
+    CROSS JOIN LATERAL (
+        SELECT FROM payloads p WHERE p.tenant = o.tenant AND p.expires_at <= now() ORDER BY p.expires_at LIMIT %(limit)s
+    ) AS p
+    WHERE NOT o.on_hold AND o.expires_at IS NOT NULL
+    LIMIT %(limit)s
+)
+SELECT coalesce(max(extract(epoch FROM now() - accepted_at)), 0)::float8,
+       count(*) FILTER (WHERE on_hold),
+       (SELECT count(*) FROM counted),
+       coalesce(extract(epoch FROM now() - min(expires_at) FILTER (WHERE NOT on_hold)), 0)::float8
+FROM of_tenants
+"""
+
+
+async def read_backlog(connection: Connection) -> Backlog:
+    """Read the inbound backlog. Each statement times out after one second."""
+    await connection.execute(LIMIT_TIME)
+    gaps = await _one_row(connection, READ_GAPS, {"limit": MAX_STREAMS})
+    await connection.execute(f"SELECT {SET_PLANS}")
+    expiry = await _one_row(connection, READ_EXPIRY, {"limit": MAX_EXPIRED, "tenants": MAX_TENANTS})
+    return Backlog(*gaps, *expiry)
+
+
+# Each destination has counters, so no delivery is read.
+READ_PENDING: LiteralString = """
+SELECT coalesce(sum(d.highest - h.settled), 0)::bigint,
+       coalesce(sum(d.highest - h.settled) FILTER (WHERE d.disabled_at IS NOT NULL), 0)::bigint,
+       count(*) FILTER (WHERE {failing})
+FROM (SELECT tenant, stream, highest, disabled_at FROM destinations LIMIT %(limit)s) AS d
+JOIN destination_health h USING (tenant, stream)
+""".replace("{failing}", FAILING)
+
+READ_INTENTS: LiteralString = """
+SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8
+FROM (SELECT created_at FROM intents LIMIT %(limit)s) AS counted
+"""
+
+# A loose index scan visits each stream once. Time during which a receiver asked for a pause does not count.
+READ_OVERDUE: LiteralString = """
+WITH RECURSIVE streams AS (
+    (
+        SELECT q.tenant, q.stream FROM queue q WHERE q.lane = 'push' ORDER BY q.tenant, q.stream LIMIT 1
+    )
+    UNION ALL
+    SELECT n.tenant, n.stream
+    FROM streams s
+    CROSS JOIN LATERAL (
+        SELECT q.tenant, q.stream FROM queue q
+        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
+        ORDER BY q.tenant, q.stream LIMIT 1
+    ) AS n
+)
+SELECT coalesce(greatest(
+           extract(epoch FROM clock_timestamp() - min(greatest(first.due_at, h.paused_until))), 0
+       ), 0)::float8
+FROM (SELECT * FROM streams LIMIT %(limit)s) AS s
+CROSS JOIN LATERAL (
+    SELECT FROM destinations d
+    WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
+    ORDER BY d.stream LIMIT 1
+) AS enabled
+JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) AND (s.tenant, s.stream)
+CROSS JOIN (VALUES ('fresh'), ('retry'), ('leased')) AS g (stage)
+CROSS JOIN LATERAL (
+    SELECT q.due_at FROM queue q
+    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = g.stage
+    ORDER BY q.due_at LIMIT 1
+) AS first
+"""
+
+READ_DEAD: LiteralString = """
+SELECT count(*) FROM (
+    SELECT FROM settlements WHERE state = 'dead' ORDER BY tenant, project, settled_at LIMIT %(limit)s
+) AS counted
+"""
+
+
+async def read_outbound_backlog(connection: Connection) -> OutboundBacklog:
+    """Read the outbound backlog as the delivery role. Each statement times out after one second."""
+    await connection.execute(LIMIT_TIME)
+    pending = await _one_row(connection, READ_PENDING, {"limit": MAX_DESTINATIONS})
+    intents = await _one_row(connection, READ_INTENTS, {"limit": MAX_INTENTS})
+    await connection.execute(f"SELECT {SET_PLANS}")
+    overdue = await _one_row(connection, READ_OVERDUE, {"limit": MAX_QUEUED_STREAMS})
+    dead_letters = await _one_row(connection, READ_DEAD, {"limit": MAX_DEAD})
+    return OutboundBacklog(*pending, *intents, *overdue, *dead_letters)
+
+
+async def _one_row(connection: Connection, statement: LiteralString, bounds: dict[str, int]) -> TupleRow:
+    row = await (await connection.execute(statement, bounds)).fetchone()
+    assert row is not None  # noqa: S101 - an aggregate has one row
+    return row
+
+
 @dataclass(slots=True)
 class Sampler:
-    """Reads the parts of one process. `sample` costs a fraction of a millisecond and asks no database."""
+    """Copies the counts that a process's components keep into its metrics."""
 
     metrics: Metrics
     access: Access
@@ -50,7 +203,7 @@ class Sampler:
     committer: Committer
     _worker: Worker | None = None
     _sweeper: Sweeper | None = None
-    _brought: dict[Counter, float] = field(default_factory=dict[Counter, float])
+    _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
     _read_at_s: float | None = None
@@ -60,17 +213,17 @@ class Sampler:
         self.metrics.processes.set(1)
 
     def watch(self, worker: Worker, pool: Database) -> None:
-        """Bring what this process's worker knows too, and how the pool stands that it uses."""
+        """Also sample a worker and its pool."""
         self._worker = worker
         self.pools = {**self.pools, Pool.WORKER: pool}
 
     def watch_sweep(self, sweeper: Sweeper) -> None:
-        """Bring what this process's sweep did too."""
+        """Also sample a sweeper."""
         self._sweeper = sweeper
 
     def sample(self) -> None:
-        """Bring everything that is known without asking."""
-        self._sample_flow()
+        """Update all metrics that need no database query."""
+        self._sample_ingest()
         if self._worker is not None:
             self._sample_worker(self._worker)
         if self._sweeper is not None:
@@ -79,7 +232,7 @@ class Sampler:
         self._sample_process()
 
     async def sample_backlog(self) -> None:
-        """Read the backlog unless that was tried within the last seconds. What cannot be read stays as it was."""
+        """Update the backlog gauges, at most once per BACKLOG_FOR_S. After a failure they keep their values."""
         async with self._reading:
             now_s = time.monotonic()
             if self._read_at_s is not None and now_s - self._read_at_s < BACKLOG_FOR_S:
@@ -93,63 +246,43 @@ class Sampler:
                 _log.warning("backlog_not_read", error=type(error).__name__)
                 return
         self.metrics.backlog_read_at.set(time.time())
-        self._set_backlog(backlog)
-        self._set_outbound_backlog(outbound)
+        for name, value in (backlog._asdict() | outbound._asdict()).items():
+            self.metrics.backlog[name].set(value)
 
-    def _set_backlog(self, backlog: Backlog) -> None:
-        metrics = self.metrics
-        metrics.streams_read.set(backlog.streams)
-        metrics.streams_with_holes.set(backlog.streams_with_holes)
-        metrics.missing_sequences.set(backlog.missing_sequences)
-        metrics.payload_age.set(backlog.oldest_payload_age_s)
-        metrics.tenants_on_hold.set(backlog.tenants_on_hold)
-        metrics.expired_payloads.set(backlog.expired_payloads)
-        metrics.expired_age.set(backlog.expired_age_s)
-
-    def _set_outbound_backlog(self, backlog: OutboundBacklog) -> None:
-        metrics = self.metrics
-        metrics.pending.set(backlog.pending)
-        metrics.held.set(backlog.held)
-        metrics.failing.set(backlog.failing_destinations)
-        metrics.overdue.set(backlog.overdue_s)
-        metrics.dead_letters.set(backlog.dead_letters)
-        metrics.intents.set(backlog.intents)
-        metrics.intent_age.set(backlog.intent_age_s)
-
-    def _sample_flow(self) -> None:
+    def _sample_ingest(self) -> None:
         metrics = self.metrics
         metrics.queue_entries.set(self.committer.queued_entries)
-        self._bring(metrics.signatures, self.inbox.verified)
-        self._bring(metrics.signature_seconds, self.inbox.verified_s)
-        for memory, lookups in ((Memory.CREDENTIALS, self.door.lookups), (Memory.SIGNERS, self.inbox.lookups)):
-            self._bring(metrics.lookups[memory, True], lookups.hits)
-            self._bring(metrics.lookups[memory, False], lookups.misses)
+        self._advance(metrics.signatures, self.inbox.verified)
+        self._advance(metrics.signature_seconds, self.inbox.verified_s)
+        for cache, lookups in (("credentials", self.door.lookups), ("signers", self.inbox.lookups)):
+            self._advance(metrics.cache_lookups.labels(cache, "hit"), lookups.hits)
+            self._advance(metrics.cache_lookups.labels(cache, "miss"), lookups.misses)
         self._sample_limiter(Limiter.PEER, self.door.limiter)
         self._sample_limiter(Limiter.SYNC, self.inbox.limiter)
         self._sample_limiter(Limiter.CALLS, self.door.calls)
 
     def _sample_worker(self, worker: Worker) -> None:
         metrics, counts = self.metrics, worker.totals
-        for became in Became:
-            self._bring(metrics.deliveries[became], getattr(counts, became))
-        self._bring(metrics.leases_renewed, counts.renewed)
-        self._bring(metrics.turns, worker.turns)
-        self._bring(metrics.turns_lost[Lost.LIMITED], counts.limited)
-        self._bring(metrics.turns_lost[Lost.FAILED], worker.failed_turns)
-        self._bring(metrics.turns_lost[Lost.CUT_OFF], worker.timed_out_turns)
-        metrics.deliveries_out.set(worker.in_flight)
+        for result in DELIVERY_RESULTS:
+            self._advance(metrics.deliveries[result], getattr(counts, result))
+        self._advance(metrics.leases_renewed, counts.renewed)
+        self._advance(metrics.batches, worker.turns)
+        self._advance(metrics.batches_aborted["rate_limited"], counts.limited)
+        self._advance(metrics.batches_aborted["failed"], worker.failed_turns)
+        self._advance(metrics.batches_aborted["timed_out"], worker.timed_out_turns)
+        metrics.in_flight.set(worker.in_flight)
 
     def _sample_sweep(self, sweeper: Sweeper) -> None:
         metrics = self.metrics
-        self._bring(metrics.swept, sweeper.counts.swept)
-        self._bring(metrics.dated, sweeper.counts.dated)
-        self._bring(metrics.sweeps_failed, sweeper.counts.failed)
+        self._advance(metrics.swept, sweeper.counts.swept)
+        self._advance(metrics.expiries_set, sweeper.counts.dated)
+        self._advance(metrics.sweeps_failed, sweeper.counts.failed)
 
     def _sample_limiter(self, name: Limiter, limiter: RateLimiter) -> None:
-        for granted, asked in ((True, limiter.granted), (False, limiter.refused)):
-            self._bring(self.metrics.limiter_requests[name, granted], asked.requests)
-            self._bring(self.metrics.limiter_permits[name, granted], asked.permits)
-        self._bring(self.metrics.permits_returned[name], limiter.returned_permits)
+        for decision, tally in (("granted", limiter.granted), ("refused", limiter.refused)):
+            self._advance(self.metrics.limiter_requests.labels(name, decision), tally.requests)
+            self._advance(self.metrics.limiter_permits.labels(name, decision), tally.permits)
+        self._advance(self.metrics.limiter_permits.labels(name, "returned"), limiter.returned_permits)
 
     def _sample_database(self) -> None:
         metrics = self.metrics
@@ -161,37 +294,37 @@ class Sampler:
             metrics.pool_in_use[name].set(stats.connections - stats.idle)
             metrics.pool_idle[name].set(stats.idle)
             metrics.pool_waiting[name].set(stats.waiting)
-            self._bring(metrics.pool_timeouts[name], stats.timeouts)
+            self._advance(metrics.pool_timeouts[name], stats.timeouts)
 
     def _sample_process(self) -> None:
         now_s = time.monotonic()
         if self._process_at_s is not None and now_s - self._process_at_s < PROCESS_FOR_S:
             return
         self._process_at_s = now_s
-        # Nothing where the system has no /proc.
+        # Empty on systems without /proc.
         known = {sample.name: sample.value for family in self._process.collect() for sample in family.samples}
         metrics = self.metrics
-        self._bring(metrics.cpu_seconds, known.get("process_cpu_seconds_total", 0))
+        self._advance(metrics.cpu_seconds, known.get("process_cpu_seconds_total", 0))
         metrics.resident_bytes.set(known.get("process_resident_memory_bytes", 0))
         metrics.open_files.set(known.get("process_open_fds", 0))
         metrics.max_files.set(known.get("process_max_fds", 0))
         metrics.start_time.set(known.get("process_start_time_seconds", 0))
 
-    def _bring(self, counter: Counter, total: float) -> None:
-        """Let `counter` grow by what `total` grew since it was brought last."""
-        counter.inc(total - self._brought.get(counter, 0))
-        self._brought[counter] = total
+    def _advance(self, counter: Counter, total: float) -> None:
+        """Add the growth of `total` since the last sample to `counter`."""
+        counter.inc(total - self._totals.get(counter, 0))
+        self._totals[counter] = total
 
 
 @asynccontextmanager
 async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
-    """Sample every second until the block ends, and once more then."""
+    """Sample every second and on exit, so that a scrape of any process sees recent values of this one."""
 
     async def run() -> None:
         while True:
             try:
                 sampler.sample()
-            except Exception as fault:  # noqa: BLE001 - one sample that fails must not end all others
+            except Exception as fault:  # noqa: BLE001 - sampling must continue after a failure
                 _log.warning("not_sampled", error=type(fault).__name__, at=where(fault))
             await asyncio.sleep(SAMPLE_EVERY_S)
 
