@@ -97,7 +97,8 @@ def outbox(found: Results) -> str:
             f"| {name} {found['versions'][name]} | " + " | ".join(f"{each[key]:,}" for key in names) + " |\n"
             for name, each in everybody.items()
         )
-        + f"\nA claim takes {ours['claim_ms_empty']} ms in an empty queue and {ours['claim_ms_million']} ms with "
+        + f"\nPushes to a local receiver reach {ours['http_rate']:,} deliveries per second.\n"
+        f"A claim takes {ours['claim_ms_empty']} ms in an empty queue and {ours['claim_ms_million']} ms with "
         f"{found['pending']:,} pending deliveries.\n"
     )
 

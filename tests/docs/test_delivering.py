@@ -1,6 +1,5 @@
 """docs/delivering.md: its walk is typed as it stands there, and prints what stands there."""
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,12 +41,10 @@ def test_the_walk(typed: Typed, tmp_path: Path):
     assert "both signatures verified" in (tmp_path / "beside.log").read_text()
 
 
-def test_every_code_is_told():
+def test_every_code_is_documented():
     """The tables of the page name each code, and no other."""
-    told = "".join(
-        line.split(" | ")[0] for line in PAGE.splitlines() if line.startswith("| `") and line[2:8] != "`code`"
-    )
-    codes = set(re.findall(r"`([a-z0-9_]+)`", told)) - set(re.findall(r"`(postseal_[a-z_]+)", told))
+    section = PAGE.split("### Failure codes")[1].split("\n## ")[0]
+    codes = {code for row in tables.rows(section) for code in row[0].split("`, `")}
     assert codes == {*Code, *EnqueueCode}
 
 

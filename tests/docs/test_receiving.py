@@ -118,7 +118,7 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
         "204 1 proposal-decision new",
         "204 1 proposal-decision duplicate",
         "204 7 proposal-decision new",
-        *[f"401 no {scheme} signature holds"] * 2,
+        *[f"401 no valid {scheme} signature"] * 2,
         *[f"401 {'no valid v1 signature' if scheme is Scheme.V1 else 'the timestamp is out of range'}"] * 2,
         "204 2 proposal-decision new",
         "400 no key of the tenant signed this envelope",
