@@ -6,14 +6,13 @@ from typing import Any
 
 from psycopg import sql
 
-from fleet import Device, as_owner, enrol
+from fleet import Device, as_owner, enrol, local_operator
 from outgoing import Destination, new_destination, signing_key, wish
-from postseal.admin import destinations
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.dead_letters import redrive_one
 from postseal.delivery.deliveries import cancel
+from postseal.delivery.destinations import Skip, skip_sequences
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, renew, settle
 from postseal.outcomes import Receipt
@@ -87,12 +86,7 @@ async def populate(access: Access, folder: Path) -> Healthy:
             await admin.transact(
                 lambda connection: redrive_one(connection, "acme", "apollo", seventh, budget=8), tenant=None
             )
-            await admin.transact(
-                lambda connection: destinations.skip(
-                    connection, Actor(ACCOUNT), "umbra", "apollo", "orders", through=4, reason="restored"
-                ),
-                tenant=None,
-            )
+            await skip_sequences(local_operator(admin, "umbra"), Skip("apollo", "orders", 4, "restored"))
         await _seal(outbox, foreign_orders)
     orders.end(9, "expired", attempts=0)
     held.disable()

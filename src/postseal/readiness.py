@@ -18,9 +18,9 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.deployment_key import read_fingerprint
 from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
 from postseal.database.pool import Connection, Database, explained
+from postseal.delivery.destinations import read_fingerprint
 from postseal.errors import StartupError, Unavailable
 from postseal.ingest.commit import Committer
 from postseal.registry.signer import PemFolder

@@ -9,18 +9,15 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 from postseal.database.access import Access
 from postseal.database.connections import worker_connections
-from postseal.database.deployment_key import read_fingerprint
-from postseal.database.embedded import home_of
 from postseal.database.pool import Database, Part
+from postseal.delivery.destinations import deployment_key, deployment_key_file, read_fingerprint
 from postseal.delivery.enqueue import Enqueued, Outbox
-from postseal.delivery.push import Sender
-from postseal.delivery.push.addresses import read_networks
+from postseal.delivery.push import Sender, http
 from postseal.delivery.push.http import HttpSender
-from postseal.delivery.push.secrets import DeploymentKey, load_deployment_key
+from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
@@ -149,22 +146,6 @@ def outbox_of(
     )
 
 
-def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentKey:
-    """The key under which destinations' secrets lie in the database. Raises StartupError.
-
-    The key must match the database's `fingerprint`. An embedded database without a fingerprint gets a new key if the
-    file is missing. For any other database, `postseal migrate` creates the key.
-    """
-    return load_deployment_key(
-        deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
-    )
-
-
-def deployment_key_file(settings: Settings) -> Path:
-    """Where that key lies."""
-    return Path(settings.deployment_key_file) if settings.deployment_key_file else home_of(settings) / "deployment.key"
-
-
 def pace_of(settings: Settings) -> WorkerConfig:
     """How the settings want the worker to go about it."""
     return WorkerConfig(
@@ -180,13 +161,4 @@ def pace_of(settings: Settings) -> WorkerConfig:
 
 def http_sender(settings: Settings) -> HttpSender:
     """The shipped sender as the settings want it, to be entered."""
-    return HttpSender(
-        allowed=read_networks("allowed_cidrs", settings.allowed_cidrs),
-        denied=read_networks("denied_cidrs", settings.denied_cidrs),
-        allow_http=settings.allow_http,
-        proxy=settings.egress_proxy,
-        proxy_resolves=settings.egress_proxy_resolves,
-        ca_file=Path(settings.ca_file) if settings.ca_file else None,
-        timeout_s=settings.send_timeout_s,
-        connections=_push_connections(settings),
-    )
+    return http.http_sender(settings, _push_connections(settings))

@@ -1,50 +1,58 @@
-"""Destinations: changed, disabled and enabled however often, given new secrets; what becomes of a retired device's."""
+"""Changing destinations, rotating their secrets and skipping sequences."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
-from acts import do, scalar, trail
+from acts import scalar, trail
 
 from fleet import as_owner, enrol, local_operator
 from outgoing import URL, Destination, new_destination
-from postseal.admin import destinations
-from postseal.admin.actor import Actor
-from postseal.admin.destinations import MAX_SKIPPED
-from postseal.admin.secrets import MAX_SECRETS, ShownSecret
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery.push import Scheme
-from postseal.delivery.push.secrets import DeploymentKey
+from postseal.delivery import destinations
+from postseal.delivery.destinations import (
+    MAX_SECRETS,
+    MAX_SKIPPED,
+    DestinationChange,
+    DestinationName,
+    DestinationSecret,
+    DestinationsQuery,
+    NewDestination,
+    Schemes,
+    SecretRotation,
+    Skip,
+)
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
+from postseal.settings import Settings
 from postseal.wire.canonical import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
-ADA = Actor("os:ada")
-KEY = DeploymentKey(bytes(range(32)))
-ORDERS = ("acme", "apollo", "orders")
+ORDERS = ("apollo", "orders")
 NEW_URL = "https://elsewhere.example.net/hook"
 
 
-async def rotate(database: Database, *, schemes: list[Scheme] | None = None, overlap_s: int = 60) -> list[ShownSecret]:
-    """New secrets of orders; of v1 where no scheme is named."""
-    return await do(
-        database,
-        destinations.rotate_secret,
-        ADA,
-        *ORDERS,
-        schemes=schemes or [Scheme.V1],
-        overlap_s=overlap_s,
-        key=KEY,
-    )
+async def rotate(
+    database: Database, folder: Path, scheme: Schemes = "v1", overlap_s: int = 60
+) -> list[DestinationSecret]:
+    """Rotate the secrets of orders, with a deployment key in `folder`."""
+    operator = local_operator(database)
+    operator.settings = Settings(deployment_key_file=str(folder / "deployment.key"))
+    return (await destinations.rotate_secret(operator, SecretRotation(*ORDERS, scheme, overlap_s))).secrets
+
+
+async def find(database: Database, project: str, name: str) -> destinations.Destination:
+    """Return a destination as it is listed."""
+    return (await destinations.list_destinations(local_operator(database), DestinationsQuery(project, name))).items[0]
 
 
 def secrets_of(destination: Destination) -> list[tuple[str, str, bool]]:
@@ -64,13 +72,13 @@ async def refused(act: Awaitable[Any]) -> tuple[Reason, str]:
     return error.value.reason, str(error.value)
 
 
-async def test_of_two_rotations_at_once_the_later_one_wins(database: Database, access: Access) -> None:
+async def test_of_two_rotations_at_once_the_later_one_wins(database: Database, access: Access, tmp_path: Path) -> None:
     """They take turns, so that one secret alone signs until further notice."""
     orders = new_destination(access)
-    await rotate(database)
+    await rotate(database, tmp_path)
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE stream = %s FOR NO KEY UPDATE", [orders.stream])
-        rotating = [asyncio.create_task(rotate(database)) for _ in range(2)]
+        rotating = [asyncio.create_task(rotate(database, tmp_path)) for _ in range(2)]
         await until_async(lambda: waits_for_lock(access), within_s=10)
     shown = {str(made.secret) for [made] in await asyncio.gather(*rotating)}
     kept = secrets_of(orders)
@@ -78,34 +86,35 @@ async def test_of_two_rotations_at_once_the_later_one_wins(database: Database, a
     assert {secret for secret, _, _ in kept[1:]} == shown
 
 
-async def test_few_secrets_sign_at_once(database: Database, access: Access) -> None:
+async def test_few_secrets_sign_at_once(database: Database, access: Access, tmp_path: Path) -> None:
     """A rotation too many is refused and changes nothing; one without an overlap always goes, and ends the others."""
     orders = new_destination(access)
-    [asymmetric] = await rotate(database, schemes=[Scheme.V1A])
+    [asymmetric] = await rotate(database, tmp_path, "v1a")
     for _ in range(MAX_SECRETS - 1):
-        await rotate(database)
+        await rotate(database, tmp_path)
     before = secrets_of(orders)
     assert len(before) == MAX_SECRETS
-    reason, line = await refused(rotate(database))
+    reason, line = await refused(rotate(database, tmp_path))
     assert reason is Reason.CONFLICT
-    assert "at most 8 may" in line
+    assert "at most 8 secrets" in line
     assert secrets_of(orders) == before
-    [newest] = await rotate(database, overlap_s=0)
+    [newest] = await rotate(database, tmp_path, overlap_s=0)
     assert secrets_of(orders) == [(str(asymmetric.secret), "v1a", True), (str(newest.secret), "v1", True)]
 
 
 async def test_a_destination_is_changed(database: Database, access: Access) -> None:
     """The URL or the room or both; the trail says that the URL is a new one, and not which."""
     new_destination(access, max_pending=5)
-    change = destinations.change
     for url, max_pending, expected, new_url in (
         (NEW_URL, None, (NEW_URL, 5), True),
         (None, 7, (NEW_URL, 7), False),
         (NEW_URL, 8, (NEW_URL, 8), False),
         (URL, 9, (URL, 9), True),
     ):
-        told = await do(database, change, ADA, *ORDERS, url=url, max_pending=max_pending, allow_http=False)
-        found = await do(database, destinations.require, *ORDERS)
+        told = await destinations.change_destination(
+            local_operator(database), DestinationChange(*ORDERS, url, max_pending)
+        )
+        found = await find(database, *ORDERS)
         assert (told.url, told.max_pending) == (found.url, found.max_pending) == expected
         assert trail(access, "acme")[-1] == (
             "os:ada",
@@ -117,33 +126,31 @@ async def test_a_destination_is_changed(database: Database, access: Access) -> N
 @pytest.mark.parametrize(
     ("name", "change", "reason"),
     [
-        ("orders", {"url": None}, Reason.REQUEST_INVALID),
         ("orders", {"url": "http://receiver.example.net/"}, Reason.REQUEST_INVALID),
         ("orders", {"url": "https://user:hush@receiver.example.net/"}, Reason.REQUEST_INVALID),
         ("d1", {"url": NEW_URL}, Reason.CONFLICT),
         ("nobody", {"max_pending": 3}, Reason.NOT_FOUND),
     ],
 )
-async def test_what_is_not_changed(
+async def test_invalid_changes_are_refused(
     database: Database, access: Access, name: str, change: dict[str, Any], reason: Reason
 ) -> None:
-    """Nothing, an address that nothing may be pushed to, the address of one that is pulled from, one that is not."""
+    """Forbidden URLs, a URL for a pull destination, and an unknown destination."""
     new_destination(access)
     new_destination(access, "d1", mode="pull")
-    wanted = {"url": None, "max_pending": None} | change
     why, line = await refused(
-        do(database, destinations.change, ADA, "acme", "apollo", name, allow_http=False, **wanted)
+        destinations.change_destination(local_operator(database), DestinationChange("apollo", name, **change))
     )
     assert why is reason
     assert "hush" not in line
     assert trail(access, "acme") == []
 
 
-async def test_what_is_pulled_from_gets_other_room(database: Database, access: Access) -> None:
+async def test_the_limit_of_a_pull_destination_can_change(database: Database, access: Access) -> None:
     """It has no address and needs none."""
     new_destination(access, "d1", mode="pull")
-    changed = await do(
-        database, destinations.change, ADA, "acme", "apollo", "d1", url=None, max_pending=3, allow_http=False
+    changed = await destinations.change_destination(
+        local_operator(database), DestinationChange("apollo", "d1", max_pending=3)
     )
     assert (changed.mode, changed.url, changed.max_pending) == ("pull", None, 3)
 
@@ -151,8 +158,8 @@ async def test_what_is_pulled_from_gets_other_room(database: Database, access: A
 @pytest.mark.parametrize(
     ("act", "stands"),
     [
-        (destinations.disable, "disabled_at = now(), disabled_reason = 'gone'"),
-        (destinations.enable, "disabled_at = NULL, disabled_reason = NULL"),
+        (destinations.disable_destination, "disabled_at = now(), disabled_reason = 'gone'"),
+        (destinations.enable_destination, "disabled_at = NULL, disabled_reason = NULL"),
     ],
     ids=["disable", "enable"],
 )
@@ -163,10 +170,10 @@ async def test_disable_and_enable_are_idempotent(
     new_destination(access)
     with as_owner(access) as owner:
         owner.execute(f"UPDATE destinations SET {stands}".encode())  # noqa: S608
-    before = await do(database, destinations.require, *ORDERS)
-    await do(database, act, ADA, *ORDERS)
-    after = await do(database, destinations.require, *ORDERS)
-    assert (after.disabled_at, after.disabled_reason) == (before.disabled_at, before.disabled_reason)
+    before = await find(database, *ORDERS)
+    await act(local_operator(database), DestinationName(*ORDERS))
+    after = await find(database, *ORDERS)
+    assert (after.disabled_at_ms, after.disabled_reason) == (before.disabled_at_ms, before.disabled_reason)
     assert trail(access, "acme") == []
 
 
@@ -177,9 +184,9 @@ async def test_a_retired_device_pulls_no_more(database: Database, access: Access
     mine = [new_destination(access, "d1", project=project, mode="pull") for project in ("apollo", "zeus")]
     other = new_destination(access, "d2", mode="pull")
     await retire_device(local_operator(database), DeviceName("d1"))
-    assert (await do(database, destinations.require, "acme", other.project, "d2")).disabled_at is None
+    assert (await find(database, other.project, "d2")).disabled_at_ms is None
     for each in mine:
-        found = await do(database, destinations.require, "acme", each.project, "d1")
+        found = await find(database, each.project, "d1")
         assert found.disabled_reason == "retired"
     assert trail(access, "acme") == [
         ("os:ada", "device.retire", {"device": "d1"}),
@@ -189,11 +196,13 @@ async def test_a_retired_device_pulls_no_more(database: Database, access: Access
     with as_owner(access) as owner:
         projects = owner.execute("SELECT project FROM audit_events WHERE action = 'destination.disable' ORDER BY id")
         assert projects.fetchall() == [("apollo",), ("zeus",)]
-    why, line = await refused(do(database, destinations.enable, ADA, "acme", "apollo", "d1"))
+    why, line = await refused(
+        destinations.enable_destination(local_operator(database), DestinationName("apollo", "d1"))
+    )
     assert why is Reason.CONFLICT
     assert "device 'd1' is retired" in line
-    await do(database, destinations.disable, ADA, "acme", "apollo", "d1")
-    assert (await do(database, destinations.require, "acme", "apollo", "d1")).disabled_reason == "retired"
+    await destinations.disable_destination(local_operator(database), DestinationName("apollo", "d1"))
+    assert (await find(database, "apollo", "d1")).disabled_reason == "retired"
 
 
 async def test_a_retired_device_gets_no_destination(database: Database, access: Access) -> None:
@@ -201,7 +210,9 @@ async def test_a_retired_device_gets_no_destination(database: Database, access: 
     device = enrol(access, "d1")
     with as_owner(access) as owner, owner.transaction():
         owner.execute("UPDATE streams SET retired = true WHERE stream = %s", [device.stream])
-        making = asyncio.create_task(do(database, destinations.create_pull, ADA, "acme", "apollo", "d1", max_pending=5))
+        making = asyncio.create_task(
+            destinations.create_destination(local_operator(database), NewDestination("apollo", "d1", "pull"))
+        )
         await until_async(lambda: waits_for_lock(access), within_s=10)
     why, line = await refused(making)
     assert why is Reason.CONFLICT
@@ -212,22 +223,58 @@ async def test_a_retired_device_gets_no_destination(database: Database, access: 
 
 async def skip(database: Database, through: int, reason: str = "restored") -> int:
     """Let orders go on behind a sequence; where it stands then."""
-    return (await do(database, destinations.skip, ADA, *ORDERS, through=through, reason=reason)).highest
+    return (await destinations.skip_sequences(local_operator(database), Skip(*ORDERS, through, reason))).highest
 
 
-async def test_a_destination_goes_on_behind_a_sequence(database: Database, access: Access) -> None:
+async def test_skip_moves_forward_within_a_limit(database: Database, access: Access) -> None:
     """Forward only, and no further than a slip may cost; the trail has from where to where, and why."""
     orders = new_destination(access)
     assert await skip(database, 17) == orders.highest() == 17
     told = {"destination": "orders", "reason": "restored", "from": 0, "to": 17}
     assert trail(access, "acme")[-1] == ("os:ada", "destination.skip", told)
     for through, reason, why in (
-        (17, Reason.CONFLICT, "goes on at 18 already"),
-        (18 + MAX_SKIPPED, Reason.REQUEST_INVALID, f"can go on behind {17 + MAX_SKIPPED} at most"),
+        (17, Reason.CONFLICT, "already continues at 18"),
+        (18 + MAX_SKIPPED, Reason.REQUEST_INVALID, f"can skip through {17 + MAX_SKIPPED} at most"),
     ):
         assert await refused(skip(database, through)) == (reason, f"destination 'orders' {why}")
     assert (await refused(skip(database, 18, reason=" ")))[0] is Reason.REQUEST_INVALID
     with as_owner(access) as owner:
         owner.execute("UPDATE destinations SET highest = %s", [MAX_INTEGER - 1])
-    assert "behind 9007199254740991 at most" in (await refused(skip(database, MAX_INTEGER + 1)))[1]
+    assert (await refused(skip(database, MAX_INTEGER + 1)))[0] is Reason.REQUEST_INVALID
     assert orders.highest() == MAX_INTEGER - 1
+
+
+async def test_rotation_never_extends_a_secret(database: Database, access: Access, tmp_path: Path) -> None:
+    """Only the newest secret has no expiry, even if the clock went back."""
+    new_destination(access)
+    with as_owner(access) as owner:
+        for overlap_s in (0, 3600, 7200):
+            await rotate(database, tmp_path, overlap_s=overlap_s)
+            owner.execute("UPDATE destination_secrets SET created_at = created_at + interval '1 day'")
+        hours = owner.execute(
+            "SELECT round(extract(epoch FROM sign_until - now()) / 3600) FROM destination_secrets"
+            " ORDER BY created_at DESC"
+        )
+        assert hours.fetchall() == [(1,), (2,), (None,)]
+
+
+async def test_changes_affect_one_destination(database: Database, access: Access, tmp_path: Path) -> None:
+    """Other tenants and projects can use the same name."""
+    others = [new_destination(access, tenant="other"), new_destination(access, project="zeus")]
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO destination_secrets (tenant, stream, secret, scheme, encrypted)"
+            " SELECT tenant, stream, gen_random_uuid(), 'v1', 'x' FROM destinations"
+        )
+
+    async def state() -> object:
+        listed = await destinations.list_destinations(local_operator(database, None), DestinationsQuery())
+        return listed, [secrets_of(other) for other in others]
+
+    before = await state()
+    new_destination(access)
+    await rotate(database, tmp_path, overlap_s=0)
+    await skip(database, 5)
+    await destinations.change_destination(local_operator(database), DestinationChange(*ORDERS, NEW_URL, 3))
+    await destinations.delete_destination(local_operator(database), DestinationName(*ORDERS))
+    assert await state() == before

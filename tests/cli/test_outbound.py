@@ -115,7 +115,7 @@ def test_destinations(outbound: Cli, access: Access) -> None:
     text = outbound(*create, "bills", "--mode", "push", "--url", URL, "--max-pending", 7).text
     assert "whsec_" in text
     listed = outbound("destination", "list", "acme", "apollo", "--json")
-    names = [(row["destination"], row["mode"], row["maxPending"]) for row in listed.document["destinations"]]
+    names = [(row["destination"], row["mode"], row["maxPending"]) for row in listed.document["items"]]
     assert names == [("bills", "push", 7), ("orders", "push", 100_000)]
     for secret in made["secrets"]:
         assert secret["receiver"] not in listed.out + str(acts(access))
@@ -156,7 +156,7 @@ def test_a_destination_is_changed(outbound: Cli, access: Access) -> None:
         "maxPending": 5,
     }
     assert "maxPending   7" in outbound(*orders, "--max-pending", 7).text
-    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["destinations"]
+    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["items"]
     assert (row["url"], row["maxPending"]) == ("https://new.example.net/hook", 7)
     assert outbound(*orders).code == 2
     assert "hush" not in outbound(*orders, "--url", "https://user:hush@receiver.example.net/").why
@@ -168,8 +168,8 @@ def test_a_destination_goes_on_behind_what_its_receiver_knows(outbound: Cli, acc
     """It says where it goes on; what it has passed already is refused."""
     new_destination(access)
     skip = ("destination", "skip", "acme", "apollo", "orders", "--reason", "restored", "--through")
-    assert outbound(*skip, 17).text == "destination orders goes on at 18\n"
-    assert "goes on at 18 already" in outbound(*skip, 17).why
+    assert outbound(*skip, 17).text == "destination orders continues after sequence 17\n"
+    assert "already continues at 18" in outbound(*skip, 17).why
     assert outbound(*skip, 20, "--json").document["highest"] == 20
     assert outbound(*skip, 0).code == 2
 
@@ -184,14 +184,14 @@ def test_destinations_that_are_not_made(outbound: Cli, access: Access) -> None:
     assert "has no device 'orders'" in outbound(*create, "--mode", "pull").why
     Path(os.environ["POSTSEAL_DEPLOYMENT_KEY_FILE"]).unlink()
     assert "there is no deployment key file" in outbound(*create, "--mode", "push", "--url", URL).why
-    assert outbound("destination", "list", "acme", "apollo", "--json").document["destinations"] == []
+    assert outbound("destination", "list", "acme", "apollo", "--json").document["items"] == []
 
 
 def test_a_device_that_pulls(outbound: Cli, access: Access, tmp_path: Path) -> None:
     """Enrolled at the command line it has its destination already; once it is retired that is disabled for ever."""
     options = ("--project", "apollo", "--generate", "--key-out", tmp_path / "d1.pem")
     assert outbound("device", "enroll", "acme", "d1", *options).code == 0
-    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["destinations"]
+    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["items"]
     assert (row["destination"], row["mode"], row["maxPending"]) == ("d1", "pull", 100_000)
     again = outbound("destination", "create", "acme", "apollo", "d1", "--mode", "pull")
     assert again.why.startswith("postseal: project 'apollo' has a destination 'd1' already: ")
@@ -507,7 +507,7 @@ def test_pending_deliveries_are_cancelled_at_once(
     assert "nothing was changed" in asked.err
     assert outbound(*cancel, "--yes").text.startswith("5 cancelled, including 1 in flight")
     assert outbound(*cancel, "--yes").text == "0 cancelled\n"
-    [row] = outbound("destination", "list", "--state", "disabled", "--json").document["destinations"]
+    [row] = outbound("destination", "list", "--state", "disabled", "--json").document["items"]
     assert (row["destination"], row["pending"]) == ("orders", 0)
     assert [detail["deliveries"] for action, detail in acts(access) if action == "delivery.cancel"] == [2, 2, 1]
 
@@ -530,7 +530,7 @@ def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: De
     assert "has no destination 'orders'" in outbound(*delete, "--yes").why
     states = [outbound("delivery", "show", "acme", each, "--json").document["state"] for each in ids]
     assert states == ["cancelled"] * 4
-    assert outbound("destination", "list", "--json").document["destinations"] == []
+    assert outbound("destination", "list", "--json").document["items"] == []
     [left] = outbound("intent", "list", "--json").document["intents"]
     assert left["destination"] == "bills"
     assert outbound("intent", "cancel", "--destination", "bills", "--yes").text == "1 cancelled\n"
@@ -542,9 +542,9 @@ def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: De
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5
     # Workers remember the old URL for 5 s.
-    [again] = outbound("destination", "list", "--json").document["destinations"]
+    [again] = outbound("destination", "list", "--json").document["items"]
     assert again["pausedUntilMs"] - again["createdAtMs"] == pytest.approx(10_000, abs=100)
-    assert outbound("destination", "list", "--state", "failing", "--json").document["destinations"] == []
+    assert outbound("destination", "list", "--state", "failing", "--json").document["items"] == []
     assert [action for action, _ in acts(access)][-7:-1] == [
         "destination.disable",
         "intent.cancel",
@@ -576,16 +576,16 @@ def test_one_command_finds_the_failing_destination(outbound: Cli, access: Access
     header, line = outbound("destination", "list", "--state", "failing").text.splitlines()
     assert header.split()[:3] == ["tenant", "project", "destination"]
     assert line.split()[:3] == ["beta", "apollo", "orders"]
-    assert outbound("destination", "list", "acme", "--state", "failing", "--json").document["destinations"] == []
+    assert outbound("destination", "list", "acme", "--state", "failing", "--json").document["items"] == []
 
 
 def test_logins(outbound: Cli, access: Access) -> None:
     """Allowed for the projects that were named last and no others, listed, disallowed."""
     assert "no project 'nowhere'" in outbound("login", "allow", "acme", "billing", "--project", "nowhere").why
     allow = outbound("login", "allow", "acme", "billing", "--project", "zeus", "--project", "apollo")
-    assert allow.text == "login billing may leave intents for apollo, zeus of tenant acme\n"
+    assert allow.text == "login billing may insert intents for apollo, zeus of tenant acme\n"
     assert outbound("login", "allow", "acme", "billing", "--project", "zeus", "--json").document["projects"] == ["zeus"]
-    assert outbound("login", "list", "acme", "--json").document["logins"] == [
+    assert outbound("login", "list", "acme", "--json").document["items"] == [
         {"login": "billing", "projects": ["zeus"]}
     ]
     assert outbound("login", "list", "acme").text.splitlines()[1].split() == ["billing", "zeus"]

@@ -240,7 +240,7 @@ def test_a_reader_that_goes_away(device: Machine, operator: Cli, decide: Decide,
     )
     os.close(writing)
     assert (ran.returncode, ran.stderr) == (130, b"")
-    [destination] = operator("destination", "list", tenant, "apollo", "--json").document["destinations"]
+    [destination] = operator("destination", "list", tenant, "apollo", "--json").document["items"]
     assert destination["pending"] == 2
 
 

@@ -120,7 +120,7 @@ def test_quickstart(home: Path, said: dict[str, str]):
     assert [answer["outcome"] for answer in answers] == ["accepted", "duplicate", "gap", "reordered"]
     assert re.search(r"^contiguousThrough +3$", said["reorder"], re.MULTILINE)
     assert str(enrolled["credential"]) not in (home / "log").read_text() + said["look"]
-    assert "destination ledger took the test" in said["receiver"]
+    assert "the test of destination ledger succeeded" in said["receiver"]
     assert re.search(
         r"^204 .* acme/apollo/ledger  1  proposal-decision  both signatures verified$", said["push"], re.MULTILINE
     )

@@ -127,7 +127,8 @@ class Place:
         """Disable it, as an administrator."""
 
         async def work(connection: Connection) -> bool:
-            return await destinations.disable(connection, self.tenant, self.stream, reason=reason)
+            values = {"tenant": self.tenant, "stream": self.stream, "reason": reason}
+            return (await connection.execute(destinations.DISABLE, values)).rowcount == 1
 
         assert transact(self.access, work, Part.ADMIN)
 

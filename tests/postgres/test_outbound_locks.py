@@ -123,7 +123,9 @@ class Crowd:
                 await cancel(connection, "acme", "apollo", lease.delivery)
 
         async def disable(connection: Connection) -> None:
-            await destinations.disable(connection, "acme", each.stream, reason="operator")
+            await connection.execute(
+                destinations.DISABLE, {"tenant": "acme", "stream": each.stream, "reason": "operator"}
+            )
 
         async def enable(connection: Connection) -> None:
             await destinations.enable(connection, "acme", each.stream)

@@ -1,8 +1,10 @@
 """Operators over HTTP: destinations and their secrets, and what was given up. Real requests to a real receiver."""
 
+import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -16,6 +18,7 @@ from wire import Answer
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
+from postseal.delivery.destinations import MAX_TESTS_PER_TENANT
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
@@ -412,6 +415,25 @@ def test_tests_share_one_sender(mailer: Mailer, operator: str) -> None:
             assert answer.document["delivered"] is True
         assert len(receiver.requests) == 2
         assert len(receiver.peers) == 1
+
+
+def test_concurrent_tests_are_limited_per_tenant(mailer: Mailer, operator: str, site: Site, folder: Path) -> None:
+    """Unlimited tests of a silent receiver would use up the descriptors that other tenants need."""
+    test = f"{DESTINATIONS}/bills/test"
+    other = new_mailer(site, folder)
+    other_operator = other.credential("operator")
+    with receiving() as receiver, ThreadPoolExecutor(MAX_TESTS_PER_TENANT) as pool, ExitStack() as sockets:
+        silent = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
+        silent.settimeout(RECEIVED_S)
+        made(mailer, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
+        made(other, other_operator, url=receiver.url)
+        for _ in range(MAX_TESTS_PER_TENANT):
+            pool.submit(mailer.order, test, credential=operator)
+            sockets.enter_context(silent.accept()[0])
+        silent.close()
+        assert mailer.order(test, credential=operator).status == 503
+        assert other.order(test, credential=other_operator).document["delivered"] is True
+    assert mailer.order(test, credential=operator).status == 200
 
 
 def test_a_test_is_refused_special_addresses(mailer: Mailer, operator: str) -> None:

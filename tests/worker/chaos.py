@@ -19,11 +19,13 @@ import psycopg
 from mailing import Box
 from worker_process import DONE_WITHIN_S, Setting
 
+from fleet import local_operator
 from outgoing import wish
 from own_server import OwnServer
-from postseal.admin import deliveries, destinations
+from postseal.admin import deliveries
 from postseal.admin.actor import Actor
 from postseal.database.pool import Database
+from postseal.delivery import destinations
 from postseal.delivery.deliveries import Cancelled
 from postseal.delivery.enqueue import MAX_ENQUEUED, NotEnqueued, Outbox
 from postseal.errors import AdminError, Unavailable
@@ -212,16 +214,16 @@ class Chaos:
 
     async def disable(self) -> None:
         """A destination is to get nothing."""
-        await self._switch(self.chance.choice(self.boxes), destinations.disable)
+        await self._switch(self.chance.choice(self.boxes), destinations.disable_destination)
 
     async def enable(self) -> None:
         """All are to get their mail."""
         for box in self.boxes:
-            await self._switch(box, destinations.enable)
+            await self._switch(box, destinations.enable_destination)
 
     async def _switch(self, box: Box, act: Callable[..., Awaitable[object]]) -> None:
-        names = (OPERATOR, box.tenant, box.project, box.name)
-        await _until_done(lambda: self.admin.transact(lambda connection: act(connection, *names), tenant=None))
+        name = destinations.DestinationName(box.project, box.name)
+        await _until_done(lambda: act(local_operator(self.admin, box.tenant), name))
 
     async def cancel(self) -> None:
         """Somebody takes back what may wait."""
@@ -246,7 +248,7 @@ class Chaos:
             gone = {stream for stream, disabled, *_ in waiting or () if disabled}
             for box in self.boxes:
                 if box.stream in gone:
-                    await self._switch(box, destinations.enable)
+                    await self._switch(box, destinations.enable_destination)
             await asyncio.sleep(PAUSE_S)
         return time.monotonic() - began_s
 

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from uuid import UUID
 
-from postseal.admin import destinations
 from postseal.admin.actor import Actor
 from postseal.admin.names import require_code, require_projects, require_scope, require_tenant
 from postseal.database import delivery_pages, pending
@@ -103,7 +102,7 @@ async def page(
     if wanted.destination is None:
         await require_projects(connection, tenant, [project])
     else:
-        await destinations.require(connection, tenant, project, wanted.destination)
+        await require_scope(connection, Scope(tenant, [project], wanted.destination))
     return await delivery_pages.page(connection, tenant, project, wanted, after=after, rows=rows)
 
 

@@ -152,7 +152,10 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
         yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
     if any(usage.operation.paths for usage in usages):
         names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
-        yield declare("service_url", str, Option(*names, metavar="URL", help="Use this service, not the database."))
+        text = "Use this service, not the database." + (
+            " Here --url is the receiver's URL." if "url" in options else ""
+        )
+        yield declare("service_url", str, Option(*names, metavar="URL", help=text))
         text = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
         yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=text))
 

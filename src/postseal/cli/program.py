@@ -37,11 +37,11 @@ NOUNS = {
     "stream": "Where each device's stream stands.",
     "audit": "What was accepted, refused and done.",
     "inbox": "What devices have sent.",
-    "destination": "Where deliveries go, and how it fares.",
+    "destination": "Receivers of deliveries, and their health.",
     "delivery": "What is sent: enqueue, find, send now, cancel.",
     "intent": "What applications left and is not sealed.",
     "dead-letter": "Deliveries that were given up.",
-    "login": "Database logins of applications that leave intents.",
+    "login": "Database logins that may insert intents.",
     "envelope": "Seal one by hand, or look into one.",
 }
 

@@ -278,7 +278,7 @@ def migrate(
 
 def _prepare_key(file: Path, access: Access, *, is_new: bool) -> None:
     """Create or check the deployment key. An existing file is never overwritten."""
-    from postseal.database.deployment_key import migrate_fingerprint
+    from postseal.delivery.destinations import migrate_fingerprint
     from postseal.delivery.push.secrets import load_deployment_key
 
     replacement = load_deployment_key(file, make=True).fingerprint if is_new else None

@@ -1,129 +1,323 @@
-"""Destinations, the secrets that sign requests to them, and how they fare."""
+"""Destinations, their health, and the secrets that sign requests to them.
 
-from collections.abc import Collection, Sequence
+Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
+fingerprint, so that a process with the wrong key file notices.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Generator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import Any, Final, Literal, LiteralString
-from uuid import UUID
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
+from uuid import uuid4
 
-from postseal.database.transaction import Connection
+import psycopg
+import structlog
+from msgspec import Meta, Struct
+from psycopg import sql
+
+from postseal.database.embedded import home_of
+from postseal.database.pool import Connection
+from postseal.delivery.enqueue import new_id
+from postseal.delivery.push import PROBE, Mail, Scheme
+from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
+from postseal.delivery.push.http import http_sender
+from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, for_receiver, load_deployment_key, make_secret
 from postseal.delivery.queue import bring_forward
+from postseal.errors import AdminError, StartupError, Unavailable
+from postseal.outcomes import Reason
+from postseal.registry import streams
+from postseal.registry.fields import (
+    DEFAULT_LIMIT,
+    AuditReason,
+    Id,
+    Limit,
+    ProjectFilter,
+    ProjectId,
+    Request,
+    Result,
+    SecretResult,
+    doc,
+)
+from postseal.registry.operation import Document, Operator, Table, View, operation
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.settings import Settings
+from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.schema import ID
+
+MAX_OVERLAP_HOURS: Final = 30 * 24
+MAX_SECRETS: Final = 8
+"""Secrets of a destination that can be valid at once. Each adds a signature to every request."""
+MAX_SKIPPED: Final = 1_000_000_000
+"""Sequences per `skip`, so that a typo cannot exhaust the range."""
+SKIPPED: Final = "destination.skip"
+"""The audit action by which `verify` and `recover` recognise skipped sequences."""
+MAX_TESTS: Final = 64
+MAX_TESTS_PER_TENANT: Final = 4
+
+PATH: Final = "/v1/admin/projects/{project}/destinations"
 
 Mode = Literal["push", "pull"]
-SKIPPED: Final = "destination.skip"
-"""The act by which sequences are passed over. `verify` and `recover` look for it."""
+Schemes = Literal["v1", "v1a", "both"]
+Url = Annotated[str, Meta(min_length=1, max_length=MAX_URL_CHARACTERS)]
+ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.")]
+MaxPending = Annotated[
+    Annotated[int, Meta(ge=1, le=100_000_000)] | None, doc("Maximum pending deliveries.", metavar="N")
+]
+
+_log = structlog.get_logger("postseal.destinations")
 
 
-FIRST_ID, LAST_ID = "", "~"
-"""No id comes before the one or after the other."""
+# Finding destinations
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The destinations that a list or a bulk operation covers. None stands for all.
-
-    For an operator over HTTP, tenant and projects are always set: to those of the credential.
-    """
+    """The destinations that a list or a bulk operation covers. None means all."""
 
     tenant: str | None = None
     projects: Collection[str] | None = None
     destination: str | None = None
 
     def parameters(self) -> dict[str, Any]:
-        """The parameters of IN_SCOPE."""
+        """Return the parameters of IN_SCOPE."""
         return {
-            "first_tenant": self.tenant or FIRST_ID,
-            "last_tenant": self.tenant or LAST_ID,
+            "first_tenant": self.tenant or "",
+            "last_tenant": self.tenant or "~",  # Sorts after every id.
             "projects": None if self.projects is None else sorted(self.projects),
             "destination": self.destination,
         }
 
 
 def scope_of(tenant: str | None, project: str | None, destination: str | None = None) -> Scope:
-    """The scope of at most one project."""
+    """Return the scope of one project, or of all."""
     return Scope(tenant, None if project is None else [project], destination)
 
 
+# Conditions on `destinations d` and `destination_health h`.
 IN_SCOPE: LiteralString = """
     d.disabled_reason IS DISTINCT FROM 'deleted'
     AND d.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
     AND (%(projects)s::text[] IS NULL OR d.project = ANY (%(projects)s))
     AND (%(destination)s::text IS NULL OR d.destination = %(destination)s)
 """
-"""Whether a row of `destinations`, as d, is in a `Scope`."""
+FAILING: LiteralString = """(
+    h.failing_since IS NOT NULL
+    AND (
+        d.highest > h.settled
+        OR EXISTS (SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead')
+    )
+)"""
+# The extra minute covers the time between two pauses, in which the worker tries the receiver again.
+PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
 
 
 async def any_in(connection: Connection, scope: Scope) -> bool:
-    """Whether there is any destination in `scope`."""
+    """Whether `scope` contains a destination."""
     found = await connection.execute(f"SELECT FROM destinations d WHERE {IN_SCOPE} LIMIT 1", scope.parameters())
     return found.rowcount == 1
 
 
-@dataclass(frozen=True, slots=True)
-class Destination:
-    """A destination as it stands, with its health.
+class DestinationName(Request):
+    """One destination."""
 
-    `disabled_reason` is 'operator', 'gone' (it answered 410) or 'retired' (its device was, so that it stays disabled).
-    Deleted destinations are never shown.
-    """
+    project: ProjectId
+    destination: Annotated[Id, doc("The destination.")]
+
+
+class _Row(Struct):
+    stream: int
+    url: str | None
+    highest: int
+    disabled_reason: str | None
+
+
+FIND: LiteralString = """
+SELECT stream, url, highest, disabled_reason FROM destinations
+WHERE tenant = %(tenant)s AND project = %(project)s AND destination = %(destination)s
+  AND disabled_reason IS DISTINCT FROM 'deleted'
+"""
+
+
+async def _find(operator: Operator, name: DestinationName, *, lock: bool, push_only: bool = False) -> _Row:
+    """Find a destination. The lock blocks other changes and enqueueing until the transaction ends."""
+    rows = await operator.fetch(_Row, FIND + ("FOR NO KEY UPDATE" if lock else ""), name)
+    if not rows:
+        raise _not_found(name.project, name.destination)
+    if push_only and rows[0].url is None:
+        raise AdminError(
+            Reason.CONFLICT, f"{name.destination!r} is a pull destination: it has no URL, secrets or tests"
+        )
+    return rows[0]
+
+
+def _not_found(project: str | None, destination: str) -> AdminError:
+    where = f"project {project!r} has" if project else "there is"
+    return AdminError(Reason.NOT_FOUND, f"{where} no destination {destination!r}: see `postseal destination list`")
+
+
+async def _audit(operator: Operator, action: str, name: DestinationName, **detail: Any) -> None:
+    await operator.audit(action, name.project, destination=name.destination, **detail)
+
+
+class DestinationsQuery(Request):
+    """A destination is `failing` if it is paused, or its last attempt failed and it has pending or dead deliveries."""
+
+    project: ProjectFilter = None
+    destination: Annotated[Id | None, doc("Only this destination.")] = None
+    state: Annotated[Literal["failing", "disabled"] | None, doc("Only this state. Paused counts as failing.")] = None
+    after: Annotated[str, Meta(pattern=rf"^(({ID.pattern}:){{0,2}}{ID.pattern})?\Z", max_length=191)] = ""
+    limit: Limit = DEFAULT_LIMIT
+
+
+class Destination(Result):
+    """A destination and its health. `disabledReason` is operator, gone (HTTP 410) or retired (its device)."""
 
     tenant: str
-    stream: int
     project: str
     destination: str
     mode: Mode
     url: str | None
     max_pending: int
-    disabled_at: datetime | None
-    disabled_reason: str | None
-    created_at: datetime
-    highest: int
     pending: int
-    failing_since: datetime | None
-    last_failure_at: datetime | None
+    highest: int
+    created_at_ms: int
+    disabled_at_ms: int | None
+    disabled_reason: str | None
+    failing_since_ms: int | None
+    last_failure_at_ms: int | None
     last_code: str | None
-    last_success_at: datetime | None
-    paused_until: datetime | None
-    """Its receiver asked for fewer requests: nothing is sent until then."""
-    next_due_at: datetime | None
-    """When the next of its mail that waits or is out is due; None where there is none or it is held."""
+    last_success_at_ms: int | None
+    paused_until_ms: int | None
+    next_due_at_ms: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class ListedSecret:
-    """A secret without its secret. `sign_until` None: it signs until further notice."""
+class DestinationList(Result):
+    """Destinations, ordered by name. `next` is the `after` of the next page, or null at the end."""
 
-    secret: UUID
-    scheme: str
-    created_at: datetime
-    sign_until: datetime | None
+    items: list[Destination]
+    next: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class EncryptedSecret:
-    """A secret that still signs, as it lies in the database."""
+# The next due time is the first entry of one of six index ranges. A plain min() would read every queued row.
+SELECT: LiteralString = """
+SELECT d.tenant, d.project, d.destination, d.mode, d.url, d.max_pending, d.disabled_at, d.disabled_reason,
+       d.created_at, d.highest, d.highest - h.settled AS pending, h.failing_since, h.last_failure_at, h.last_code,
+       h.last_success_at, CASE WHEN h.paused_until > clock_timestamp() THEN h.paused_until END AS paused_until,
+       (
+           SELECT min(greatest(first.due_at, h.paused_until))
+           FROM (VALUES ('fresh'), ('retry'), ('leased')) AS s (stage)
+           CROSS JOIN LATERAL (
+               (
+                   SELECT q.due_at FROM queue q
+                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'push'
+                   ORDER BY q.due_at LIMIT 1
+               )
+               UNION ALL
+               (
+                   SELECT q.due_at FROM queue q
+                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'pull'
+                   ORDER BY q.due_at LIMIT 1
+               )
+           ) AS first
+           WHERE d.disabled_at IS NULL
+       ) AS next_due_at
+FROM destinations d
+JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
+"""
+LIST: LiteralString = f"""{SELECT}
+WHERE {IN_SCOPE}
+  AND CASE %(state)s::text
+          WHEN 'failing' THEN {FAILING} OR {PAUSED}
+          WHEN 'disabled' THEN d.disabled_at IS NOT NULL
+          ELSE true
+      END
+  AND (d.tenant, d.project, d.destination) > (%(after_tenant)s, %(after_project)s, %(after)s)
+ORDER BY d.tenant, d.project, d.destination LIMIT %(limit)s
+"""
 
-    scheme: str
-    encrypted: bytes = field(repr=False)
+
+def _list_view(page: Document) -> View:
+    rows = [
+        row | {"state": f"disabled ({row['disabledReason']})" if row["disabledReason"] else "enabled"}
+        for row in page["items"]
+    ]
+    owner = () if page["project"] else ("tenant", "project")
+    health = ("failingSinceMs", "lastCode", "lastSuccessAtMs", "pausedUntilMs", "nextDueAtMs")
+    return Table(rows, (*owner, "destination", "mode", "state", "pending", "maxPending", *health, "url"))
 
 
-@dataclass(frozen=True, slots=True)
-class TargetRow:
-    """What a worker needs to know of a destination; `secrets` are those that sign now, newest first."""
+@operation(
+    "GET",
+    PATH,
+    "/v1/admin/destinations",
+    checks_projects=True,
+    command="destination list [TENANT] [PROJECT]",
+    show=_list_view,
+)
+async def list_destinations(operator: Operator, request: DestinationsQuery) -> DestinationList:
+    """List destinations with their health."""
+    scope = Scope(
+        operator.tenant_filter, [request.project] if request.project else operator.projects, request.destination
+    )
+    if request.destination and not await any_in(operator.connection, scope):
+        raise _not_found(request.project, request.destination)
 
-    tenant: str
-    stream: int
-    project: str
+    # The cursor is `tenant:project:destination`, without the parts that the request fixes.
+    tenant, project, name = f"::{request.after}".split(":")[-3:]
+    cursor = {"after_tenant": scope.tenant or tenant, "after_project": request.project or project, "after": name}
+    items = await operator.fetch(Destination, LIST, request, **scope.parameters(), **cursor)
+    if len(items) < request.limit:
+        return DestinationList(items, None)
+    last = (items[-1].tenant, items[-1].project, items[-1].destination)
+    fixed = bool(scope.tenant) + bool(request.project)
+    return DestinationList(items, ":".join(last[fixed:]))
+
+
+async def _describe(operator: Operator, stream: int) -> Destination:
+    query = SELECT + "WHERE d.tenant = %(tenant)s AND d.stream = %(stream)s"
+    return (await operator.fetch(Destination, query, stream=stream))[0]
+
+
+# Creating, changing and deleting
+
+
+class NewDestination(DestinationName):
+    """A destination to create. A pull destination has the id of its device."""
+
+    mode: Annotated[Mode, doc("Push to a URL, or let the device with this id pull.")]
+    url: ReceiverUrl = None
+    scheme: Annotated[Schemes | None, doc("Sign with a shared secret (v1, the default) or a key pair (v1a).")] = None
+    max_pending: MaxPending = None
+
+    def __post_init__(self) -> None:
+        if self.mode == "pull" and (self.url or self.scheme):
+            raise ValueError("a pull destination has no receiver url or scheme: leave them out")
+        if self.mode == "push" and not self.url:
+            raise ValueError("a push destination needs the receiver's url")
+
+
+class DestinationSecret(SecretResult):
+    """`secret` is an id. `receiver` verifies requests: the shared `whsec_…` of v1, or the public `whpk_…` of v1a."""
+
+    secret: str
+    scheme: Scheme
+    receiver: str
+
+
+class CreatedDestination(Result):
+    """A new destination with its secrets."""
+
     destination: str
     mode: Mode
     url: str | None
-    disabled: bool
-    secrets: list[EncryptedSecret]
+    max_pending: int
+    secrets: list[DestinationSecret]
 
 
-# Under the name of a deleted destination the same row is used again, so that its sequences go on: receivers refuse
-# those that they know already. Workers remember a URL and its secrets for 5 s. The pause keeps new deliveries from the
-# old URL.
+# Recreating a deleted destination reuses its row, so that its sequences continue: receivers refuse repeated ones.
+# Workers cache the URL and the secrets for 5 s. The pause keeps new deliveries from going to the old URL.
 CREATE: LiteralString = """
 WITH made AS (
     INSERT INTO destinations AS d (tenant, project, destination, mode, url, max_pending)
@@ -153,176 +347,75 @@ async def create(
     url: str | None,
     max_pending: int,
 ) -> int | None:
-    """Make a destination; returns its stream, or None if the project has one of that name."""
-    parameters = {
-        "tenant": tenant,
-        "project": project,
-        "destination": destination,
-        "mode": mode,
-        "url": url,
-        "max_pending": max_pending,
-    }
-    row = await (await connection.execute(CREATE, parameters)).fetchone()
+    """Insert a destination and return its stream, or None if the name is taken."""
+    name = {"tenant": tenant, "project": project, "destination": destination}
+    cursor = await connection.execute(CREATE, name | {"mode": mode, "url": url, "max_pending": max_pending})
+    row = await cursor.fetchone()
     return row[0] if row else None
 
 
-# The next one due is the first entry of one of six ranges of index; a minimum over the rows would read them all.
-COLUMNS: LiteralString = """
-SELECT d.tenant, d.stream, d.project, d.destination, d.mode, d.url, d.max_pending, d.disabled_at, d.disabled_reason,
-       d.created_at, d.highest, d.highest - h.settled, h.failing_since, h.last_failure_at, h.last_code,
-       h.last_success_at, CASE WHEN h.paused_until > clock_timestamp() THEN h.paused_until END,
-       (
-           SELECT min(greatest(first.due_at, h.paused_until))
-           FROM (VALUES ('fresh'), ('retry'), ('leased')) AS s (stage)
-           CROSS JOIN LATERAL (
-               (
-                   SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'push'
-                   ORDER BY q.due_at LIMIT 1
-               )
-               UNION ALL
-               (
-                   SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'pull'
-                   ORDER BY q.due_at LIMIT 1
-               )
-           ) AS first
-           WHERE d.disabled_at IS NULL
-       )
-FROM destinations d
-JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
-WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
-"""
-FIND: LiteralString = (
-    COLUMNS + "AND d.tenant = %(tenant)s AND d.project = %(project)s AND d.destination = %(destination)s"
+def _summary(document: Document) -> Document:
+    return {name: document[name] for name in ("tenant", "project", "destination", "mode", "url", "maxPending")}
+
+
+def _created_view(created: Document) -> View:
+    return _summary(created) | {"secrets": [secret["receiver"] for secret in created["secrets"]]}
+
+
+def _check_url(operator: Operator, url: str) -> None:
+    try:
+        check_url(url, allow_http=operator.settings.allow_http)
+    except ValueError as error:
+        raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
+
+
+@operation(
+    "POST",
+    PATH,
+    status=201,
+    errors=[Reason.CONFLICT],
+    command="destination create TENANT PROJECT DESTINATION",
+    show=_created_view,
 )
+async def create_destination(operator: Operator, request: NewDestination) -> CreatedDestination:
+    """Create a destination. Its secrets are shown only once."""
+    project, name = request.project, request.destination
+    if request.url:
+        _check_url(operator, request.url)
+    else:
+        # The lock keeps the device from being retired until this commits.
+        device = await streams.lock(operator.connection, operator.tenant, project, name)
+        if device is None:
+            raise AdminError(
+                Reason.NOT_FOUND, f"project {project!r} has no device {name!r}: invite it to this project first"
+            )
+        if device.retired:
+            raise AdminError(Reason.CONFLICT, f"device {name!r} is retired: enrol a new one")
 
-
-async def find(connection: Connection, tenant: str, project: str, destination: str) -> Destination | None:
-    """One destination, if there is such."""
-    parameters = {"tenant": tenant, "project": project, "destination": destination}
-    row = await (await connection.execute(FIND, parameters)).fetchone()
-    return Destination(*row) if row else None
-
-
-LOCK: LiteralString = """
-SELECT FROM destinations
-WHERE tenant = %(tenant)s AND project = %(project)s AND destination = %(destination)s FOR NO KEY UPDATE
-"""
-
-
-async def lock(connection: Connection, tenant: str, project: str, destination: str) -> Destination | None:
-    """The same, which nobody else changes until this transaction ends; nor is anything sealed for it meanwhile."""
-    parameters = {"tenant": tenant, "project": project, "destination": destination}
-    await connection.execute(LOCK, parameters)
-    # Another statement, which sees it as it is locked.
-    return await find(connection, tenant, project, destination)
-
-
-FAILING: LiteralString = """(
-    h.failing_since IS NOT NULL
-    AND (
-        d.highest > h.settled
-        OR EXISTS (SELECT FROM settlements s WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead')
+    max_pending = request.max_pending or operator.settings.max_pending
+    stream = await create(
+        operator.connection, operator.tenant, project, name, mode=request.mode, url=request.url, max_pending=max_pending
     )
-)"""
-"""Whether a destination (d, with its health h) fails: its last attempt did, and it has pending or dead deliveries."""
-
-PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
-"""Whether a receiver paused its destination, also a moment ago: between two pauses the receiver is tested."""
-
-Standing = Literal["failing", "disabled"]
-"""In which state destinations are listed. See FAILING; PAUSED ones count as failing."""
-
-Name = tuple[str, str, str]
-"""Tenant, project and destination."""
-FIRST: Final[Name] = ("", "", "")
-"""No destination comes before it."""
-
-LIST: LiteralString = (
-    """{columns}
-AND {scope}
-AND CASE %(state)s::text
-        WHEN 'failing' THEN {failing} OR {paused}
-        WHEN 'disabled' THEN d.disabled_at IS NOT NULL
-        ELSE true
-    END
-AND (d.tenant, d.project, d.destination) > (%(after_tenant)s, %(after_project)s, %(after_destination)s)
-ORDER BY d.tenant, d.project, d.destination LIMIT %(limit)s
-""".replace("{columns}", COLUMNS)
-    .replace("{scope}", IN_SCOPE)
-    .replace("{failing}", FAILING)
-    .replace("{paused}", PAUSED)
-)
+    if stream is None:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"project {project!r} has a destination {name!r} already: change it, or choose another name",
+        )
+    secrets = await _add_secrets(operator, stream, _schemes(request.scheme or "v1")) if request.url else []
+    detail = {"secrets": _secret_ids(secrets)} if secrets else {}
+    await _audit(operator, "destination.create", request, mode=request.mode, maxPending=max_pending, **detail)
+    return CreatedDestination(name, request.mode, request.url, max_pending, secrets)
 
 
-async def list_in(
-    connection: Connection, scope: Scope, *, state: Standing | None = None, after: Name = FIRST, limit: int
-) -> list[Destination]:
-    """At most `limit` destinations by tenant, project and name, behind `after`; with `state` only those in it."""
-    [tenant, project, destination] = after
-    place = {"after_tenant": tenant, "after_project": project, "after_destination": destination}
-    parameters = scope.parameters() | place | {"state": state, "limit": limit}
-    return [Destination(*row) for row in await (await connection.execute(LIST, parameters)).fetchall()]
+class DestinationChange(DestinationName):
+    """A new URL, a new limit, or both."""
 
+    url: ReceiverUrl = None
+    max_pending: MaxPending = None
 
-DISABLE: LiteralString = """
-UPDATE destinations SET disabled_at = clock_timestamp(), disabled_reason = %(reason)s
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NULL
-"""
-
-
-async def disable(connection: Connection, tenant: str, stream: int, *, reason: Literal["operator", "gone"]) -> bool:
-    """Let nothing more of a destination be claimed; False if it was disabled already."""
-    parameters = {"tenant": tenant, "stream": stream, "reason": reason}
-    return (await connection.execute(DISABLE, parameters)).rowcount == 1
-
-
-ENABLE: LiteralString = """
-UPDATE destinations SET disabled_at = NULL, disabled_reason = NULL
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NOT NULL
-"""
-
-
-async def enable(connection: Connection, tenant: str, stream: int) -> bool:
-    """Let mail go to a destination again; False if it was enabled already.
-
-    The first 1,000 waiting retries become due within 20 seconds. The others follow once a push succeeds.
-    """
-    was_disabled = (await connection.execute(ENABLE, {"tenant": tenant, "stream": stream})).rowcount == 1
-    if was_disabled:
-        await bring_forward(connection, tenant, stream, from_s=0.0, to_s=20.0)
-    return was_disabled
-
-
-RESUME: LiteralString = """
-UPDATE destination_health SET paused_until = NULL
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
-"""
-
-
-async def resume(connection: Connection, tenant: str, stream: int) -> bool:
-    """End the pause of a destination in all workers, and return whether there was one.
-
-    The caller then takes no lock of another destination's rows.
-    """
-    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
-
-
-DELETE: LiteralString = """
-UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'deleted', url = NULL
-WHERE tenant = %(tenant)s AND stream = %(stream)s
-"""
-DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
-
-
-async def delete(connection: Connection, tenant: str, stream: int) -> None:
-    """Let a destination be gone for everybody, with its URL and its secrets.
-
-    The caller has its lock, under which it has no pending deliveries and no dead letters.
-    """
-    await connection.execute(DELETE, {"tenant": tenant, "stream": stream})
-    await connection.execute(DELETE_SECRETS, {"tenant": tenant, "stream": stream})
+    def __post_init__(self) -> None:
+        if self.url is None and self.max_pending is None:
+            raise ValueError("nothing to change: give the receiver's url or the maximum of pending deliveries")
 
 
 CHANGE: LiteralString = """
@@ -332,29 +425,245 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
 
-async def change(connection: Connection, tenant: str, stream: int, *, url: str | None, max_pending: int | None) -> None:
-    """Give a destination another address (a push destination alone has one), or other room; what is None stays."""
-    parameters = {"tenant": tenant, "stream": stream, "url": url, "max_pending": max_pending}
-    await connection.execute(CHANGE, parameters)
+@operation(
+    "POST",
+    PATH + "/{destination}/change",
+    errors=[Reason.CONFLICT],
+    command="destination change TENANT PROJECT DESTINATION",
+    show=_summary,
+)
+async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
+    """Change a destination's URL or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
+    from postseal.database import pending  # noqa: PLC0415 - it imports this module
+
+    if request.url:
+        _check_url(operator, request.url)
+    row = await _find(operator, request, lock=True, push_only=bool(request.url))
+    await operator.execute(CHANGE, request, stream=row.stream)
+    if request.url:
+        await pending.send_now(operator.connection, operator.tenant, row.stream, through=row.highest)
+    changed = await _describe(operator, row.stream)
+    # A URL can contain a token, so the audit event only says whether it changed.
+    await _audit(operator, "destination.change", request, newUrl=changed.url != row.url, maxPending=changed.max_pending)
+    return changed
 
 
-GO_ON_BEHIND: LiteralString = """
+DISABLE: LiteralString = """
+UPDATE destinations SET disabled_at = clock_timestamp(), disabled_reason = %(reason)s
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NULL
+"""
+
+
+@operation(
+    "POST",
+    PATH + "/{destination}/disable",
+    may_do_nothing=True,
+    command="destination disable TENANT PROJECT DESTINATION",
+    show="destination {destination} is disabled",
+)
+async def disable_destination(operator: Operator, request: DestinationName) -> None:
+    """Disable a destination. Its deliveries are paused."""
+    row = await _find(operator, request, lock=False)
+    if await operator.execute(DISABLE, stream=row.stream, reason="operator"):
+        await _audit(operator, "destination.disable", request)
+
+
+ENABLE: LiteralString = """
+UPDATE destinations SET disabled_at = NULL, disabled_reason = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NOT NULL
+"""
+RESUME: LiteralString = """
+UPDATE destination_health SET paused_until = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
+"""
+
+
+async def resume(connection: Connection, tenant: str, stream: int) -> bool:
+    """End a destination's pause, and return whether it had one. Lock no other destination's rows afterwards."""
+    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
+
+
+async def enable(connection: Connection, tenant: str, stream: int) -> bool:
+    """Enable a destination, and return whether it was disabled.
+
+    The first 1,000 waiting retries become due within 20 seconds. The others follow once a push succeeds.
+    """
+    was_disabled = (await connection.execute(ENABLE, {"tenant": tenant, "stream": stream})).rowcount == 1
+    if was_disabled:
+        await bring_forward(connection, tenant, stream, from_s=0.0, to_s=20.0)
+    return was_disabled
+
+
+@operation(
+    "POST",
+    PATH + "/{destination}/enable",
+    errors=[Reason.CONFLICT],
+    may_do_nothing=True,
+    command="destination enable TENANT PROJECT DESTINATION",
+    show="destination {destination} is enabled",
+)
+async def enable_destination(operator: Operator, request: DestinationName) -> None:
+    """Enable a destination and send its paused deliveries."""
+    row = await _find(operator, request, lock=True)
+    if row.disabled_reason == "retired":
+        raise AdminError(
+            Reason.CONFLICT,
+            f"device {request.destination!r} is retired: enrol a new device, and delete this destination",
+        )
+    was_paused = await resume(operator.connection, operator.tenant, row.stream)
+    if await enable(operator.connection, operator.tenant, row.stream) or was_paused:
+        await _audit(operator, "destination.enable", request)
+
+
+DELETE: LiteralString = """
+UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'deleted', url = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+
+
+@operation(
+    "POST",
+    PATH + "/{destination}/delete",
+    atomic=False,
+    command="destination delete TENANT PROJECT DESTINATION",
+    preview=list_destinations,
+    confirm="Delete destination {destination} with {items[0][pending]} pending deliveries, "
+    "its intents and its dead letters?",
+    show="destination {destination} is deleted",
+)
+async def delete_destination(operator: Operator, request: DestinationName) -> None:
+    """Delete a destination. Its intents, pending deliveries and dead letters are cancelled.
+
+    Deliveries in flight may still arrive. An interrupted call leaves the destination disabled and can be repeated.
+    """
+    await disable_destination(operator, request)
+    while not await operator.transact(_delete_step, request):
+        pass
+
+
+async def _delete_step(operator: Operator, name: DestinationName) -> bool:
+    """Cancel one batch of each kind. If nothing is left, delete the destination and return True."""
+    from postseal.database import pending  # noqa: PLC0415 - it imports this module
+    from postseal.delivery import dead_letters, deliveries  # noqa: PLC0415 - they import this module
+
+    connection, tenant = operator.connection, operator.tenant
+    # The relay locks intents before their destination. The same order here prevents a deadlock.
+    scope = Scope(tenant, [name.project], name.destination)
+    intents = await deliveries.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
+    row = await _find(operator, name, lock=True)
+    cancelled = (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
+    dismissed = await dead_letters.dismiss_some(
+        connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
+    )
+    if intents:
+        await _audit(operator, "intent.cancel", name, intents=intents)
+    if cancelled:
+        await _audit(operator, "delivery.cancel", name, deliveries=cancelled)
+    if dismissed:
+        await _audit(operator, "dead-letter.dismiss", name, dismissed=dismissed)
+    # Finish at the first partial batch. With a busy sender, an empty one would never come.
+    if max(intents, cancelled) >= pending.MAX_STEP_ROWS or dismissed >= dead_letters.MAX_CHANGED:
+        return False
+    await operator.execute(DELETE, stream=row.stream)
+    await operator.execute(DELETE_SECRETS, stream=row.stream)
+    await _audit(operator, "destination.delete", name)
+    return True
+
+
+class Skip(DestinationName):
+    """Sequences that must not be assigned again."""
+
+    through: Annotated[
+        int, Meta(ge=1, le=MAX_INTEGER), doc("The last sequence that the receiver may have seen.", metavar="SEQUENCE")
+    ]
+    reason: AuditReason
+
+
+SET_HIGHEST: LiteralString = """
 UPDATE destinations SET highest = %(through)s WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+# Skipped sequences count as settled, so that the number of pending deliveries stays the same.
 COUNT_AS_SETTLED: LiteralString = """
 UPDATE destination_health SET settled = settled + %(number)s WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
 
-async def skip(connection: Connection, tenant: str, stream: int, *, number: int, through: int) -> None:
-    """Give out none of the next `number` sequences, up to `through`; the caller has the destination's lock.
+@operation(
+    "POST",
+    PATH + "/{destination}/skip",
+    errors=[Reason.CONFLICT],
+    command="destination skip TENANT PROJECT DESTINATION",
+    show="destination {destination} continues after sequence {highest}",
+)
+async def skip_sequences(operator: Operator, request: Skip) -> Destination:
+    """Skip sequences that the receiver saw before a restore."""
+    row, name = await _find(operator, request, lock=True), request.destination
+    number = request.through - row.highest
+    if number <= 0:
+        raise AdminError(Reason.CONFLICT, f"destination {name!r} already continues at {row.highest + 1}")
+    if number > MAX_SKIPPED:
+        raise AdminError(
+            Reason.REQUEST_INVALID, f"destination {name!r} can skip through {row.highest + MAX_SKIPPED} at most"
+        )
+    await operator.execute(SET_HIGHEST, request, stream=row.stream)
+    await operator.execute(COUNT_AS_SETTLED, stream=row.stream, number=number)
+    await _audit(operator, SKIPPED, request, reason=request.reason, **{"from": row.highest, "to": request.through})
+    return await _describe(operator, row.stream)
 
-    They count as settled, so that as much is pending as before.
+
+# The deployment key
+
+READ_FINGERPRINT: LiteralString = "SELECT fingerprint FROM postseal.deployment_key"
+INSERT_FINGERPRINT: LiteralString = """
+INSERT INTO postseal.deployment_key (fingerprint) VALUES (%s) ON CONFLICT DO NOTHING
+"""
+
+
+async def read_fingerprint(connection: Connection) -> bytes | None:
+    """Return the deployment key's fingerprint, or None before the first secret is created."""
+    row = await (await connection.execute(READ_FINGERPRINT)).fetchone()
+    return row[0] if row else None
+
+
+def migrate_fingerprint(owner: psycopg.Connection, prefix: str, *, replacement: bytes | None) -> bytes | None:
+    """Read the fingerprint as the schema's owner, after replacing it if a replacement is given."""
+    with owner.transaction():
+        owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
+        if replacement is not None:
+            owner.execute("DELETE FROM postseal.deployment_key")
+            owner.execute(INSERT_FINGERPRINT, [replacement])
+        row = owner.execute(READ_FINGERPRINT).fetchone()
+    return row[0] if row else None
+
+
+def deployment_key_file(settings: Settings) -> Path:
+    """Return the configured key file, or the default one."""
+    return Path(settings.deployment_key_file) if settings.deployment_key_file else home_of(settings) / "deployment.key"
+
+
+def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentKey:
+    """Load the deployment key. Raises StartupError if it is missing or does not match `fingerprint`.
+
+    An embedded database without a fingerprint gets a new key if needed. Otherwise `postseal migrate` creates the key.
     """
-    parameters = {"tenant": tenant, "stream": stream, "number": number, "through": through}
-    await connection.execute(GO_ON_BEHIND, parameters)
-    await connection.execute(COUNT_AS_SETTLED, parameters)
+    return load_deployment_key(
+        deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
+    )
 
+
+async def _load_key(operator: Operator) -> DeploymentKey:
+    try:
+        return deployment_key(operator.settings, await read_fingerprint(operator.connection))
+    except StartupError as error:
+        if operator.is_local:
+            raise
+        # The message names files of the server, which a tenant must not see.
+        _log.error("deployment_key_not_used", why=str(error))
+        raise Unavailable("the deployment key cannot be used") from None
+
+
+# Secrets
 
 INSERT_ENCRYPTED: LiteralString = """
 INSERT INTO destination_secrets (tenant, stream, secret, scheme, encrypted)
@@ -362,53 +671,121 @@ VALUES (%(tenant)s, %(stream)s, %(secret)s, %(scheme)s, %(encrypted)s)
 """
 
 
-async def insert_secret(
-    connection: Connection, tenant: str, stream: int, *, secret: UUID, scheme: str, encrypted: bytes
-) -> None:
-    """Add a secret, which signs from now on; `secret` names it, so that the encryption can be bound to the name."""
-    parameters = {"tenant": tenant, "stream": stream, "secret": secret, "scheme": scheme, "encrypted": encrypted}
-    await connection.execute(INSERT_ENCRYPTED, parameters)
+def _schemes(choice: Schemes) -> list[Scheme]:
+    return [Scheme.V1, Scheme.V1A] if choice == "both" else [Scheme(choice)]
 
 
-LET_OLDER_SIGN_UNTIL: LiteralString = """
-UPDATE destination_secrets o
-SET sign_until = least(o.sign_until, clock_timestamp() + make_interval(secs => %(for_s)s))
-FROM destination_secrets n
-WHERE n.tenant = %(tenant)s AND n.stream = %(stream)s AND n.secret = %(newest)s
-  AND o.tenant = n.tenant AND o.stream = n.stream AND o.scheme = n.scheme AND o.secret <> n.secret
+def _secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
+    return [{"secret": secret.secret, "scheme": secret.scheme} for secret in secrets]
+
+
+async def _add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]) -> list[DestinationSecret]:
+    key = await _load_key(operator)
+    # Two processes with different keys can race to store the first fingerprint.
+    await operator.connection.execute(INSERT_FINGERPRINT, [key.fingerprint])
+    if await read_fingerprint(operator.connection) != key.fingerprint:
+        raise Unavailable("the deployment key does not match the database")
+    added: list[DestinationSecret] = []
+    for scheme in schemes:
+        name, secret = uuid4(), make_secret(scheme)
+        encrypted = key.encrypt(operator.tenant, stream, secret)
+        await operator.execute(INSERT_ENCRYPTED, stream=stream, secret=name, scheme=scheme.value, encrypted=encrypted)
+        added.append(DestinationSecret(str(name), scheme, for_receiver(secret)))
+    return added
+
+
+def _parse_hours(text: str) -> int:
+    if not text.isdecimal() or int(text) > MAX_OVERLAP_HOURS:
+        raise ValueError(f"expected 0 to {MAX_OVERLAP_HOURS} hours")
+    return int(text) * 3600
+
+
+class SecretRotation(DestinationName):
+    """The secrets to replace."""
+
+    scheme: Annotated[Schemes | None, doc("Only this scheme. Default: all that the destination has.")] = None
+    overlap_s: Annotated[
+        int,
+        Meta(ge=0, le=MAX_OVERLAP_HOURS * 3600),
+        doc(
+            "How long old secrets stay valid. Default: a day.",
+            option="--overlap-hours",
+            metavar="N",
+            parse=_parse_hours,
+        ),
+    ] = 86_400
+
+
+class NewSecrets(Result):
+    """New secrets, shown only once."""
+
+    secrets: list[DestinationSecret]
+
+
+LIST_SCHEMES: LiteralString = "SELECT scheme FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+SET_EXPIRY: LiteralString = """
+UPDATE destination_secrets SET sign_until = least(sign_until, clock_timestamp() + make_interval(secs => %(overlap_s)s))
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND scheme = ANY(%(schemes)s)
 """
-
-
-async def let_older_sign_until(connection: Connection, tenant: str, stream: int, *, newest: UUID, for_s: int) -> int:
-    """Let all other secrets of the scheme of `newest` sign `for_s` seconds more at most; returns how many there are.
-
-    The caller has the destination's lock: a secret that came at the same time would sign for ever.
-    """
-    parameters = {"tenant": tenant, "stream": stream, "newest": newest, "for_s": for_s}
-    return (await connection.execute(LET_OLDER_SIGN_UNTIL, parameters)).rowcount
-
-
 DELETE_ENDED: LiteralString = """
 DELETE FROM destination_secrets
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND sign_until <= clock_timestamp()
 """
 
 
-async def delete_ended_secrets(connection: Connection, tenant: str, stream: int) -> None:
-    """Take out the secrets of a destination that sign no more."""
-    await connection.execute(DELETE_ENDED, {"tenant": tenant, "stream": stream})
+def _secrets_view(rotated: Document) -> View:
+    return Table(rotated["secrets"], ("scheme", "receiver"))
 
 
-LIST_SECRETS: LiteralString = """
-SELECT secret, scheme, created_at, sign_until FROM destination_secrets
-WHERE tenant = %(tenant)s AND stream = %(stream)s ORDER BY created_at DESC, secret
-"""
+@operation(
+    "POST",
+    PATH + "/{destination}/rotate-secret",
+    errors=[Reason.CONFLICT],
+    command="destination rotate-secret TENANT PROJECT DESTINATION",
+    show=_secrets_view,
+)
+async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecrets:
+    """Create new secrets, shown only once. During the overlap, the old secrets also sign each request."""
+    # Without the lock, the secret of a concurrent rotation would never expire.
+    stream = (await _find(operator, request, lock=True, push_only=True)).stream
+    if request.scheme:
+        schemes = _schemes(request.scheme)
+    else:
+        cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
+        schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
+    await operator.execute(SET_EXPIRY, request, stream=stream, schemes=[scheme.value for scheme in schemes])
+    secrets = await _add_secrets(operator, stream, schemes)
+    await operator.execute(DELETE_ENDED, stream=stream)
+    if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"at most {MAX_SECRETS} secrets can be valid at once: wait until old ones expire, or use an overlap of 0",
+        )
+    await _audit(
+        operator, "destination.rotate-secret", request, secrets=_secret_ids(secrets), overlapSeconds=request.overlap_s
+    )
+    return NewSecrets(secrets)
 
 
-async def list_secrets(connection: Connection, tenant: str, stream: int) -> list[ListedSecret]:
-    """All secrets of a destination, newest first."""
-    cursor = await connection.execute(LIST_SECRETS, {"tenant": tenant, "stream": stream})
-    return [ListedSecret(*row) for row in await cursor.fetchall()]
+class EncryptedSecret(NamedTuple):
+    """A secret as it is stored."""
+
+    scheme: str
+    encrypted: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TargetRow:
+    """A destination as the worker needs it, with its valid secrets, newest first."""
+
+    tenant: str
+    stream: int
+    project: str
+    destination: str
+    mode: Mode
+    url: str | None
+    disabled: bool
+    secrets: list[EncryptedSecret] = field(repr=False)
 
 
 READ_TARGETS: LiteralString = """
@@ -422,7 +799,7 @@ ORDER BY d.stream, s.created_at DESC, s.secret
 
 
 async def read_targets(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, TargetRow]:
-    """The targets of a tenant's streams by stream (role delivery); one that is not there does not exist."""
+    """Read a tenant's destinations by stream. Needs the delivery role."""
     parameters = {"tenant": tenant, "streams": list(streams)}
     targets: dict[int, TargetRow] = {}
     for row in await (await connection.execute(READ_TARGETS, parameters)).fetchall():
@@ -431,3 +808,102 @@ async def read_targets(connection: Connection, tenant: str, streams: Sequence[in
         if secret[0] is not None:
             target.secrets.append(EncryptedSecret(*secret))
     return targets
+
+
+# Test requests
+
+ADVICE: Final[dict[str, str]] = {
+    Code.DNS_FAILED: "check the host name in its URL, and DNS on the sending machine",
+    Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
+    Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
+    Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
+    Code.TLS_FAILED: "check the receiver's certificate; set ca_file for a private CA",
+    Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
+    Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
+    Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",
+    Code.STATUS_5XX: "the receiver failed: see its own log",
+    Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
+    Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
+    Code.ANSWER_INVALID: "the response is not HTTP: check the URL and its port",
+    Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
+    Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
+}
+
+_running_tests = Counter[str]()
+
+
+@contextmanager
+def _limit_tests(tenant: str) -> Generator[None]:
+    """A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors."""
+    if _running_tests[tenant] >= MAX_TESTS_PER_TENANT or _running_tests.total() >= MAX_TESTS:
+        raise Unavailable("too many destination tests are running")
+    _running_tests[tenant] += 1
+    try:
+        yield
+    finally:
+        _running_tests[tenant] -= 1
+        if not _running_tests[tenant]:
+            del _running_tests[tenant]
+
+
+class TestResult(Result, omit_defaults=True):
+    """`code` says why the test failed. `status` and `advice` are only shown with direct access to the database."""
+
+    delivered: bool
+    code: str | None
+    status: int | None = None
+    advice: str | None = None
+
+
+def _test_view(result: Document) -> View:
+    return f"the test of destination {result['destination']} succeeded" if result["delivered"] else []
+
+
+def _test_failure(result: Document) -> str | None:
+    if result["delivered"]:
+        return None
+    status = f", HTTP {result['status']}" if "status" in result else ""
+    advice = result.get("advice") or ADVICE.get(result["code"], "see the log of the sending machine")
+    return f"the test of destination {result['destination']} failed ({result['code']}{status}): {advice}"
+
+
+@operation(
+    "POST",
+    PATH + "/{destination}/test",
+    errors=[Reason.CONFLICT],
+    atomic=False,
+    sends=True,
+    command="destination test TENANT PROJECT DESTINATION",
+    show=_test_view,
+    failure=_test_failure,
+)
+async def send_test(operator: Operator, request: DestinationName) -> TestResult:
+    """Send a signed test request. It is not a delivery and is not retried."""
+    with _limit_tests(operator.tenant):
+        result = await _probe(operator, request)
+    if result.delivered or not operator.is_local:  # The sender's advice can describe the server's network.
+        return TestResult(result.delivered, result.code)
+    advice = result.advice or (ADVICE[Code.RATE_LIMITED] if result.throttled else None)
+    return TestResult(result.delivered, result.code, result.status, advice)
+
+
+async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
+    async def begin(operator: Operator) -> tuple[int, DeploymentKey]:
+        row = await _find(operator, name, lock=False, push_only=True)
+        await _audit(operator, "destination.test", name)
+        return row.stream, await _load_key(operator)
+
+    tenant, database = operator.tenant, operator.delivery_database
+    if database is None:
+        raise RuntimeError("reading secrets needs the delivery role")
+    stream, key = await operator.transact(begin)
+    targets = await database.transact(lambda connection: read_targets(connection, tenant, [stream]), tenant=tenant)
+    target = targets[stream]
+    if target.url is None:  # It was deleted in the meantime.
+        raise _not_found(name.project, name.destination)
+    try:
+        secrets = key.open_all(tenant, stream, target.secrets)
+    except SecretUnusable:
+        return AttemptResult(Code.SECRET_UNUSABLE)
+    async with nullcontext(operator.sender) if operator.sender else http_sender(operator.settings, 1) as sender:
+        return await sender.send(Mail(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1))

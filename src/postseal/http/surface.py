@@ -3,7 +3,6 @@
 import time
 
 from postseal.http import admin
-from postseal.http.admin.destinations import Outbound
 from postseal.http.admin.office import Office
 from postseal.http.delivery import DeliveryCalls
 from postseal.http.delivery_pages import DeliveryPageCalls
@@ -71,7 +70,7 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
         *renewals.calls(reception),
         *KeyCalls(service.delivery, Keysets(service.delivery, service.outbox.keys)).calls(reception),
         *operation_calls(service, reception),
-        *admin.calls(office, Outbound(settings, service.delivery, service.sender)),
+        *admin.calls(office, settings.attempt_limit),
         *health.calls(),
         *MetricsCalls(service.metrics, service.sampler).calls(),
         *published.calls(),

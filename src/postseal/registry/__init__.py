@@ -5,6 +5,8 @@ OPERATION_MODULES = {
     "postseal.registry.devices": ("device",),
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.streams": ("stream",),
+    "postseal.delivery.destinations": ("destination",),
+    "postseal.registry.logins": ("login",),
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),
 }

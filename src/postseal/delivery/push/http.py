@@ -29,6 +29,7 @@ from postseal.delivery.push.secrets import sign
 from postseal.errors import StartupError
 from postseal.logs import where
 from postseal.rules.delivery import AttemptResult, Code
+from postseal.settings import Settings
 from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
@@ -289,3 +290,17 @@ def _log_clock_skew_once(minutes: int) -> None:
 def _log_resolver_busy_once(tenant: str, _hour: float) -> None:
     advice = "DNS lookups hang. Fix or disable the destinations with dns_failed in `postseal destination list`."
     _log.warning("look_ups_delayed", tenant=tenant, advice=advice)
+
+
+def http_sender(settings: Settings, max_connections: int) -> HttpSender:
+    """Build a sender from the settings. Raises StartupError."""
+    return HttpSender(
+        allowed=addresses.read_networks("allowed_cidrs", settings.allowed_cidrs),
+        denied=addresses.read_networks("denied_cidrs", settings.denied_cidrs),
+        allow_http=settings.allow_http,
+        proxy=settings.egress_proxy,
+        proxy_resolves=settings.egress_proxy_resolves,
+        ca_file=Path(settings.ca_file) if settings.ca_file else None,
+        timeout_s=settings.send_timeout_s,
+        connections=max_connections,
+    )

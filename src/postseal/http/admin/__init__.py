@@ -6,18 +6,16 @@ transaction of the act.
 
 from postseal.http.admin.dead_letters import DeadLetterCalls
 from postseal.http.admin.deliveries import DeliveryCalls
-from postseal.http.admin.destinations import DestinationCalls, Outbound
 from postseal.http.admin.keys import KeyCalls
 from postseal.http.admin.office import Office
 from postseal.http.routing import Call
 
 
-def calls(office: Office, outbound: Outbound) -> list[Call]:
+def calls(office: Office, attempt_limit: int) -> list[Call]:
     """All of them."""
     nouns = (
         KeyCalls(office),
-        DestinationCalls(office, outbound),
         DeliveryCalls(office),
-        DeadLetterCalls(office, outbound.settings.attempt_limit),
+        DeadLetterCalls(office, attempt_limit),
     )
     return [call for noun in nouns for call in noun.calls()]
