@@ -522,7 +522,7 @@ DEAD_CALLS = [
 def test_only_operators_of_the_project(mailer: Mailer, operator: str, method: str, path: str) -> None:
     """Other roles are forbidden; another project's operator, and another tenant's, finds nothing."""
     documents = {DESTINATIONS: {"destination": "bills", "mode": "pull"}, f"{DESTINATIONS}/orders/skip": SKIP}
-    document = documents.get(path, {})
+    document = {"maxPending": 1} if path.endswith("/change") else documents.get(path, {})
     bodyless = path.endswith(("able", "/test"))
 
     def ask(credential: str) -> Answer:
