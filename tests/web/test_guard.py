@@ -16,6 +16,7 @@ from fleet import as_owner, enrol
 from postseal.http import guard, responses
 from postseal.http.guard import MAX_HEAD_BYTES, MAX_HEADERS
 from postseal.settings import Settings
+from until import until
 
 DEADLINE_S = 0.5
 
@@ -315,3 +316,20 @@ def test_large_pipelined_body_is_discarded(site: Site) -> None:
         client.send(post(device.token.reveal(), device.envelope(1)) + post(None, bytes(70_000)))
         assert client.answer().headers.get("connection") == "close"
         assert client.is_closed()
+
+
+@pytest.mark.parametrize(
+    ("path", "media_type"), [("/v1/envelopes", ENVELOPE), ("/v1/deliveries/claim", "application/json")]
+)
+def test_invalid_chunks_of_authenticated_caller_are_audited(site: Site, path: str, media_type: str) -> None:
+    credential = site.device.token.reveal()
+    assert site.ask(get("/v1/keys", credential)).status == 200
+    head = request(
+        "POST", path, credential=credential, content_type=media_type, transfer_encoding="chunked", expect="100-continue"
+    )
+    with site.client() as client:
+        client.send(head)
+        assert client.answer().status == 100
+        client.send(b"1\r\nx\r\n" * (guard.MAX_CHUNKS + 1))
+        correlation_id = client.answer().document["correlationId"]
+    until(lambda: site.audits(correlation_id) == [("refused", "request_invalid", None, None, False)])

@@ -106,14 +106,18 @@ class App:
                     correlation_id=correlation.text(correlation_id),
                 )
                 refused = Refused(Reason.UNAVAILABLE, "An unexpected error occurred. The outcome is unknown.")
+        is_audited = isinstance(error, RateLimited) and error.audited
+        self.record_refusal(scope, Refusal(refused.reason, correlation_id, refused.detail), is_audited=is_audited)
+        return responses.from_refused(refused, correlation_id, *headers)
+
+    def record_refusal(self, scope: Scope, refusal: Refusal, *, is_audited: bool = False) -> None:
+        """Count and log a refusal. Audit it if the caller is authenticated, unless it `is_audited` already."""
         head = read_head(scope, self._proxies)
-        refusal = Refusal(refused.reason, correlation_id, refused.detail)
         caller = scope["state"].get(CALLER) or self._door.peek(head.credential)
-        if isinstance(error, RateLimited) and error.audited:
+        if is_audited:
             self.refusals.note(refusal, caller, head.peer)
         else:
             self.refusals.audit(refusal, caller, head.peer, scope.get("path_params", {}).get("project"))
-        return responses.from_refused(refused, correlation_id, *headers)
 
 
 class _Methods:

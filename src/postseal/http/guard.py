@@ -287,7 +287,10 @@ class Connection(asyncio.Protocol):
     def _reject(self, reason: Reason, detail: str, status: int | None = None) -> None:
         if self._output is None:
             refusal = Refusal(reason, new_correlation_id(), detail)
-            self._guard.app.refusals.note(refusal, None, self.peer)
+            if self._handler is None:
+                self._guard.app.refusals.note(refusal, None, self.peer)
+            else:
+                self._guard.app.record_refusal(self._handler[1], refusal)
             response = responses.from_refusal(refusal, status=status)
             headers = [_date_header(int(time.time())), *response.headers, (b"connection", b"close")]
             lines = [f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()]
