@@ -21,7 +21,7 @@ from fleet import Device, as_owner, enrol
 from outgoing import Destination, register
 from postseal.database.access import Access
 from postseal.delivery import pull
-from postseal.delivery.pull import Pulling
+from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.registry import authentication
 from postseal.wire import dsse, ed25519, v1
@@ -212,7 +212,7 @@ def test_how_many(puller: Puller) -> None:
 
 def test_a_claim_that_waits_is_woken(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By what is enqueued in the same process, where it looks for itself only after a minute."""
-    monkeypatch.setattr(pull, "LOOK_EVERY_S", 60.0)
+    monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
         waiting.send(puller.request(CLAIM, {"wait": 30}))
@@ -226,15 +226,15 @@ def test_a_device_that_left_claims_nothing(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch, requests: int
 ) -> None:
     """Its claim ends with its connection, and what comes then is leased to the next claim, at the first attempt."""
-    monkeypatch.setattr(pull, "LOOK_EVERY_S", 60.0)
-    looked, look = queue.Queue[Pulling](), Pulling._claim
+    monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
+    looked, look = queue.Queue[PullQueue](), PullQueue._claim
 
-    async def claim(self: Pulling, *arguments: Any) -> list[Lease]:
+    async def claim(self: PullQueue, *arguments: Any) -> list[Lease]:
         leases = await look(self, *arguments)
         looked.put(self)
         return leases
 
-    monkeypatch.setattr(Pulling, "_claim", claim)
+    monkeypatch.setattr(PullQueue, "_claim", claim)
     with signing_site(access, folder) as site:
         puller = new_puller(new_mailer(site, folder))
         with site.client() as leaving:

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
-from postseal.delivery.pull import Pulling, PullSettle, PullVerdict
+from postseal.delivery.pull import PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
 from postseal.limits import Rate
 from postseal.outcomes import Reason
@@ -22,10 +22,12 @@ from until import PATIENCE_S, until_async
 pytestmark = pytest.mark.anyio
 
 
-def pulling_on(database: Database, *, rate: Rate | None = None, most_waiting: int = 10, lease_s: float = 60) -> Pulling:
+def pulling_on(
+    database: Database, *, rate: Rate | None = None, max_waiting: int = 10, lease_s: float = 60
+) -> PullQueue:
     """Claims and settlements of devices."""
     clock = asyncio.get_running_loop().time
-    return Pulling(database, rate or Rate(1e6, 10**6), lease_s=lease_s, most_waiting=most_waiting, clock=clock)
+    return PullQueue(database, rate or Rate(1e6, 10**6), lease_s=lease_s, max_waiting=max_waiting, clock=clock)
 
 
 def caller(box: Box, *projects: str) -> VerifiedIdentity:
@@ -39,9 +41,11 @@ def pull_box(access: Access, name: str = "device-01", *, tenant: str = "acme", p
     return make_box(access, name, tenant=tenant, project=project, mode="pull")
 
 
-def told(lease: Lease, verdict: PullVerdict = PullVerdict.DELIVERED, retry_after_s: float | None = None) -> PullSettle:
+def told(
+    lease: Lease, verdict: PullVerdict = PullVerdict.DELIVERED, retry_after_s: float | None = None
+) -> PullSettlement:
     """What a device says of a lease."""
-    return PullSettle(lease.project, lease.sequence, lease.attempt, lease.token, verdict, retry_after_s)
+    return PullSettlement(lease.project, lease.sequence, lease.attempt, lease.token, verdict, retry_after_s)
 
 
 async def test_a_device_claims_and_settles_its_own_mail(access: Access, database: Database):
@@ -121,12 +125,12 @@ async def test_a_stale_settlement_of_a_device_changes_nothing(access: Access, da
     device = caller(box)
     stale = await pulling.claim(device)
     make_all_due(access)
-    fresh = await pulling_on(database).claim(device, most=1)
+    fresh = await pulling_on(database).claim(device, limit=1)
     assert [lease.attempt for lease in fresh] == [2]
     lost = next(lease for lease in stale if lease.sequence == fresh[0].sequence)
     kept = [lease for lease in stale if lease is not lost]
-    unknown = PullSettle("mercury", 1, 1, uuid4(), PullVerdict.DELIVERED)
-    forged = PullSettle(kept[1].project, kept[1].sequence, 1, uuid4(), PullVerdict.DELIVERED)
+    unknown = PullSettlement("mercury", 1, 1, uuid4(), PullVerdict.DELIVERED)
+    forged = PullSettlement(kept[1].project, kept[1].sequence, 1, uuid4(), PullVerdict.DELIVERED)
     answers = await pulling.settle(
         device, [told(lost), told(kept[0]), unknown, forged, told(kept[0], PullVerdict.REJECT)]
     )
@@ -186,7 +190,7 @@ async def test_a_device_gets_as_many_as_it_wants_of_either_kind(access: Access, 
     pulling = pulling_on(database)
     leases: list[Lease] = []
     while len(leases) < 50:
-        some = await pulling.claim(caller(box), most=most)
+        some = await pulling.claim(caller(box), limit=most)
         assert len(some) == min(most, 50 - len(leases))
         first_left = 20 - sum(lease.attempt == 1 for lease in leases)
         if most > 1:
@@ -211,14 +215,14 @@ async def test_a_waiting_device_is_answered_when_mail_comes(
         assert len(await asyncio.wait_for(waiting, PATIENCE_S / 2)) == 1
 
     await comes(woken=False)
-    monkeypatch.setattr("postseal.delivery.pull.LOOK_EVERY_S", PATIENCE_S)
+    monkeypatch.setattr("postseal.delivery.pull.POLL_INTERVAL_S", PATIENCE_S)
     await comes(woken=True)
 
 
 async def test_a_wait_ends(access: Access, database: Database):
     """After its seconds, when waiting ends for all, and where too many of its tenant wait already: with nothing."""
     box = pull_box(access)
-    pulling = pulling_on(database, most_waiting=4)
+    pulling = pulling_on(database, max_waiting=4)
     assert await pulling.claim(caller(box), wait_s=0.2) == []
     waiting = [asyncio.create_task(pulling.claim(caller(box), wait_s=30)) for _ in range(2)]
     await until_async(lambda: pulling.waiting == 2)
@@ -297,7 +301,7 @@ async def test_expired_mail_keeps_no_live_mail_waiting(access: Access, database:
     fill(access, box, expired)
     expire(access)
     fill(access, box, 1)
-    assert len(await pulling_on(database).claim(caller(box), most=most)) == 1
+    assert len(await pulling_on(database).claim(caller(box), limit=most)) == 1
     assert stages(access, box) == {"expired": expired, "leased": 1}
 
 
@@ -305,7 +309,7 @@ async def test_a_claim_does_not_end_mail_without_end(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     """It is bounded in time; the next one goes on where it was."""
-    monkeypatch.setattr("postseal.delivery.pull.ENDING_S", 0.0)
+    monkeypatch.setattr("postseal.delivery.pull.CLEANUP_S", 0.0)
     box = pull_box(access)
     fill(access, box, 250)
     expire(access)
@@ -331,7 +335,7 @@ async def test_many_projects_are_one_question(access: Access, database: Database
     assert asked == [40]
     for box in boxes:
         fill(access, box, 2)
-    leases = [await pulling.claim(device, most=most) for most in (1, 7, 30, 100)]
+    leases = [await pulling.claim(device, limit=most) for most in (1, 7, 30, 100)]
     assert [len(some) for some in leases] == [1, 7, 30, 42]
     assert len({(lease.project, lease.sequence) for some in leases for lease in some}) == 80
     assert len(asked) <= 1 + 2 * 4
@@ -340,7 +344,7 @@ async def test_many_projects_are_one_question(access: Access, database: Database
 async def test_one_tenants_devices_leave_room_for_anothers_to_wait(access: Access, database: Database):
     """Half of the places are the most that one tenant has."""
     ours, theirs = pull_box(access), pull_box(access, tenant="globex")
-    pulling = pulling_on(database, most_waiting=4)
+    pulling = pulling_on(database, max_waiting=4)
     waiting = [asyncio.create_task(pulling.claim(caller(ours), wait_s=30)) for _ in range(5)]
     try:
         await until_async(lambda: sum(task.done() for task in waiting) == 3 and pulling.waiting == 2)
@@ -349,3 +353,13 @@ async def test_one_tenants_devices_leave_room_for_anothers_to_wait(access: Acces
     finally:
         pulling.end()
         await asyncio.wait_for(asyncio.gather(*waiting), 5)
+
+
+async def test_one_device_cannot_use_all_long_polls_of_its_tenant(access: Access, database: Database):
+    greedy, other = caller(pull_box(access)), caller(pull_box(access, "device-02"))
+    pulling = pulling_on(database, max_waiting=10)
+    claims = [asyncio.create_task(pulling.claim(device, wait_s=60)) for device in [greedy] * 5 + [other]]
+    done, _ = await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
+    pulling.end()
+    await asyncio.gather(*claims)
+    assert done == {claims[4]}

@@ -1,10 +1,7 @@
-"""A device claims and settles its own deliveries (protocol section 7, "Pull").
+"""Pull delivery: a device claims and settles its own deliveries (protocol section 7, "Pull").
 
-1. rate: one permit of `sync-delivery` a claim, keyed by tenant and device; where there is none, nothing is claimed
-2. claim: from the destinations of the device's name in the projects of its credential, under the same leases as a
-   worker's; the length of a lease is ours
-3. with nothing due, wait: look again every LOOK_EVERY_S, and at once when somebody wakes the device
-4. settle: behind the same fence; what the device does not settle is due again when its lease ends
+A device claims from the destinations that have its name, in the projects of its credential. Leases and fences are the
+same as for a push worker, so a delivery that the device does not settle is retried after its lease expires.
 """
 
 import asyncio
@@ -14,13 +11,13 @@ from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
+from typing import LiteralString
 from uuid import UUID
 
 from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
-from postseal.database.pulls import Pulled, count_up, read_pulled
 from postseal.delivery.queue import (
     MAX_CLAIMED,
     Claimed,
@@ -39,28 +36,38 @@ from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 
-LANE = "pull"
-PURPOSE = "sync-delivery"
-LOOK_EVERY_S = 1.0
-ENDING_S = 1.0
-"""How long one look goes on over what can only be ended (expired, or out of attempts), before it comes to live mail."""
-TENANT_SHARES = 2
-"""No tenant has more than one part in so many of all waiting places."""
-REMEMBERED_FOR_S = 5.0
-REMEMBERED_DEVICES = 10_000
+POLL_INTERVAL_S = 1.0
+CLEANUP_S = 1.0
+"""Time that even a claim without a wait may spend on expired and exhausted deliveries to reach a live one."""
 MAX_WAIT_S = 60.0
+MAX_WAITING_PER_DEVICE = 4
+CACHE_TTL_S = 5.0
+CACHE_ENTRIES = 10_000
+
+DESTINATIONS: LiteralString = """
+SELECT project, stream, disabled_at IS NOT NULL FROM destinations
+WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND destination = %(device)s AND mode = 'pull'
+ORDER BY project
+"""
+ADVANCE_NUMBER: LiteralString = """
+INSERT INTO claim_numbers AS c (tenant, device, keyid, number) VALUES (%(tenant)s, %(device)s, %(keyid)s, %(number)s)
+ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE c.number < excluded.number
+"""
+HIGHEST_NUMBER: LiteralString = """
+SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
+"""
 
 
 class PullVerdict(StrEnum):
-    """What a device says of a delivery."""
+    """The result that a device reports for a delivery."""
 
     DELIVERED = "delivered"
     RETRY = "retry"
     UNTRUSTED = "untrusted"
-    """Later too: the device does not trust the key that signed it."""
+    """Retry later, because the device does not trust the signing key."""
     REJECT = "reject"
     RELEASE = "release"
-    """The device did not begin to handle it, so the attempt does not count."""
+    """The device did not start to handle the delivery, so the attempt does not count."""
 
 
 _CODES = {
@@ -72,11 +79,8 @@ _CODES = {
 }
 
 
-class PullSettle(Struct, frozen=True):
-    """One settlement of a device's. `attempt` and `token` are those of the claim.
-
-    `retry_after_s` goes with a retry; it lengthens the wait within the cap of the backoff.
-    """
+class PullSettlement(Struct, frozen=True):
+    """A device's verdict on a lease. `retry_after_s` delays a retry, up to the maximum backoff."""
 
     project: str
     sequence: int
@@ -86,22 +90,29 @@ class PullSettle(Struct, frozen=True):
     retry_after_s: float | None = None
 
     def __repr__(self) -> str:
-        return f"PullSettle({self.project}, {self.sequence}, {self.verdict})"
+        return f"PullSettlement({self.project}, {self.sequence}, {self.verdict})"
+
+
+class PullDestinations(Struct, frozen=True):
+    """A device's destinations: their streams by project, and the projects in which they are disabled."""
+
+    streams: dict[str, int]
+    disabled: list[str]
 
 
 class ClaimRepeated(Refused):
-    """A claim came before, or is older than another one. `highest` is the greatest number that came."""
+    """The number of a claim is not above `highest`, the highest number seen so far."""
 
     def __init__(self, highest: int) -> None:
-        super().__init__(Reason.CLAIM_REPEATED, "a claim needs a greater number than the device's claims before")
+        super().__init__(Reason.CLAIM_REPEATED, "number must be higher than in all earlier claims of the device")
         self.highest = highest
 
 
-class Pulling:
-    """Claims and settlements of devices, in one process.
+class PullQueue:
+    """Serves claims and settlements for authenticated devices. Every coroutine can raise Unavailable.
 
-    `most_waiting` devices wait at once, and at most half of them one tenant's; the others are answered. Whoever calls
-    has verified the caller: a device.
+    At most `max_waiting` claims wait at once, half of that per tenant, and MAX_WAITING_PER_DEVICE per device. Further
+    claims return immediately.
     """
 
     def __init__(
@@ -110,7 +121,7 @@ class Pulling:
         rate: Rate,
         *,
         lease_s: float,
-        most_waiting: int,
+        max_waiting: int,
         backoff: Backoff | None = None,
         clock: Callable[[], float] = time.monotonic,
         chance: Callable[[], float] = random.random,
@@ -118,211 +129,187 @@ class Pulling:
         self.limiter = RateLimiter(rate, clock)
         self._database = database
         self._lease_s = lease_s
-        self._most_waiting = most_waiting
-        self._most_a_tenant = max(1, most_waiting // TENANT_SHARES)
+        self._max_waiting = max_waiting
         self._backoff = backoff or Backoff()
         self._clock = clock
         self._chance = chance
         self._reports = Reports()
-        self._taken: Counter[str] = Counter()
-        """Waiting places, by tenant."""
         self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
-        self._ended = False
-        self._pulled: Cache[tuple[str, str, frozenset[str]], Pulled] = Cache(
-            entries=REMEMBERED_DEVICES, ttl_s=REMEMBERED_FOR_S, clock=clock
+        self._waiting_by_tenant: Counter[str] = Counter()
+        self._has_ended = False
+        self._destinations: Cache[tuple[str, str | None, frozenset[str]], PullDestinations] = Cache(
+            entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock
         )
 
     @property
     def waiting(self) -> int:
-        """How many claims wait for something to be due."""
-        return self._taken.total()
+        """The number of waiting claims."""
+        return self._waiting_by_tenant.total()
 
-    async def require_new(self, caller: VerifiedIdentity, keyid: str, number: int) -> None:
-        """Let a claim with this key and number come once. Raises ClaimRepeated and Unavailable."""
-        device = caller.device or ""
-        highest = await self._database.transact(
-            lambda connection: count_up(connection, tenant=caller.tenant, device=device, keyid=keyid, number=number),
-            tenant=caller.tenant,
-        )
+    async def record_claim_number(self, caller: VerifiedIdentity, keyid: str, number: int) -> None:
+        """Prevent replays of a claim. Raises ClaimRepeated unless `number` is the highest so far for the key."""
+        parameters = {"tenant": caller.tenant, "device": caller.device, "keyid": keyid, "number": number}
+
+        async def advance(connection: Connection) -> int | None:
+            if (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount == 1:
+                return None
+            row = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchone()
+            return row[0] if row else None
+
+        highest = await self._database.transact(advance, tenant=caller.tenant)
         if highest is not None:
             raise ClaimRepeated(highest)
 
-    async def claim(self, caller: VerifiedIdentity, *, most: int = MAX_CLAIMED, wait_s: float = 0.0) -> list[Lease]:
-        """At most `most` deliveries (1 to 100) that the device now has for `lease_s`, waited for at most `wait_s`.
+    async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
+        """Return the device's destinations. The result can be CACHE_TTL_S old."""
 
-        Raises RateLimited, and Unavailable: then nothing is known to be claimed.
-        """
+        async def read(connection: Connection) -> PullDestinations:
+            parameters = {"tenant": caller.tenant, "device": caller.device, "projects": list(caller.projects)}
+            rows = await (await connection.execute(DESTINATIONS, parameters)).fetchall()
+            disabled = [project for project, _, is_disabled in rows if is_disabled]
+            return PullDestinations({project: stream for project, stream, _ in rows}, disabled)
+
+        key = (caller.tenant, caller.device, caller.projects)
+        destinations = self._destinations.recall(key)
+        if destinations is None:
+            destinations = await self._database.transact(read, tenant=caller.tenant)
+            if destinations.streams:
+                self._destinations.remember(key, destinations)
+        return destinations
+
+    async def claim(self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0) -> list[Lease]:
+        """Lease up to `limit` deliveries, waiting up to `wait_s` for the first. Raises RateLimited."""
         device = caller.device or ""
-        quota = self.limiter.take(f"{caller.tenant}/{device}/{PURPOSE}")
+        quota = self.limiter.take(f"{caller.tenant}/{device}/sync-delivery")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
-        until_s = self._clock() + min(wait_s, MAX_WAIT_S)
-        with self._place(caller.tenant, device, wanted=wait_s > 0) as woken:
+        deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
+        if wait_s <= 0 or not self._can_wait(caller.tenant, device):
+            return await self._claim(caller, limit, deadline_s)
+        with self._subscribe(caller.tenant, device) as wakeup:
             while True:
-                if woken is not None:
-                    woken.clear()
-                leases = await self._claim(caller, most, max(until_s, self._clock() + ENDING_S))
-                left_s = until_s - self._clock()
-                if leases or left_s <= 0 or woken is None or self._ended:
+                wakeup.clear()
+                leases = await self._claim(caller, limit, deadline_s)
+                remaining_s = deadline_s - self._clock()
+                if leases or remaining_s <= 0 or self._has_ended:
                     return leases
-                _require_not_cancelled()
+                _raise_if_cancelled()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(min(left_s, LOOK_EVERY_S * (1 - self._chance() / 4))):
-                        await woken.wait()
+                    async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S * (1 - self._chance() / 4))):
+                        await wakeup.wait()
 
-    async def settle(self, caller: VerifiedIdentity, settles: Sequence[PullSettle]) -> list[bool]:
-        """Settle at most 100; whether each was, in order. One that was not is fenced: it changed nothing.
+    async def settle(self, caller: VerifiedIdentity, items: Sequence[PullSettlement]) -> list[bool]:
+        """Settle leases. Return for each item whether it took effect; the others are fenced.
 
-        Of two for the same claim the first counts. Raises Unavailable: then nothing is known to be settled, and the
-        same may be settled again.
+        If two items name the same lease, the first counts. After Unavailable the call is safe to repeat.
         """
         streams = (await self.find_destinations(caller)).streams
-        placed = [
-            ((streams[each.project], each.sequence), number)
-            for number, each in enumerate(settles)
-            if each.project in streams
-        ]
-        if not placed:
-            return [False] * len(settles)
+        keys = {i: (streams[item.project], item.sequence) for i, item in enumerate(items) if item.project in streams}
 
-        dead: dict[int, Code] = {}
+        async def write(connection: Connection) -> dict[int, Settlement]:
+            fences = await read_fences(connection, caller.tenant, set(keys.values()))
+            valid: dict[int, Settlement] = {}
+            for index, key in keys.items():
+                item, fence = items[index], fences.get(key)
+                if fence and (fence.attempt, fence.token) == (item.attempt, item.token):
+                    valid[index] = self._decide(streams[item.project], item, fences.pop(key))
+            if not valid:
+                return {}
+            fenced = (await settle(connection, caller.tenant, list(valid.values()))).fenced
+            return {index: settlement for index, settlement in valid.items() if keys[index] not in fenced}
 
-        async def write(connection: Connection) -> set[int]:
-            fences = await read_fences(connection, caller.tenant, {place for place, _ in placed})
-            good: dict[tuple[int, int], int] = {}
-            for place, number in placed:
-                fence = fences.get(place)
-                if fence and (fence.attempt, fence.token) == (settles[number].attempt, settles[number].token):
-                    good.setdefault(place, number)
-            written = [
-                self._settle_of(stream, settles[number], fences[stream, sequence])
-                for (stream, sequence), number in good.items()
-            ]
-            fenced = (await settle(connection, caller.tenant, written)).fenced if written else set[tuple[int, int]]()
-            dead.clear()
-            dead.update(
-                (number, each.code)
-                for number, each in zip(good.values(), written, strict=True)
-                if each.verdict is Verdict.DEAD and each.code and (each.stream, each.sequence) not in fenced
-            )
-            return {number for place, number in good.items() if place not in fenced}
-
-        settled = await self._database.transact(write, tenant=caller.tenant)
-        for number, code in dead.items():
-            self._reports.add("dead", f"{caller.tenant}/{settles[number].project}/{caller.device}", code)
-        return [number in settled for number in range(len(settles))]
+        settled = await self._database.transact(write, tenant=caller.tenant) if keys else {}
+        for index, settlement in settled.items():
+            if settlement.verdict is Verdict.DEAD and settlement.code:
+                self._reports.add("dead", f"{caller.tenant}/{items[index].project}/{caller.device}", settlement.code)
+        return [index in settled for index in range(len(items))]
 
     async def release(self, tenant: str, leases: Sequence[Lease]) -> None:
-        """Give back deliveries that the device never saw. Their attempt does not count. Raises Unavailable."""
+        """Release leases that the device never received. Their attempt does not count."""
         released = [
             Settlement(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases
         ]
         await self._database.transact(lambda connection: settle(connection, tenant, released), tenant=tenant)
 
     def wake(self, tenant: str, device: str) -> None:
-        """Something may be due for a device: let what waits look at once."""
-        for woken in self._waiting.get((tenant, device), ()):
-            woken.set()
+        """Make the device's waiting claims poll now."""
+        for wakeup in self._waiting.get((tenant, device), ()):
+            wakeup.set()
 
     def end(self) -> None:
-        """End every wait, and let none begin."""
+        """Make all current and future claims return without waiting."""
         self._reports.flush()
-        self._ended = True
-        for each in self._waiting.values():
-            for woken in each:
-                woken.set()
+        self._has_ended = True
+        for tenant, device in self._waiting:
+            self.wake(tenant, device)
+
+    def _can_wait(self, tenant: str, device: str) -> bool:
+        return (
+            self.waiting < self._max_waiting
+            and self._waiting_by_tenant[tenant] < max(1, self._max_waiting // 2)
+            and len(self._waiting.get((tenant, device), ())) < MAX_WAITING_PER_DEVICE
+        )
 
     @contextmanager
-    def _place(self, tenant: str, device: str, *, wanted: bool) -> Generator[asyncio.Event | None]:
-        """What wakes a claim that waits, until the block ends; None if it may not wait."""
-        full = self._taken[tenant] >= self._most_a_tenant or self.waiting >= self._most_waiting
-        if not wanted or self._ended or full:
-            yield None
-            return
-        woken = asyncio.Event()
-        of_device = self._waiting.setdefault((tenant, device), set())
-        of_device.add(woken)
-        self._taken[tenant] += 1
+    def _subscribe(self, tenant: str, device: str) -> Generator[asyncio.Event]:
+        wakeup = asyncio.Event()
+        wakeups = self._waiting.setdefault((tenant, device), set())
+        wakeups.add(wakeup)
+        self._waiting_by_tenant[tenant] += 1
         try:
-            yield woken
+            yield wakeup
         finally:
-            self._taken[tenant] -= 1
-            of_device.remove(woken)
-            if not of_device:
+            self._waiting_by_tenant[tenant] -= 1
+            wakeups.remove(wakeup)
+            if not wakeups:
                 del self._waiting[tenant, device]
 
-    async def _claim(self, caller: VerifiedIdentity, most: int, until_s: float) -> list[Lease]:
-        """What can be claimed now. Each time another project comes first.
-
-        What can only be ended stands in the way of live mail: then it looks again at once, until `until_s`.
-        """
+    async def _claim(self, caller: VerifiedIdentity, limit: int, deadline_s: float) -> list[Lease]:
+        """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
+        deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
         streams = list((await self.find_destinations(caller)).streams.values())
         if not streams:
             return []
-        first = int(self._chance() * len(streams))
+        first = int(self._chance() * len(streams))  # A random start keeps one project from starving the others.
         while True:
-            claimed = await self._look(caller.tenant, streams[first:] + streams[:first], most)
+            claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit)
             self._reports.add_exhausted(claimed.dead)
-            if claimed.leases or not claimed.ended or self._ended or self._clock() >= until_s:
+            if claimed.leases or not claimed.ended or self._has_ended or self._clock() >= deadline_s:
                 return claimed.leases
-            _require_not_cancelled()
+            _raise_if_cancelled()
 
-    async def _look(self, tenant: str, streams: Sequence[int], most: int) -> Claimed:
-        """One transaction: at least half for first attempts and the rest for others; to either what the other leaves.
-
-        A single one is for either, so that neither waits for ever.
-        """
-        fresh = (most + 1) // 2 if most > 1 else round(self._chance())
+    async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int) -> Claimed:
+        """Split `limit` between first attempts and retries, then give the unused part to either."""
+        fresh = (limit + 1) // 2 if limit > 1 else round(self._chance())
 
         async def lease(connection: Connection) -> Claimed:
-            claimed = await self._claim_of(connection, tenant, streams, fresh, most - fresh, most)
-            left = most - len(claimed.leases)
-            if not left or (most > 1 and not claimed.leases and not claimed.ended):
+            limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
+            claimed = await claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=limit)
+            unused = limit - len(claimed.leases)
+            if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
                 return claimed
-            more = await self._claim_of(connection, tenant, streams, left, left, left)
+            limits = [ClaimLimit(stream, unused, unused) for stream in streams]
+            more = await claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=unused)
             return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)
 
-    async def _claim_of(
-        self, connection: Connection, tenant: str, streams: Sequence[int], fresh: int, retries: int, most: int
-    ) -> Claimed:
-        """So many of either kind from each stream, and at most `most` in all."""
-        wanted = [ClaimLimit(stream, fresh, retries) for stream in streams]
-        return await claim(connection, tenant, wanted, lane=LANE, lease_s=self._lease_s, total=most)
-
-    async def find_destinations(self, caller: VerifiedIdentity) -> Pulled:
-        """The destinations that the device pulls from. Raises Unavailable."""
-        device = caller.device or ""
-        key = (caller.tenant, device, caller.projects)
-        pulled = self._pulled.recall(key)
-        if pulled is None:
-            pulled = await self._database.transact(
-                lambda connection: read_pulled(
-                    connection, tenant=caller.tenant, device=device, projects=caller.projects
-                ),
-                tenant=caller.tenant,
-            )
-            if pulled.streams:
-                self._pulled.remember(key, pulled)
-        return pulled
-
-    def _settle_of(self, stream: int, told: PullSettle, fence: Fence) -> Settlement:
+    def _decide(self, stream: int, item: PullSettlement, fence: Fence) -> Settlement:
         decision = decide(
-            AttemptResult(_CODES[told.verdict], told.retry_after_s, ours=told.verdict is PullVerdict.RELEASE),
-            attempt=told.attempt,
+            AttemptResult(_CODES[item.verdict], item.retry_after_s, ours=item.verdict is PullVerdict.RELEASE),
+            attempt=item.attempt,
             attempt_limit=fence.attempt_limit,
             schedule_attempt=fence.schedule_attempt,
             backoff=self._backoff,
             random=self._chance(),
         )
         return Settlement(
-            stream, told.sequence, told.attempt, told.token, decision.verdict, decision.code, decision.delay_s
+            stream, item.sequence, item.attempt, item.token, decision.verdict, decision.code, decision.delay_s
         )
 
 
-def _require_not_cancelled() -> None:
-    """Raise CancelledError if it got lost: asyncio.wait_for swallows it up to Python 3.11 where both come at once."""
+def _raise_if_cancelled() -> None:
+    """Recover a cancellation that asyncio.wait_for swallowed, as it can in Python 3.11 if it races with a result."""
     task = asyncio.current_task()
     if task is not None and task.cancelling():
         raise asyncio.CancelledError

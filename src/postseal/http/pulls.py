@@ -10,7 +10,7 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from postseal.delivery.pull import Pulling, PullSettle, PullVerdict
+from postseal.delivery.pull import PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Refused, Unavailable
 from postseal.http.documents import SCHEMAS, Nothing, milliseconds
@@ -96,7 +96,7 @@ class SettledDeliveries(Struct, frozen=True):
 class PullCalls:
     """Claims and settlements over HTTP."""
 
-    def __init__(self, pulling: Pulling, *, lease_s: float) -> None:
+    def __init__(self, pulling: PullQueue, *, lease_s: float) -> None:
         self._pulling = pulling
         self._lease_s = lease_s
 
@@ -126,9 +126,9 @@ class PullCalls:
 
     async def claim(self, asked: Asked[Nothing, Claim]) -> ClaimedDeliveries:
         """Lease a device's due deliveries; with `wait` it comes empty only after so many seconds."""
-        await self._pulling.require_new(asked.caller, asked.signer, asked.body.number)
+        await self._pulling.record_claim_number(asked.caller, asked.signer, asked.body.number)
         pulled = await self._pulling.find_destinations(asked.caller)
-        leases = await self._pulling.claim(asked.caller, most=asked.body.limit, wait_s=asked.body.wait)
+        leases = await self._pulling.claim(asked.caller, limit=asked.body.limit, wait_s=asked.body.wait)
         if leases and asked.body.wait:
             try:
                 await asked.authenticate()  # The credential or the key may have been revoked during the wait.
@@ -159,6 +159,6 @@ def _claimed(lease: Lease) -> ClaimedDelivery:
     )
 
 
-def _settle(told: Settlement) -> PullSettle:
+def _settle(told: Settlement) -> PullSettlement:
     retry_after_s = None if told.retry_after_s is UNSET else float(told.retry_after_s)
-    return PullSettle(told.project, told.sequence, told.attempt, UUID(told.token), told.verdict, retry_after_s)
+    return PullSettlement(told.project, told.sequence, told.attempt, UUID(told.token), told.verdict, retry_after_s)

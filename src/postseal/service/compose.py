@@ -14,7 +14,7 @@ from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.failover import watched_database
-from postseal.delivery.pull import Pulling
+from postseal.delivery.pull import PullQueue
 from postseal.delivery.push import Sender
 from postseal.ingest.commit import Committer, Lane
 from postseal.ingest.notify import Hints, Waiting
@@ -39,7 +39,7 @@ class Service:
     reads: Database
     delivery: Database
     outbox: Outbox
-    pulling: Pulling
+    pulling: PullQueue
     sender: Sender
     """For tests of destinations."""
     waiting: Waiting
@@ -144,13 +144,13 @@ def _lane(settings: Settings, access: Access, metrics: Metrics, hints: Hints) ->
 
 def _outbound(
     settings: Settings, database: Database, signing_keys: SigningKeys | None, sealed: Callable[[], None]
-) -> tuple[Outbox, Pulling]:
+) -> tuple[Outbox, PullQueue]:
     """Devices that wait here for mail are woken by what is sealed here."""
-    pulling = Pulling(
+    pulling = PullQueue(
         database,
         Rate(settings.sync_permits_per_s, settings.sync_burst),
         lease_s=settings.lease_s,
-        most_waiting=settings.max_waiting_reads,
+        max_waiting=settings.max_waiting_reads,
     )
 
     def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
