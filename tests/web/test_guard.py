@@ -322,7 +322,7 @@ def test_large_pipelined_body_is_discarded(site: Site) -> None:
     ("path", "media_type"), [("/v1/envelopes", ENVELOPE), ("/v1/deliveries/claim", "application/json")]
 )
 def test_invalid_chunks_of_authenticated_caller_are_audited(site: Site, path: str, media_type: str) -> None:
-    credential = site.device.token.reveal()
+    credential = enrol(site.access, path.rpartition("/")[2]).token.reveal()
     assert site.ask(get("/v1/keys", credential)).status == 200
     head = request(
         "POST", path, credential=credential, content_type=media_type, transfer_encoding="chunked", expect="100-continue"
