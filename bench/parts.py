@@ -18,7 +18,7 @@ from postseal.correlation import new_correlation_id
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
 from postseal.http import responses
-from postseal.ingest.commit import Arrival, Lane, Ledger
+from postseal.ingest.commit import Arrival, GroupDecision, Lane
 from postseal.ingest.store import LockedStream, LookupNames, OpenGroup
 from postseal.metrics import Metrics
 from postseal.outcomes import Outcome, Receipt
@@ -75,10 +75,10 @@ def read_claims(payload: bytes) -> None:
     claims.identities()
 
 
-def judged(arrivals: list[Arrival], group: OpenGroup) -> Ledger:
+def judged(arrivals: list[Arrival], group: OpenGroup) -> GroupDecision:
     """One group's verdicts."""
     salts = os.urandom(16 * len(arrivals))
-    return Ledger.of(arrivals, group, window=WINDOW, default_retention_s=RETENTION_S, salts=salts)
+    return GroupDecision(arrivals, group, window=WINDOW, default_retention_s=RETENTION_S, salts=salts)
 
 
 def each_us(work: Callable[[T], object], items: Iterable[T]) -> float:

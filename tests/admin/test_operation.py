@@ -2,12 +2,13 @@
 
 from dataclasses import replace
 
+import psycopg
 import pytest
 from acts import counts
 
 from fleet import enrol, local_operator
 from postseal.database.access import Access
-from postseal.database.pool import Database
+from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.errors import AdminError, Refused
 from postseal.registry.fields import ProjectFilter, Request
 from postseal.registry.operation import Operator, operation
@@ -57,3 +58,24 @@ async def test_a_write_without_an_audit_event_is_rolled_back(database: Database,
     with pytest.raises(RuntimeError, match="wrote no audit event"):
         await forgetful(local_operator(database, None), Request())
     assert counts(access)["tenants"] == 0
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+async def test_failures_are_counted_per_operation(database: Database, atomic: bool) -> None:
+    """The success of another operation reset the count, so `/readyz` stayed green."""
+
+    @operation("GET", atomic=atomic)
+    async def broken(operator: Operator, _: Request) -> None:
+        await operator.transact(Operator.execute, "SELECT FROM missing")
+
+    @operation("GET", atomic=atomic)
+    async def working(operator: Operator, _: Request) -> None:
+        await operator.transact(Operator.execute, "SELECT")
+
+    operator = local_operator(database, None)
+    for _ in range(FAILURES_IN_A_ROW):
+        assert database.failing() is None
+        with pytest.raises(psycopg.errors.UndefinedTable):
+            await broken(operator, Request())
+        await working(operator, Request())
+    assert "UndefinedTable" in str(database.failing())

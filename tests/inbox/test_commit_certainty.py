@@ -6,6 +6,7 @@ cut. After it the same service, without a restart, acknowledges the same envelop
 
 import asyncio
 import contextlib
+import gc
 import tempfile
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import contextmanager
@@ -367,6 +368,39 @@ async def test_a_caller_that_goes_away_takes_nothing_back(access: Access, servic
 def one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let requests that begin in one pass of the event loop submit their entries in it, however slow the machine is."""
     monkeypatch.setattr(limits, "MAX_HOLD_S", 60.0)
+
+
+async def cancel_first_of_group(service: Service, device: Device) -> Verdict:
+    """Queue sequences 2 and 3 as one group, cancel the caller of 2, and return the verdict of 3."""
+    first, second = [asyncio.create_task(service.inbox.receive(device.inbound(device.envelope(n)))) for n in (2, 3)]
+    await asyncio.sleep(0)
+    assert service.committer.queued_entries == 2
+    first.cancel()
+    return await second
+
+
+@pytest.mark.usefixtures("one_pass")
+async def test_the_verdict_of_a_cancelled_caller_goes_to_no_other_caller(service: Service, device: Device):
+    """The cancelled envelope is still committed."""
+    await service.inbox.receive(device.inbound(device.envelope(1)))  # caches the key
+    verdict = await cancel_first_of_group(service, device)
+    assert isinstance(verdict, Receipt)
+    assert (verdict.sequence, verdict.contiguous) == (3, 3)
+
+
+@pytest.mark.usefixtures("one_pass")
+async def test_a_failed_commit_of_a_cancelled_caller_leaves_no_unretrieved_exception(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The event loop logged "Future exception was never retrieved" with a traceback."""
+    reports: list[object] = []
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", reports.append)
+    async with running_service(Settings(), access) as service:
+        await service.inbox.receive(device.inbound(device.envelope(1)))  # caches the key
+        with trigger(access, "identities", raising("53100")):
+            assert not isinstance(await cancel_first_of_group(service, device), Receipt)
+    gc.collect()
+    assert reports == []
 
 
 @pytest.mark.usefixtures("one_pass")

@@ -8,9 +8,8 @@ import pytest
 
 from fleet import Device, add_key, as_owner
 from postseal.database.access import Access
-from postseal.database.key_uses import KeyUse
-from postseal.ingest.commit import NOTED_EVERY_S, NotedUses
-from postseal.ingest.store import LookupNames, RetainedRow
+from postseal.ingest.commit import KEY_USE_INTERVAL_S, RecentKeyUses
+from postseal.ingest.store import KeyUse, LookupNames, RetainedRow
 from postseal.outcomes import Outcome, Reason
 from postseal.rules.stream import StreamKey
 from postseal.service.compose import Service
@@ -104,7 +103,7 @@ async def test_payloads_that_are_kept_longer_are_noted_at_once(
 def test_what_is_due_to_be_noted() -> None:
     """Each key and stream once, with the longest retention; again after a minute, or for a longer one."""
     now = [0.0]
-    noted = NotedUses(lambda: now[0])
+    noted = RecentKeyUses(lambda: now[0])
     rows = [row("a"), row("a", retention_s=5 * DAY_S), row("a"), row("b"), row("a", stream=2)]
     first = noted.due(rows)
     assert sorted((use.keyid, use.stream, use.retention_s) for use in first) == [
@@ -113,10 +112,10 @@ def test_what_is_due_to_be_noted() -> None:
         ("b", 1, DAY_S),
     ]
     assert noted.due([row("a")]) == [KeyUse("acme", "a", 1, DAY_S)]  # nothing was committed yet
-    noted.noted(first)
+    noted.remember(first)
     assert noted.due([row("a"), row("b"), row("a", stream=2)]) == []
     assert [use.keyid for use in noted.due([row("a"), row("b", retention_s=2 * DAY_S)])] == ["b"]
-    now[0] = NOTED_EVERY_S
+    now[0] = KEY_USE_INTERVAL_S
     assert [use.keyid for use in noted.due([row("b")])] == ["b"]
 
 

@@ -161,7 +161,7 @@ class Scene:
             return refused.reason
         finally:
             for key in spent:
-                inbox._sync.give_back(key, inbox._sync.rate.burst)
+                inbox.limiter.give_back(key, inbox.limiter.rate.burst)
         return verdict.outcome if isinstance(verdict, Receipt) else verdict.reason
 
     def ran(self) -> set[str]:
@@ -192,7 +192,7 @@ class Scene:
         device = self._device(draft)
         is_operator = draft.credential == "operator"
         key = f"acme/owner-1/{self.operator.credential_id if is_operator else device.name}"
-        limiter = self.service.inbox._sync
+        limiter = self.service.inbox.limiter
         limiter.give_back(key, limiter.rate.burst)
         assert limiter.take(key, limiter.rate.burst).granted
         return key

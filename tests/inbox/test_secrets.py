@@ -57,7 +57,7 @@ class Witnessed:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seen: list[str] = []
         self.bodies: list[bytes] = []
-        commit, close = Committer.commit, store.close_group
+        commit, close = Committer.commit, store.commit_group
 
         async def noting_commit(committer: Committer, entries: list[Entry]) -> list[Verdict]:
             self.seen.append(repr(entries))
@@ -68,7 +68,7 @@ class Witnessed:
             await close(*args, **rows)
 
         monkeypatch.setattr(Committer, "commit", noting_commit)
-        monkeypatch.setattr("postseal.ingest.commit.close_group", noting_close)
+        monkeypatch.setattr("postseal.ingest.commit.commit_group", noting_close)
 
     async def send(self, service: Service, credential: str, body: bytes) -> str:
         """Send one envelope; returns its outcome or reason."""
@@ -156,7 +156,7 @@ async def _everything(
         owner.execute("UPDATE streams SET retired = true")
         await send(device.envelope(4))
     for limiter, key, credential in (
-        (service.inbox._sync, "acme/owner-1/device-01", token),
+        (service.inbox.limiter, "acme/owner-1/device-01", token),
         (service.door._peers, PEER, stranger.reveal()),
     ):
         limiter.charge(key, 2 * limiter.rate.burst)

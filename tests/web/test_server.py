@@ -18,7 +18,7 @@ from postseal.database.transaction import Connection
 from postseal.errors import StartupError
 from postseal.http.server import address_of, bind, serve
 from postseal.ingest import notify
-from postseal.ingest.read import read_contiguous
+from postseal.ingest.notify import read_contiguous
 from postseal.rules.stream import StreamKey
 from postseal.service.compose import running_service
 from postseal.settings import Settings

@@ -20,8 +20,7 @@ from postseal.database.migrate import read_passwords
 from postseal.database.transaction import Connection
 from postseal.http import streams
 from postseal.ingest import notify
-from postseal.ingest.notify import channel_of
-from postseal.ingest.read import read_contiguous
+from postseal.ingest.notify import channel_of, read_contiguous
 from postseal.registry import authentication
 from postseal.rules.stream import StreamKey
 from postseal.settings import Settings
@@ -250,11 +249,11 @@ def test_a_revoked_credential_ends_a_wait(
 def test_a_hint_that_is_none(hint: str) -> None:
     """Another text than ours is told from a hint."""
     with pytest.raises(ValueError, match=r"."):
-        notify.read_hint(hint)
+        notify.decode_hint(hint)
 
 
 def test_a_hint_holds_what_a_notice_can() -> None:
     """Positions come back as they were; of too many, which do not fit, nothing stands in it."""
     few = {1: 5, 7_000_000_000: 9_007_199_254_740_991}
-    assert notify.read_hint(notify.write_hint(few)) == few
-    assert notify.read_hint(notify.write_hint(dict.fromkeys(range(1000), 1 << 50))) == {}
+    assert notify.decode_hint(notify.encode_hint(few)) == few
+    assert notify.decode_hint(notify.encode_hint(dict.fromkeys(range(1000), 1 << 50))) == {}

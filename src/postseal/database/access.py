@@ -1,4 +1,4 @@
-"""How each part of the service reaches the database: embedded or by URL, as the owner or as a part's role."""
+"""Opening the embedded or an external database, and the connection strings of its roles."""
 
 import asyncio
 from collections.abc import Generator
@@ -21,21 +21,21 @@ from postseal.errors import StartupError
 from postseal.settings import Settings
 
 COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
-"""Whose commits are answers here."""
+"""The roles whose commits are acknowledged to callers, and so must be durable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Connection strings, none of which holds a generated password: libpq reads those from `passfile`."""
+    """Connection strings. They contain no generated passwords: libpq reads those from `passfile`."""
 
     owner: str = field(repr=False)
     passfile: Path
     prefix: str
     disk: Disk | None = None
-    """The disk of an embedded database; any other's is not ours to watch."""
+    """None for an external database, whose disk is not monitored."""
 
     def accepting(self) -> bool:
-        """Whether the database has room for more envelopes, as far as is known here."""
+        """False while the embedded database's disk is almost full."""
         return self.disk is None or self.disk.has_room
 
     def of(self, part: Part) -> str:
@@ -43,7 +43,7 @@ class Access:
         return conninfo_for(self.owner, user=f"{self.prefix}_{part}", passfile=str(self.passfile))
 
     def migrate(self, *, new_passwords: bool = False) -> list[Migration]:
-        """Bring the database up to date as its owner; returns what was applied. Raises what `migrate` raises."""
+        """Apply the pending migrations as the owner, and return them."""
         with connect_at_startup(self.owner) as connection:
             return migrate(
                 connection,
@@ -61,9 +61,9 @@ class Access:
         return Reaper(connect, roles, log, embedded_prefix=None if self.disk is None else self.prefix)
 
     def check(self) -> None:
-        """Raise StartupError unless the roles, the schema and the server's durability are as they must be.
+        """Raise StartupError unless the roles can log in, the schema is current and commits are durable.
 
-        Durability is checked as each role that commits: a role can have settings of its own.
+        Durability is checked for each role, because a role can override the server's settings.
         """
         if f"{self.prefix}_{Part.INGEST}" not in read_passwords(self.passfile):
             raise StartupError(f"{self.passfile} has no passwords of the service's roles: run `postseal migrate`")
@@ -76,15 +76,15 @@ class Access:
 
 @contextmanager
 def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool = True) -> Generator[Access]:
-    """Reach the database of `settings`. An embedded one is joined or started, migrated, watched, and released.
+    """Open the configured database until the block ends. Raises StartupError.
 
-    Whoever `migrates` not takes its schema as it is. Raises StartupError.
+    An embedded database is started or joined, monitored, and migrated unless `migrates` is False.
     """
     home = home_of(settings)
     if settings.database_url is not None:
         passfile = Path(settings.roles_file) if settings.roles_file else home / "roles.pgpass"
         access = Access(conninfo_for(settings.database_url), passfile, settings.role_prefix)
-        # Only the commands that take the schema as it is are sure to have the owner's login.
+        # Only commands that pass `migrates=False` are sure to have the owner's login.
         with access.reaper(log, as_owner=not migrates).running():
             yield access
         return
@@ -102,7 +102,7 @@ def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool
 
 @contextmanager
 def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
-    """A connection whose failure is one clear line without a secret."""
+    """Open a blocking connection. Raises StartupError with a one-line message that contains no secret."""
     try:
         # In a thread, because the caller may be in an event loop.
         with ThreadPoolExecutor(1) as thread:
@@ -116,5 +116,5 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
 
 
 def first_line(error: Exception) -> str:
-    """What libpq says, without its hints and the list of addresses that it tried. It never repeats a password."""
+    """Return libpq's message without its hints and the addresses it tried. It never contains a password."""
     return str(error).partition("\n")[0] or type(error).__name__

@@ -1,9 +1,8 @@
-"""Arrays, and some single values, in PostgreSQL's binary form, packed by hand.
+"""Packing arrays and a few scalars in PostgreSQL's binary format.
 
-A group commit passes some twenty arrays of up to some hundred values. psycopg's own list dumper looks at each value's
-type; here the type is known, and packing is one join. The form (src/backend/utils/adt/arrayfuncs.c, array_recv):
-dimensions, null flag, element type, length, lower bound, then each value after its length in bytes, -1 for NULL; all
-integers big-endian.
+psycopg's list dumper inspects the type of every value, which is slow for the twenty arrays of a group commit. An array
+consists of the number of dimensions, a null flag, the element type, the length and the lower bound, followed by each
+value with its size in bytes (-1 for NULL). Integers are big-endian. See `array_recv` in PostgreSQL.
 """
 
 from collections.abc import Sequence
@@ -25,123 +24,105 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class _Packed(bytes):
-    """A value that is packed already; each subclass is one PostgreSQL type, and of an array has its elements' too."""
+    """A packed value. psycopg selects dumpers by class, so each PostgreSQL type has a subclass."""
 
     __slots__ = ()
     oid: ClassVar[int]
     element_oid: ClassVar[int]
 
 
-class Int8(_Packed):
-    """The type int8."""
-
+class _Int8(_Packed):
     oid = 20
 
 
-class Uuid(_Packed):
-    """The type uuid."""
-
+class _Uuid(_Packed):
     oid = 2950
 
 
-class Interval(_Packed):
-    """The type interval."""
-
+class _Interval(_Packed):
     oid = 1186
 
 
-class Int8Array(_Packed):
-    """The type int8[]."""
-
+class _Int8Array(_Packed):
     oid, element_oid = 1016, 20
 
 
-class BoolArray(_Packed):
-    """The type bool[]."""
-
+class _BoolArray(_Packed):
     oid, element_oid = 1000, 16
 
 
-class TextArray(_Packed):
-    """The type text[]."""
-
+class _TextArray(_Packed):
     oid, element_oid = 1009, 25
 
 
-class ByteaArray(_Packed):
-    """The type bytea[]."""
-
+class _ByteaArray(_Packed):
     oid, element_oid = 1001, 17
 
 
-class UuidArray(_Packed):
-    """The type uuid[]."""
-
+class _UuidArray(_Packed):
     oid, element_oid = 2951, 2950
 
 
-class TimestampArray(_Packed):
-    """The type timestamptz[]."""
-
+class _TimestampArray(_Packed):
     oid, element_oid = 1185, 1184
 
 
-def int8(value: int) -> Int8:
+def int8(value: int) -> bytes:
     """Pack an integer of 64 bits."""
-    return Int8(_INT8.pack(value))
+    return _Int8(_INT8.pack(value))
 
 
-def uuid(value: bytes) -> Uuid:
+def uuid(value: bytes) -> bytes:
     """Pack a UUID, given as its 16 bytes."""
-    return Uuid(value)
+    return _Uuid(value)
 
 
-def interval(value: timedelta) -> Interval:
-    """Pack a length of time, as microseconds alone."""
-    return Interval(_INTERVAL.pack(value // _MICROSECOND, 0, 0))
+def interval(value: timedelta) -> bytes:
+    """Pack an interval as microseconds, without days or months."""
+    return _Interval(_INTERVAL.pack(value // _MICROSECOND, 0, 0))
 
 
-def int8s(values: Sequence[int]) -> Int8Array:
+def int8s(values: Sequence[int]) -> bytes:
     """Pack integers of 64 bits."""
     lengths_and_values = [8] * (2 * len(values))
     lengths_and_values[1::2] = values
     body = Struct(">" + "iq" * len(values)).pack(*lengths_and_values)
-    return Int8Array(_header(Int8Array, len(values), has_null=False) + body)
+    return _Int8Array(_header(_Int8Array, len(values), has_null=False) + body)
 
 
-def bools(values: Sequence[bool]) -> BoolArray:
+def bools(values: Sequence[bool]) -> bytes:
     """Pack booleans."""
     body = b"".join([b"\0\0\0\1\1" if value else b"\0\0\0\1\0" for value in values])
-    return BoolArray(_header(BoolArray, len(values), has_null=False) + body)
+    return _BoolArray(_header(_BoolArray, len(values), has_null=False) + body)
 
 
-def texts(values: Sequence[str | None]) -> TextArray:
+def texts(values: Sequence[str | None]) -> bytes:
     """Pack texts and NULLs."""
-    return TextArray(_pack(TextArray, [value if value is None else value.encode() for value in values]))
+    return _TextArray(_pack(_TextArray, [value if value is None else value.encode() for value in values]))
 
 
-def repeated(value: str, count: int) -> TextArray:
-    """Pack the same text so many times."""
+def repeated(value: str, count: int) -> bytes:
+    """Pack `count` copies of one text."""
     text = value.encode()
-    return TextArray(_header(TextArray, count, has_null=False) + (_LENGTH.pack(len(text)) + text) * count)
+    return _TextArray(_header(_TextArray, count, has_null=False) + (_LENGTH.pack(len(text)) + text) * count)
 
 
-def byteas(values: Sequence[bytes | None]) -> ByteaArray:
+def byteas(values: Sequence[bytes | None]) -> bytes:
     """Pack byte strings and NULLs."""
-    return ByteaArray(_pack(ByteaArray, values))
+    return _ByteaArray(_pack(_ByteaArray, values))
 
 
-def uuids(values: Sequence[bytes]) -> UuidArray:
+def uuids(values: Sequence[bytes]) -> bytes:
     """Pack UUIDs, each given as its 16 bytes."""
     length = _LENGTH.pack(16)
     body = length + length.join(values) if values else b""
-    return UuidArray(_header(UuidArray, len(values), has_null=False) + body)
+    return _UuidArray(_header(_UuidArray, len(values), has_null=False) + body)
 
 
-def timestamps(values: Sequence[datetime | None]) -> TimestampArray:
-    """Pack moments, each with its time zone, and NULLs."""
+def timestamps(values: Sequence[datetime | None]) -> bytes:
+    """Pack timezone-aware datetimes and NULLs."""
     packed = [value if value is None else _INT8.pack((value - _EPOCH) // _MICROSECOND) for value in values]
-    return TimestampArray(_pack(TimestampArray, packed))
+    return _TimestampArray(_pack(_TimestampArray, packed))
 
 
 def _pack(kind: type[_Packed], values: Sequence[bytes | None]) -> bytes:
@@ -162,8 +143,7 @@ class _PackedDumper(Dumper):
 
 
 def register(context: AdaptContext) -> None:
-    """Let `context` (a connection) pass packed values as they are."""
-    arrays = (Int8Array, BoolArray, TextArray, ByteaArray, UuidArray, TimestampArray)
-    for kind in (Int8, Uuid, Interval, *arrays):
+    """Make a connection send packed values unchanged."""
+    for kind in _Packed.__subclasses__():
         dumper = type(f"{kind.__name__}Dumper", (_PackedDumper,), {"oid": kind.oid})
         context.adapters.register_dumper(kind, dumper)

@@ -1,8 +1,7 @@
-"""One round trip: statements that are sent together and answered together, in libpq's pipeline mode.
+"""Running several statements in one round trip, with libpq's pipeline mode.
 
-What a group of one envelope costs is this module's work. psycopg's cursors make each statement anew, look at the type
-of each parameter and keep a queue of what is prepared; here a statement is made once, its parameters are packed
-already (`arrays.py`), and what one connection has prepared is a set of names.
+This bypasses psycopg's cursors, whose overhead dominates a small group commit. A `Statement` is converted once, and its
+parameters arrive already packed by `arrays.py`.
 """
 
 import asyncio
@@ -25,9 +24,9 @@ Connection: TypeAlias = psycopg.AsyncConnection[TupleRow]
 _prepared: WeakKeyDictionary[Connection, set[bytes]] = WeakKeyDictionary()
 """The names of the statements that `exchange` has prepared on each connection."""
 
-_DONE: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
-_ANSWERS: Final = (*_DONE, ExecStatus.FATAL_ERROR, ExecStatus.PIPELINE_ABORTED)
-_PLACE: Final = re.compile(r"%\((\w+)\)s")
+_SUCCESS: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+_EXPECTED: Final = (*_SUCCESS, ExecStatus.FATAL_ERROR, ExecStatus.PIPELINE_ABORTED)
+_PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s")
 
 
 class Statement:
@@ -35,14 +34,13 @@ class Statement:
 
     def __init__(self, text: LiteralString) -> None:
         names: dict[str, int] = {}
-        sql = _PLACE.sub(lambda place: f"${names.setdefault(place[1], len(names) + 1)}", text)
+        sql = _PLACEHOLDER.sub(lambda match: f"${names.setdefault(match[1], len(names) + 1)}", text)
         self.sql = sql.encode()
         self.parameters = tuple(names)
         self.name = b"ps_" + sha256(self.sql).hexdigest()[:16].encode()
-        """What it is called where it is prepared."""
 
     def __call__(self, **parameters: bytes) -> "Call":
-        """Say what to run it with: one packed value for each of its parameters."""
+        """Bind a packed value to each parameter."""
         return Call(self, parameters)
 
 
@@ -55,15 +53,15 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """What came back for one call."""
+class Result:
+    """The result of one call."""
 
     _connection: Connection
     _result: PGresult
 
     @property
     def rows(self) -> list[tuple[Any, ...]]:
-        """The rows, made anew each time: most answers are never looked at."""
+        """The rows, decoded on each access because most results are never read."""
         if not self._result.ntuples:
             return []
         transformer = Transformer(self._connection)
@@ -76,33 +74,32 @@ class Answer:
         return (self._result.command_status or b"").decode()
 
 
-async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Answer]:
-    """The answers to `calls`, in order.
+async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result]:
+    """Run `calls` and return their results in order.
 
-    Raises psycopg.Error: the first one that a call met, after which the others did nothing, or OperationalError where
-    the connection was lost. After either, and where this is cancelled, the connection is good for nothing but to be
-    thrown away.
+    Raises the psycopg.Error of the first call that fails; later calls do not run. After an error or a cancellation the
+    connection must be closed.
     """
     pgconn = connection.pgconn
     prepared = None if connection.prepare_threshold is None else _prepared.setdefault(connection, set())
     pgconn.enter_pipeline_mode()
     prepares = [_send(pgconn, call, prepared) for call in calls]
     pgconn.pipeline_sync()
-    results = await _results(pgconn)
+    results = await _read_results(pgconn)
     pgconn.exit_pipeline_mode()
-    answers: list[Answer] = []
+    answers: list[Result] = []
     remaining = iter(results)
     for prepare in prepares:
         if prepare:
-            _require_done(next(remaining))
+            _require_success(next(remaining))
         result = next(remaining)
-        _require_done(result)
-        answers.append(Answer(connection, result))
+        _require_success(result)
+        answers.append(Result(connection, result))
     return answers
 
 
 def _send(pgconn: PGconn, call: Call, prepared: set[bytes] | None) -> bool:
-    """Send one call; whether its statement had to be prepared, which is answered first."""
+    """Send one call. Returns whether it also prepared the statement, which produces an extra result first."""
     statement = call.statement
     values = [call.parameters[name] for name in statement.parameters]
     formats = [Format.BINARY] * len(values)
@@ -117,10 +114,10 @@ def _send(pgconn: PGconn, call: Call, prepared: set[bytes] | None) -> bool:
     return prepare
 
 
-async def _results(pgconn: PGconn) -> list[PGresult]:
-    """All results up to the end of the pipeline, while the loop goes on."""
-    while pgconn.flush():  # more than the socket takes: the server may wait until we read
-        await _until_ready(pgconn.socket, writable=True)
+async def _read_results(pgconn: PGconn) -> list[PGresult]:
+    """Flush the pipeline and read all its results without blocking the event loop."""
+    while pgconn.flush():  # The send buffer is full, and the server may be blocked until we read.
+        await _until_ready(pgconn.socket)
         pgconn.consume_input()
     results: list[PGresult] = []
     ended = False
@@ -131,67 +128,64 @@ async def _results(pgconn: PGconn) -> list[PGresult]:
         if result is None:  # the end of one call's results
             if pgconn.status != ConnStatus.OK:
                 raise psycopg.OperationalError("the connection was lost")
-            if ended:  # told again: nothing of the next call's has come yet
+            if ended:  # A second None means that the next result has not arrived.
                 await _read_more(pgconn)
             ended = True
         elif result.status == ExecStatus.PIPELINE_SYNC:
             return results
-        elif result.status in _ANSWERS:
+        elif result.status in _EXPECTED:
             ended = False
             results.append(result)
-        else:  # such as COPY's, which comes again and again until somebody copies
+        else:  # A COPY status, for example, would repeat forever.
             raise psycopg.OperationalError(f"the database answered with {ExecStatus(result.status).name}")
 
 
 async def _read_more(pgconn: PGconn) -> None:
-    """Take in what comes until the next result is whole, however many pieces it comes in."""
+    """Read from the socket until the next result is complete."""
     loop, descriptor = asyncio.get_running_loop(), pgconn.socket
-    whole: asyncio.Future[None] = loop.create_future()
+    complete: asyncio.Future[None] = loop.create_future()
 
     def read() -> None:
-        if whole.done():  # cancelled
+        if complete.done():  # cancelled
             return
-        # One watch an event. libpq closes a socket that is lost, and whoever opens the next one gets its number; and
-        # uvloop lets go of one whose other side broke off, though there may be more to read.
+        # Register the reader again for each event. libpq closes a lost socket, so its descriptor may be reused. Also,
+        # uvloop drops the reader when the peer resets the connection, even if data remains.
         loop.remove_reader(descriptor)
         try:
             pgconn.consume_input()
             if pgconn.is_busy():
                 loop.add_reader(descriptor, read)
             else:
-                whole.set_result(None)
+                complete.set_result(None)
         except psycopg.Error as error:
-            whole.set_exception(error)
+            complete.set_exception(error)
 
     loop.add_reader(descriptor, read)
     try:
-        await whole
+        await complete
     finally:
-        if whole.cancelled():
+        if complete.cancelled():
             loop.remove_reader(descriptor)
 
 
-async def _until_ready(descriptor: int, *, writable: bool) -> None:
-    """Return once the socket can be read, or written where that is asked for as well."""
+async def _until_ready(descriptor: int) -> None:
+    """Wait until the socket is readable or writable."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
 
-    def tell() -> None:
+    def on_ready() -> None:
         if not ready.done():
             ready.set_result(None)
 
-    loop.add_reader(descriptor, tell)
-    if writable:
-        loop.add_writer(descriptor, tell)
+    loop.add_reader(descriptor, on_ready)
+    loop.add_writer(descriptor, on_ready)
     try:
         await ready
     finally:
         loop.remove_reader(descriptor)
-        if writable:
-            loop.remove_writer(descriptor)
+        loop.remove_writer(descriptor)
 
 
-def _require_done(result: PGresult) -> None:
-    """Nothing comes here that was not done but what failed first: what follows it is never looked at."""
-    if result.status not in _DONE:
+def _require_success(result: PGresult) -> None:
+    if result.status not in _SUCCESS:
         raise errors.error_from_result(result)

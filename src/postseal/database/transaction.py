@@ -1,9 +1,9 @@
-"""Transactions whose result is certain, or is said not to be (protocol section 5, "When a commit counts").
+"""Transactions with a confirmed commit, and the connections they run on (protocol section 5).
 
-A commit counts only if its command tag is exactly COMMIT, no notice of WARNING or above came with it, and it answered
-before its deadline. A `commit()` in a failed transaction returns normally with the tag ROLLBACK; a cancelled wait for
-a synchronous standby returns COMMIT with a warning; a frozen server returns nothing for as long as it likes. In each
-of these the result is not known, the connection is thrown away, and the caller is told `Unavailable`.
+A commit is confirmed only if its command tag is COMMIT, no warning came with it, and it met its deadline. Each check is
+needed: COMMIT in a failed transaction succeeds with the tag ROLLBACK, a cancelled wait for a synchronous standby
+returns COMMIT with a warning, and a frozen server never responds. In these cases the connection is closed and the
+caller gets Unavailable.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import select
 import socket
 from asyncio.staggered import staggered_race
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar, Final, LiteralString, Self, TypeAlias, TypeVar
 from weakref import WeakSet
@@ -23,26 +23,25 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postseal.database import arrays
-from postseal.database.exchange import Answer, Call, Connection, Statement, exchange
+from postseal.database.exchange import Call, Connection, Result, Statement, exchange
 from postseal.errors import Unavailable
 
 T = TypeVar("T")
 
 LOCK_TIMEOUT: LiteralString = "2s"
-"""A stream's lock is held for one group commit, a few milliseconds; two seconds of waiting mean trouble."""
+"""Generous: a group commit holds its locks for a few milliseconds."""
 STATEMENT_TIMEOUT: LiteralString = "5s"
 IDLE_IN_TRANSACTION_TIMEOUT: LiteralString = "10s"
 """Frees the locks of a process that froze in the middle of a transaction."""
 TRANSACTION_TIMEOUT: LiteralString = "12s"
 """Releases the locks of a process that froze while it sent or received. PostgreSQL has it from version 17 on."""
 DATABASE_DEADLINE_S = 10.0
-"""How long one exchange with the database may take before its connection is thrown away. Longer than the server's own
-timeouts, which give the better error; it is there for a server that answers nothing at all."""
-CUT_S = 1.0
-"""How long an exchange may take to notice that its connection was cut."""
+"""The client-side deadline, for a server that does not respond. The server's shorter timeouts give better errors."""
+INTERRUPT_WAIT_S = 1.0
+"""How long to wait for a task to notice that its socket was shut down."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
-# All of it ends with the transaction, so that it holds behind PgBouncer in transaction mode too.
+# The settings are local to the transaction, so they also work behind PgBouncer in transaction mode.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true),
        set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
@@ -58,7 +57,7 @@ SET_PLANS: LiteralString = """
        set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
        set_config('jit', 'off', true)
 """
-# One statement and not two: a group of one envelope pays for each of them alone.
+# Combined, because every extra statement adds latency to a group of one envelope.
 SET_BOUNDS_AND_PLANS: LiteralString = f"{SET_BOUNDS}, {SET_PLANS}"
 
 
@@ -70,19 +69,19 @@ class CommitWitness:
         self._warned = False
 
     def __enter__(self) -> Self:
-        self._connection.add_notice_handler(self._notice)
+        self._connection.add_notice_handler(self._on_notice)
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._connection.remove_notice_handler(self._notice)
+        self._connection.remove_notice_handler(self._on_notice)
 
-    def _notice(self, diagnostic: psycopg.errors.Diagnostic) -> None:
-        # The severity that is never translated: a German server says WARNUNG.
+    def _on_notice(self, diagnostic: psycopg.errors.Diagnostic) -> None:
+        # The plain `severity` is translated into the server's language.
         if diagnostic.severity_nonlocalized not in ("DEBUG", "LOG", "INFO", "NOTICE"):
             self._warned = True
 
     def require_commit(self, tag: str | None) -> None:
-        """Raise Unavailable unless the COMMIT that was answered with `tag` is certain."""
+        """Raise Unavailable unless the command tag is COMMIT and no warning was seen."""
         if tag != "COMMIT":
             raise Unavailable(f"the commit was answered with {tag}")
         if self._warned:
@@ -90,7 +89,7 @@ class CommitWitness:
 
 
 BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
-"""How a transaction of exchanges begins: with time limits, and with plans by index."""
+"""Begins a transaction with timeouts and with plans that use indexes."""
 COMMIT: Final = Statement("COMMIT")()
 _ANY_BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
 _ROLLBACK: Final = Statement("ROLLBACK")()
@@ -102,7 +101,7 @@ class NotBegun(psycopg.OperationalError):
 
 @asynccontextmanager
 async def beginning(connection: Connection) -> AsyncGenerator[None]:
-    """The first exchange of a transaction, which changes nothing: raise NotBegun if it finds the connection lost."""
+    """Wrap a transaction's first round trip, which must not write. Raises NotBegun if the connection is lost."""
     try:
         yield
     except psycopg.OperationalError as error:
@@ -112,12 +111,10 @@ async def beginning(connection: Connection) -> AsyncGenerator[None]:
 
 
 async def in_transaction(connection: Connection, work: Callable[[Connection], Awaitable[T]]) -> T:
-    """Run `work` in a transaction and return its result once the commit is certain.
+    """Run `work` in a transaction and return its result once the commit is confirmed.
 
-    An exception of `work` leaves after a rollback. A database error also closes the connection: psycopg's record of
-    prepared statements is wrong after a pipeline failed, and the next user of the connection would suffer for it.
-    After NotBegun nothing was done. After psycopg's other OperationalErrors (the connection was lost) and Unavailable
-    (the commit is not certain) the outcome is unknown.
+    An exception rolls the transaction back. After NotBegun nothing has changed. After any other OperationalError, or
+    Unavailable, the outcome is unknown.
     """
     with CommitWitness(connection) as witness:
         try:
@@ -127,119 +124,106 @@ async def in_transaction(connection: Connection, work: Callable[[Connection], Aw
             [committed] = await exchange(connection, [COMMIT])
             witness.require_commit(committed.tag)
         except BaseException as error:
-            await _end_failed(connection, error)
+            await _roll_back(connection, error)
             raise
     return result
 
 
-async def in_one_exchange(connection: Connection, calls: Sequence[Call]) -> list[Answer]:
-    """Run `calls` as one transaction in one round trip; return their answers once the commit is certain.
-
-    It raises what `in_transaction` raises. After any exception the connection is closed.
-    """
+async def in_one_exchange(connection: Connection, calls: Sequence[Call]) -> list[Result]:
+    """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection."""
     with CommitWitness(connection) as witness:
         try:
-            _, _, *answers, committed = await exchange(connection, [*BEGINNING, *calls, COMMIT])
+            _, _, *results, committed = await exchange(connection, [*BEGINNING, *calls, COMMIT])
             witness.require_commit(committed.tag)
         except BaseException:
-            await throw_away(connection)
+            await abort(connection)
             raise
-    return answers
+    return results
 
 
-async def _end_failed(connection: Connection, error: BaseException) -> None:
-    """Roll back where the database did what it was told and our own code raised `error`; else close the connection.
+async def _roll_back(connection: Connection, error: BaseException) -> None:
+    """Roll back after an application error. Close the connection after a database error.
 
-    The rollback does not go through psycopg, which would forget its prepared statements and leave them on the server.
+    A failed pipeline corrupts psycopg's record of prepared statements, so the connection cannot be reused. The rollback
+    bypasses psycopg, which would forget its prepared statements but leave them on the server.
     """
-    is_sound = connection.info.transaction_status is TransactionStatus.INTRANS and not isinstance(error, psycopg.Error)
+    is_usable = connection.info.transaction_status is TransactionStatus.INTRANS and not isinstance(error, psycopg.Error)
     try:
-        if is_sound and not is_discarded(connection):
+        if is_usable and not is_discarded(connection):
             await exchange(connection, [_ROLLBACK])
             return
     except (psycopg.Error, OSError):
         pass  # the first error is the one to report
-    await throw_away(connection)
+    await abort(connection)
 
 
-async def throw_away(connection: Connection) -> None:
+async def abort(connection: Connection) -> None:
     """Close a connection without waiting for the server, which then releases its locks."""
     discard(connection)
     await connection.close()
 
 
-async def within_deadline(connection: Connection, exchange: Coroutine[Any, Any, T], deadline_s: float) -> T:
-    """The result of `exchange` on `connection`, or Unavailable once `deadline_s` is over.
+async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], deadline_s: float) -> T:
+    """Await `work`, which uses `connection`. Raises Unavailable after `deadline_s` seconds.
 
-    On expiry, and when the caller itself is cancelled, the connection is cut under the exchange. Nothing is sent to
-    cancel it, because a cancelled COMMIT may have happened all the same.
+    A timeout or cancellation shuts the socket down. No cancel request is sent, because a cancelled COMMIT may still
+    take effect.
     """
-    task = asyncio.ensure_future(exchange)
+    task = asyncio.ensure_future(work)
     try:
         done, _ = await asyncio.wait({task}, timeout=deadline_s)
     except asyncio.CancelledError:
-        await _cut(connection, task)
+        await _interrupt(connection, task)
         raise
     if not done:
-        await _cut(connection, task)
+        await _interrupt(connection, task)
         raise Unavailable(f"the database did not answer within {deadline_s:g} s")
     return task.result()
 
 
-async def _cut(connection: Connection, task: asyncio.Task[Any]) -> None:
-    task.add_done_callback(_drop)
-    if not task.done():  # else the connection is good, and goes back to its pool
+async def _interrupt(connection: Connection, task: asyncio.Task[Any]) -> None:
+    task.add_done_callback(_ignore_result)
+    if not task.done():  # Otherwise the connection can be reused.
         discard(connection)
-        await asyncio.wait({task}, timeout=CUT_S)
+        await asyncio.wait({task}, timeout=INTERRUPT_WAIT_S)
 
 
-def _drop(task: asyncio.Task[Any]) -> None:
+def _ignore_result(task: asyncio.Task[Any]) -> None:
     if not task.cancelled():
-        task.exception()  # the OperationalError of the cut itself, which says nothing new
+        task.exception()  # Mark the expected OperationalError as retrieved.
 
 
 _discarded: WeakSet[Connection] = WeakSet()
 
 
 def is_discarded(connection: Connection) -> bool:
-    """Whether it was cut. psycopg does not see that before the connection is used again."""
+    """Whether `discard` was called. psycopg only notices when the connection is next used."""
     return connection in _discarded
 
 
 def discard(connection: Connection) -> None:
-    """Cut a connection at once, without a word to the server; whoever waits on it gets an OperationalError.
+    """Shut the socket down, so that a task waiting on it gets an OperationalError.
 
-    The socket is shut down and not closed: its number stays taken until psycopg itself lets go of it.
+    The socket is not closed: its descriptor must not be reused while psycopg still holds it.
     """
     if connection.closed:
         return
     _discarded.add(connection)
-    with socket.socket(fileno=os.dup(connection.fileno())) as wire:
-        try:
-            wire.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            return  # the server had closed it already
-
-
-# One connection to the primary, as every part of the service uses it.
-#
-# * The hosts of the database URL are tried at the same time, so that one that does not answer delays nobody.
-# * Behind a connection pooler such as PgBouncer nothing is kept in the session, because it may belong to another client
-#   in the next transaction.
-# * PostgreSQL notices within seconds that this machine has vanished, and releases the locks.
+    with socket.socket(fileno=os.dup(connection.fileno())) as duplicate, suppress(OSError):
+        duplicate.shutdown(socket.SHUT_RDWR)  # This fails if the server has already closed the connection.
 
 
 S = TypeVar("S", bound="Session")
 
-Way: TypeAlias = tuple[str, str, str]
-"""Host, port and address of a server; an empty one is left to libpq."""
+Endpoint: TypeAlias = tuple[str, str, str]
+"""Host, port and IP address. An empty value is left to libpq."""
 
 NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
 
-# PostgreSQL ignores these on a Unix socket. tcp_user_timeout is for a client that vanishes while the server sends, the
-# others for one that vanishes while the server waits for it. A client that is frozen while the server sends is noticed
-# at the next probe behind that time, and the pauses between probes double: within 13 s.
+# Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
+# the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
+# interval between probes doubles. These settings have no effect on a Unix socket.
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(),
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
@@ -248,22 +232,18 @@ SELECT pg_backend_pid(),
 
 
 class Session(psycopg.AsyncConnection[TupleRow]):
-    """A psycopg connection. `prepare_threshold` is None where a pooler stands between us and the server."""
+    """A connection to the primary. Behind a pooler `prepare_threshold` is None, and no session state may be kept."""
 
-    _last_way: ClassVar[Way] = ("", "", "")
-    """The one that worked last in this process."""
+    _last_endpoint: ClassVar[Endpoint] = ("", "", "")
     last_failure: ClassVar[str | None] = None
     """libpq's message if the latest attempt to connect failed. The pool's time-out does not include it."""
 
     @classmethod
     async def connect(cls, conninfo: str = "", **options: Any) -> Self:
-        """Connect to the first host that accepts; among several, begin with the one that worked last.
-
-        Raises psycopg.OperationalError.
-        """
-        hosts = sorted(_hosts(conninfo), key=lambda way: way[:2] != cls._last_way[:2])
+        """Race the hosts, starting with the one that last worked. Raises psycopg.OperationalError."""
+        hosts = sorted(_hosts(conninfo), key=lambda endpoint: endpoint[:2] != cls._last_endpoint[:2])
         try:
-            connection = await _race([partial(cls._connect_to, host, conninfo, options) for host in hosts])
+            connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
             Session.last_failure = str(error).partition("\n")[0]
             raise
@@ -274,46 +254,40 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         except BaseException:
             await connection.close()
             raise
-        # A pooler does not pass on the number of the server's process, because it changes.
+        # A pooler reports a made-up backend pid, because the real one changes.
         if row is None or row[0] != connection.info.backend_pid:
             connection.prepare_threshold = None
         return connection
 
     @classmethod
-    async def _connect_to(cls, host: Way, conninfo: str, options: dict[str, Any]) -> Self:
-        """Connect to one host of the database URL, whose name may stand for several addresses.
-
-        The name is looked up each time: a failover may be a change in the DNS.
-        """
-        ways = sorted(await _addresses(host), key=lambda way: way != cls._last_way)
-        return await _race([partial(cls._connect_by, way, conninfo, options) for way in ways])
+    async def _connect_host(cls, host: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
+        """Race the addresses of one host. The name is resolved each time, because a failover may change the DNS."""
+        endpoints = sorted(await _resolve(host), key=lambda endpoint: endpoint != cls._last_endpoint)
+        return await _race([partial(cls._connect_endpoint, endpoint, conninfo, options) for endpoint in endpoints])
 
     @classmethod
-    async def _connect_by(cls, way: Way, conninfo: str, options: dict[str, Any]) -> Self:
-        connection = await super().connect(_by(way, conninfo), **options)
-        cls._last_way = way
+    async def _connect_endpoint(cls, endpoint: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
+        connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
+        cls._last_endpoint = endpoint
         return connection
 
     @classmethod
     async def locate(cls, conninfo: str) -> str:
-        """The connection string with the one host that accepts connections now, for programs that try one by one.
-
-        Raises psycopg.OperationalError.
-        """
+        """Narrow a connection string to the host that accepts connections now. Raises psycopg.OperationalError."""
         if len(_hosts(conninfo)) == 1:
             return conninfo
         await (await cls.connect(conninfo)).close()
-        return _by(cls._last_way, conninfo)
+        return _conninfo_of(cls._last_endpoint, conninfo)
 
     @asynccontextmanager
     async def pipeline(self) -> AsyncGenerator[psycopg.AsyncPipeline]:
-        """Psycopg's pipeline, which ends with a Sync message and nothing behind it.
+        """Open a pipeline whose last message is Sync.
 
-        psycopg sends a Flush message as well. It arrives when PostgreSQL has already begun to wait for the next
-        statement, and stops `idle_in_transaction_session_timeout`: a client that freezes then keeps its locks.
+        psycopg normally sends a Flush after it, which stops the timer of `idle_in_transaction_session_timeout`. A
+        client that froze at that point would keep its locks.
         """
         async with super().pipeline() as pipeline:
-            setattr(pipeline, "_exit_gen", partial(_end_by_sync, pipeline))  # noqa: B010 - a test holds psycopg to it
+            setattr(pipeline, "_exit_gen", partial(_end_by_sync, pipeline))  # noqa: B010 - private API, tested
             yield pipeline
 
 
@@ -326,10 +300,7 @@ def _end_by_sync(pipeline: Any) -> Any:
 
 
 def has_ended(connection: Connection) -> bool:
-    """Whether the server has closed an idle connection, by a look at its socket.
-
-    Anything that can be read counts: a server says nothing on an idle connection but that it ends it.
-    """
+    """Whether the server has closed an idle connection. Any readable data counts as its termination message."""
     if connection.closed:
         return True
     poll = select.poll()
@@ -338,7 +309,7 @@ def has_ended(connection: Connection) -> bool:
 
 
 async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
-    """The connection of the first attempt that succeeds; each begins when the last one failed or took NEXT_HOST_S."""
+    """Return the first connection made. Each attempt starts when the previous one fails or has taken NEXT_HOST_S."""
     connection, _, errors = await staggered_race(attempts, NEXT_HOST_S)
     if connection is not None:
         return connection
@@ -347,13 +318,13 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
     raise psycopg.OperationalError("; ".join(str(error).partition("\n")[0] for error in errors))
 
 
-def _by(way: Way, conninfo: str) -> str:
-    chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), way, strict=True) if value}
+def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
+    chosen = {name: value for name, value in zip(("host", "port", "hostaddr"), endpoint, strict=True) if value}
     return make_conninfo(conninfo, **chosen)
 
 
-def _hosts(conninfo: str) -> list[Way]:
-    """The servers that the connection string names, or the environment."""
+def _hosts(conninfo: str) -> list[Endpoint]:
+    """List the servers named in the connection string or the environment."""
     parameters = conninfo_to_dict(conninfo)
     hosts, ports, addresses = (
         str(parameters.get(name) or os.environ.get(variable, "")).split(",")
@@ -367,13 +338,13 @@ def _hosts(conninfo: str) -> list[Way]:
     return list(zip(hosts, ports, addresses, strict=True))
 
 
-async def _addresses(way: Way) -> list[Way]:
-    """A way for each address of a host."""
-    host, port, address = way
+async def _resolve(endpoint: Endpoint) -> list[Endpoint]:
+    """Return an endpoint for each IP address of a host."""
+    host, port, address = endpoint
     if address or not host or host.startswith(("/", "@")):
-        return [way]
+        return [endpoint]
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, port or None, type=socket.SOCK_STREAM)
     except OSError:
-        return [way]  # psycopg says that the name is unknown
+        return [endpoint]  # psycopg says that the name is unknown
     return [(host, port, address) for address in dict.fromkeys(str(each[4][0]) for each in found)]

@@ -1,1 +1,5 @@
-"""From a request's bytes to a receipt (protocol sections 4 to 6), and what a credential may read of it afterwards."""
+"""Accepting envelopes and reading them back (protocol sections 4 to 6).
+
+An envelope goes from `http/ingest.py` through `receive.py` (checks), `commit.py` (queue and decision) and `store.py`
+(SQL). Consumers read it through `read.py`, and `notify.py` wakes their long polls.
+"""

@@ -1,8 +1,7 @@
-"""Readers of one process that wait for a stream to go on.
+"""Waking long polls when a stream advances.
 
-Whoever knows how far a stream reaches says so by `reached`: this process's own commits, the hints of others, and the
-truth, which is the database. It is asked every POLL_S at the latest for all streams that are waited for, by one
-statement, however many readers wait for each.
+A process learns of new envelopes from its own commits, from other processes through NOTIFY, and by polling the
+database. A notification is only a hint: it may be lost at any time, and then polling finds the envelopes.
 """
 
 import asyncio
@@ -10,7 +9,7 @@ import hmac
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import LiteralString, Self
@@ -21,63 +20,57 @@ from psycopg import sql
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.pool import Database
-from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, throw_away, within_deadline
+from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Unavailable
-from postseal.ingest.read import read_contiguous
 from postseal.logs import where
 from postseal.rules.stream import Cursor, StreamKey
 
-POLL_S = 1.0
-"""How long a waiting reader may miss what arrived when no hint comes; a random part of the latter half is left out, so
-that many processes do not ask at once."""
-TENANT_SHARES = 2
-"""No tenant has more than one part in so many of all places."""
-GAP_S = 0.05
-"""What is asked for within it is asked for together."""
+POLL_S = 1.0  # the longest interval between polls
+MIN_POLL_S = 0.05
+NOTIFY_EVERY_S = 0.05
+NO_LISTENER_PAUSE_S = 1.0
+RECONNECT_S = 1.0
+LISTENER = "postseal hints"  # the application name of listening sessions
+MAX_HINT_BYTES = 7999  # PostgreSQL's limit for a NOTIFY payload
 
-_log: FilteringBoundLogger = structlog.get_logger("postseal.waiting")
+_log: FilteringBoundLogger = structlog.get_logger("postseal.notify")
 
 
 @dataclass(eq=False, slots=True)
 class Place:
-    """One reader's wait for more than `after`."""
+    """A reader that waits for a sequence above `after`."""
 
     stream: StreamKey
     after: int
     woken: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def goes_on(self, wait_s: float) -> bool:
-        """Wait for at most `wait_s`; whether the stream reaches further than `after`, or all waiting has ended."""
+        """Return True when the stream has passed `after` or the service stops, and False after `wait_s` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self.woken.wait()
-        woken = self.woken.is_set()
+        is_woken = self.woken.is_set()
         self.woken.clear()
-        return woken
+        return is_woken
 
 
 class Waiting:
-    """All places of one process, at most `most`, and at most half of them one tenant's.
-
-    Enter it to have them looked after.
-    """
+    """The long polls of one process. One tenant can use half of the limit. Enter it to start polling the database."""
 
     def __init__(self, database: Database, *, most: int) -> None:
         self._database = database
-        self._most = most
-        self._most_a_tenant = max(1, most // TENANT_SHARES)
-        self._taken: Counter[str] = Counter()
-        self.places: dict[int, set[Place]] = {}
-        """By the number of their stream."""
-        self.begun = asyncio.Event()
-        """Set once there was a first place."""
+        self._limit = most
+        self._tenant_limit = max(1, most // 2)
+        self._counts: Counter[str] = Counter()
+        self.by_stream: dict[int, set[Place]] = {}
+        self.first_reader = asyncio.Event()
         self.ended = False
-        self._asked: set[int] = set()
-        self._asks = asyncio.Event()
+        self._to_poll: set[int] = set()
+        self._poll_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        self._task = asyncio.create_task(self._look_after())
+        self._task = asyncio.create_task(self._run())
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -88,181 +81,96 @@ class Waiting:
 
     @contextmanager
     def place(self, stream: StreamKey, after: int) -> Generator[Place | None]:
-        """A place until the block ends; None if there is none left, or waiting has ended."""
-        taken = self._taken[stream.tenant]
-        if self.ended or taken >= self._most_a_tenant or self._taken.total() >= self._most:
+        """Register a reader until the block ends. Yields None if a limit is reached or the service is stopping."""
+        if self.ended or self._counts[stream.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
             yield None
             return
-        place = Place(stream, after)
-        places = self.places.setdefault(stream.stream, set())
-        places.add(place)
-        self._taken[stream.tenant] += 1
-        self.begun.set()
-        self._ask({stream.stream})  # for what came since the reader looked
+        reader = Place(stream, after)
+        readers = self.by_stream.setdefault(stream.stream, set())
+        readers.add(reader)
+        self._counts[stream.tenant] += 1
+        self.first_reader.set()
+        self.poll_soon({stream.stream})  # Envelopes may have arrived since the reader's query.
         try:
-            yield place
+            yield reader
         finally:
-            self._taken[stream.tenant] -= 1
-            places.remove(place)
-            if not places:
-                del self.places[stream.stream]
+            self._counts[stream.tenant] -= 1
+            readers.remove(reader)
+            if not readers:
+                del self.by_stream[stream.stream]
 
-    def reached(self, stream: int, contiguous: int) -> None:
-        """A stream reaches so far: whoever waits for less than that is woken."""
-        for place in self.places.get(stream, ()):
-            if place.after < contiguous:
-                place.woken.set()
-
-    def look_at_all(self) -> None:
-        """Anything may have happened: ask the database of all streams soon."""
-        self._ask(self.places)
+    def wake(self, stream: int, contiguous: int) -> None:
+        """Wake the stream's readers that are behind `contiguous`."""
+        for reader in self.by_stream.get(stream, ()):
+            if reader.after < contiguous:
+                reader.woken.set()
 
     def end(self) -> None:
-        """End every wait, and let none begin."""
+        """Wake all readers and accept no new ones."""
         self.ended = True
-        for places in self.places.values():
-            for place in places:
-                place.woken.set()
+        for readers in self.by_stream.values():
+            for reader in readers:
+                reader.woken.set()
 
-    def _ask(self, streams: Iterable[int]) -> None:
-        self._asked.update(streams)
-        self._asks.set()
+    def poll_soon(self, streams: Iterable[int]) -> None:
+        """Query these streams without waiting for the next regular poll."""
+        self._to_poll.update(streams)
+        self._poll_requested.set()
 
-    async def _look_after(self) -> None:
+    async def _run(self) -> None:
         due_s = time.monotonic()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(due_s - time.monotonic()):
-                    await self._asks.wait()
+                    await self._poll_requested.wait()
             now_s = time.monotonic()
             if now_s >= due_s:
-                self.look_at_all()
-                due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter, no secret
-            self._asks.clear()
-            await self._look()
-            await asyncio.sleep(GAP_S)
+                self.poll_soon(self.by_stream)
+                due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter between processes
+            self._poll_requested.clear()
+            await self._poll()
+            await asyncio.sleep(MIN_POLL_S)
 
-    async def _look(self) -> None:
-        asked, self._asked = self._asked, set()
-        streams = [next(iter(self.places[number])).stream for number in asked if number in self.places]
+    async def _poll(self) -> None:
+        numbers, self._to_poll = self._to_poll, set()
+        streams = [next(iter(self.by_stream[number])).stream for number in numbers if number in self.by_stream]
         if not streams:
             return
         try:
-            reached = await self._database.transact(
-                lambda connection: read_contiguous(connection, streams), tenant=None
-            )
-        except Exception as fault:  # noqa: BLE001 - whatever fails here must not leave all readers waiting
-            _log.warning("streams_not_read", error=type(fault).__name__, at=where(fault))
+            found = await self._database.transact(lambda connection: read_contiguous(connection, streams), tenant=None)
+        except Exception as error:  # noqa: BLE001 - polling must continue
+            _log.warning("stream_poll_failed", error=type(error).__name__, at=where(error))
             return
-        for number, contiguous in reached.items():
-            self.reached(number, contiguous)
+        for number, contiguous in found.items():
+            self.wake(number, contiguous)
 
 
-# Hints between processes: notices on one channel, and a name by which sessions that listen are found.
-#
-# A notice that is sent inside a write transaction makes the commits of a whole database wait for one another. So it has a
-# transaction of its own, which need not reach the disk. A hint may be lost at any time; whoever waits looks as well.
-#
-# PostgreSQL lets every login listen on any channel. Hints tell where all tenants' streams stand, so the channel's name
-# follows from the password of the service's role, which applications do not know.
-
-LISTENER = "postseal hints"
-"""The application name of every session that listens."""
-MAX_HINT_BYTES = 7999
-"""What PostgreSQL lets a notice carry."""
-AGAIN_S = 1.0
-"""How long after a listening session was lost the next one is tried."""
-
-_log: FilteringBoundLogger = structlog.get_logger("postseal.hints")
-
-# Only sessions of our own role count: any login can choose such a name.
-TELL: LiteralString = """
-SELECT set_config('synchronous_commit', 'off', true),
-       CASE WHEN EXISTS (
-           SELECT FROM pg_stat_activity
-           WHERE application_name = %(listener)s AND usename = current_user AND datname = current_database()
-       ) THEN pg_notify(%(channel)s, %(hint)s)::text END
+READ_CONTIGUOUS: LiteralString = """
+SELECT s.stream, s.contiguous
+FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
+JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
 """
 
 
-def channel_of(password: str) -> str:
-    """The name of the channel, which nobody knows who does not know the password of the service's role."""
-    return f"postseal_{hmac.new(password.encode(), b'hints', 'sha256').hexdigest()[:32]}"
-
-
-async def tell(database: Database, hint: str) -> bool:
-    """Send a hint of at most MAX_HINT_BYTES to all who listen; whether anybody seems to."""
-
-    async def send(connection: Connection) -> bool:
-        parameters = {"listener": LISTENER, "channel": channel_of(connection.info.password), "hint": hint}
-        row = await (await connection.execute(TELL, parameters)).fetchone()
-        return row is not None and row[1] is not None
-
-    return await database.transact(send, tenant=None)
-
-
-async def listen(database: Database, hear: Callable[[str], None]) -> None:
-    """Hear hints on a session of its own, again after it was lost, until cancelled.
-
-    `hear` gets an empty hint, which stands for any, whenever some may have been missed. Where connections keep no
-    session, nothing can be heard, and this returns.
-    """
-    while database.keeps_sessions:
-        try:
-            if not await _listen_once(database, hear):
-                return
-        except (psycopg.Error, OSError, Unavailable) as error:
-            _log.info("hints_not_heard", error=type(error).__name__)
-        await asyncio.sleep(AGAIN_S)
-
-
-async def _listen_once(database: Database, hear: Callable[[str], None]) -> bool:
-    """Hear hints until the session is lost; False at once if a pooler would give it to others."""
-    connection = await database.connect_apart()
-    try:
-        if connection.prepare_threshold is None:
-            return False
-        await within_deadline(connection, _subscribe(connection), DATABASE_DEADLINE_S)
-        hear("")
-        async for notice in connection.notifies():
-            hear(notice.payload)
-        return True
-    finally:
-        await throw_away(connection)
-
-
-async def _subscribe(connection: Connection) -> None:
-    await connection.execute("SELECT set_config('application_name', %s, false)", [LISTENER])
-    await connection.execute(sql.SQL("LISTEN {}").format(sql.Identifier(channel_of(connection.info.password))))
-
-
-# Hints: how far streams reach, told after a certain commit to whoever waits, here and in other processes.
-#
-# 1. a lane says which cursors moved; readers that wait in this process are woken at once
-# 2. what gathered meanwhile is told to the other processes, at most every TELL_EVERY_S, on a connection of its own
-# 3. a session of its own hears what others tell, from the first reader on that waits here
-#
-# Nothing relies on a hint: `waiting.py` looks into the database as well.
-
-TELL_EVERY_S = 0.05
-UNHEARD_S = 1.0
-"""How long nothing is told once nobody listened. A reader who comes meanwhile looks for itself as often."""
-
-_log: FilteringBoundLogger = structlog.get_logger("postseal.hints")
+async def read_contiguous(connection: Connection, streams: Sequence[StreamKey]) -> dict[int, int]:
+    """The contiguous cursor of each stream, by its number."""
+    tenants, numbers = [stream.tenant for stream in streams], [stream.stream for stream in streams]
+    cursor = await connection.execute(READ_CONTIGUOUS, {"tenants": tenants, "streams": numbers})
+    return dict(await cursor.fetchall())
 
 
 class Hints:
-    """The hints of one process. Enter it to tell and to hear."""
+    """Exchanges stream positions with other processes and wakes local readers. Enter it to start."""
 
     def __init__(self, database: Database, waiting: Waiting) -> None:
         self._database = database
         self._waiting = waiting
-        self._untold: dict[StreamKey, Cursor] = {}
-        self._moved = asyncio.Event()
+        self._unsent: dict[StreamKey, Cursor] = {}
+        self._has_unsent = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.create_task(self._tell()), asyncio.create_task(self._listen())]
+        self._tasks = [asyncio.create_task(self._send()), asyncio.create_task(self._listen())]
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -271,50 +179,101 @@ class Hints:
         await asyncio.wait(self._tasks)
 
     def moved(self, cursors: Mapping[StreamKey, Cursor]) -> None:
-        """These are committed for certain. Takes less than half a microsecond where nobody waits."""
+        """Announce committed cursors: to local readers now, to other processes with the next notification."""
         if not cursors:
             return
-        if self._waiting.places:
+        if self._waiting.by_stream:
             for key, cursor in cursors.items():
-                self._waiting.reached(key.stream, cursor.contiguous)
-        self._untold.update(cursors)
-        self._moved.set()
+                self._waiting.wake(key.stream, cursor.contiguous)
+        self._unsent.update(cursors)
+        self._has_unsent.set()
 
-    async def _tell(self) -> None:
+    async def _send(self) -> None:
         while True:
-            await self._moved.wait()
-            self._moved.clear()
-            untold, self._untold = self._untold, {}
-            hint = write_hint({key.stream: cursor.contiguous for key, cursor in untold.items()})
+            await self._has_unsent.wait()
+            self._has_unsent.clear()
+            cursors, self._unsent = self._unsent, {}
+            hint = encode_hint({key.stream: cursor.contiguous for key, cursor in cursors.items()})
             try:
-                heard = await tell(self._database, hint)
-            except Exception as fault:  # noqa: BLE001 - whatever fails here must not end all hints
-                _log.warning("hint_not_told", error=type(fault).__name__, at=where(fault))
-                heard = False
-            await asyncio.sleep(TELL_EVERY_S if heard else UNHEARD_S)
+                has_listener = await send_hint(self._database, hint)
+            except Exception as error:  # noqa: BLE001 - later hints must still be sent
+                _log.warning("notify_failed", error=type(error).__name__, at=where(error))
+                has_listener = False
+            await asyncio.sleep(NOTIFY_EVERY_S if has_listener else NO_LISTENER_PAUSE_S)
 
     async def _listen(self) -> None:
-        await self._waiting.begun.wait()
-        await listen(self._database, self._hear)
+        await self._waiting.first_reader.wait()
+        await listen(self._database, self._on_hint)
 
-    def _hear(self, hint: str) -> None:
+    def _on_hint(self, hint: str) -> None:
         try:
-            positions = read_hint(hint)
+            positions = decode_hint(hint)
         except ValueError:
-            positions = {}  # anybody who may connect can write on the channel
+            positions = {}  # NOTIFY needs no privilege, so the payload may be anything.
         for stream, contiguous in positions.items():
-            self._waiting.reached(stream, contiguous)
+            self._waiting.wake(stream, contiguous)
         if not positions:
-            self._waiting.look_at_all()
+            self._waiting.poll_soon(self._waiting.by_stream)
 
 
-def write_hint(positions: Mapping[int, int]) -> str:
-    """`stream:contiguous` of each, between commas; nothing, which stands for any stream, where that is too long."""
+def encode_hint(positions: Mapping[int, int]) -> str:
+    """Return `stream:contiguous,...`. If that is too long, return the empty hint, which means "any stream"."""
     hint = ",".join(f"{stream}:{contiguous}" for stream, contiguous in positions.items())
     return hint if len(hint) <= MAX_HINT_BYTES else ""
 
 
-def read_hint(hint: str) -> dict[int, int]:
-    """What `write_hint` wrote. Raises ValueError for any other text."""
+def decode_hint(hint: str) -> dict[int, int]:
+    """Parse the result of `encode_hint`. Raises ValueError."""
     pairs = (pair.split(":") for pair in hint.split(",") if hint)
     return {int(stream): int(contiguous) for stream, contiguous in pairs}
+
+
+def channel_of(password: str) -> str:
+    """Derive a secret channel name from the role's password: any login may LISTEN, and hints cover all tenants."""
+    return f"postseal_{hmac.new(password.encode(), b'hints', 'sha256').hexdigest()[:32]}"
+
+
+# Transactions with a NOTIFY commit one at a time, so a hint has its own transaction, which does not wait for the disk.
+# Only listeners of our own role count, because any login can choose our application name.
+NOTIFY: LiteralString = """
+SELECT set_config('synchronous_commit', 'off', true),
+       CASE WHEN EXISTS (
+           SELECT FROM pg_stat_activity
+           WHERE application_name = %(listener)s AND usename = current_user AND datname = current_database()
+       ) THEN pg_notify(%(channel)s, %(hint)s)::text END
+"""
+
+
+async def send_hint(database: Database, hint: str) -> bool:
+    """Send a hint of at most MAX_HINT_BYTES. Returns whether any session is listening."""
+
+    async def send(connection: Connection) -> bool:
+        parameters = {"listener": LISTENER, "channel": channel_of(connection.info.password), "hint": hint}
+        row = await (await connection.execute(NOTIFY, parameters)).fetchone()
+        return row is not None and row[1] is not None
+
+    return await database.transact(send, tenant=None)
+
+
+async def listen(database: Database, on_hint: Callable[[str], None]) -> None:
+    """Receive hints until cancelled, reconnecting as needed. Returns at once behind a connection pooler."""
+    while database.keeps_sessions:
+        try:
+            connection = await database.connect_unpooled()
+            try:
+                if connection.prepare_threshold is None:
+                    return
+                await within_deadline(connection, _subscribe(connection), DATABASE_DEADLINE_S)
+                on_hint("")  # Hints may have been missed.
+                async for notification in connection.notifies():
+                    on_hint(notification.payload)
+            finally:
+                await abort(connection)
+        except (psycopg.Error, OSError, Unavailable) as error:
+            _log.info("listen_failed", error=type(error).__name__)
+        await asyncio.sleep(RECONNECT_S)
+
+
+async def _subscribe(connection: Connection) -> None:
+    await connection.execute("SELECT set_config('application_name', %s, false)", [LISTENER])
+    await connection.execute(sql.SQL("LISTEN {}").format(sql.Identifier(channel_of(connection.info.password))))

@@ -1,18 +1,16 @@
-"""Reading streams, envelopes and keys, inside what a credential is for.
+"""Reading streams, envelopes and public keys.
 
-A device reads its own stream in each of its projects, a consumer all streams of its projects. Whatever lies outside of
-that is `not_found`, as if it were not there. Nothing is skipped silently: what expired and what the replay floor closed
-stand in their place.
+A device can read its own streams, and a consumer all streams of its projects. Everything else is `not_found`.
+Functions that take a caller raise Refused (`role_forbidden`, `not_found`) and Unavailable.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import LiteralString, TypeVar
+from typing import LiteralString
 
 from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import Connection
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.registry import streams
@@ -20,41 +18,69 @@ from postseal.registry.authentication import Role, VerifiedIdentity, require_rol
 from postseal.registry.streams import Stream
 from postseal.rules.stream import StreamKey
 
-T = TypeVar("T")
-
 PAGE_PAYLOAD_BYTES = 256 * 1024
-"""A page ends after the envelope with which its payloads reach this."""
+"""A page ends with the envelope that brings its payloads to this size."""
 
 
-READ_CONTIGUOUS: LiteralString = """
-SELECT s.stream, s.contiguous
-FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
-JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
-"""
+async def read_streams(
+    database: Database, caller: VerifiedIdentity, project: str, *, after: str, limit: int
+) -> list[Stream]:
+    """Return up to `limit` streams, ordered by producer and starting after the producer `after`."""
+    require_role(caller, Role.DEVICE, Role.CONSUMER)
+    if caller.role is Role.DEVICE:
+        own = caller.device or ""
+        return [await read_stream(database, caller, project, own)] if after < own else []
+    _require_project(caller, project)
+    return await database.transact(
+        lambda connection: streams.page(connection, caller.tenant, project, after=after, rows=limit),
+        tenant=caller.tenant,
+    )
 
 
-async def read_contiguous(connection: Connection, streams: Sequence[StreamKey]) -> dict[int, int]:
-    """The contiguous cursor of each stream, by its number."""
-    tenants, numbers = [stream.tenant for stream in streams], [stream.stream for stream in streams]
-    cursor = await connection.execute(READ_CONTIGUOUS, {"tenants": tenants, "streams": numbers})
-    return dict(await cursor.fetchall())
+async def read_stream(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
+    """Return one stream with its cursor."""
+    require_role(caller, Role.DEVICE, Role.CONSUMER)
+    if caller.role is Role.DEVICE and producer != caller.device:
+        raise _not_found()
+    _require_project(caller, project)
+    return await database.transact(
+        lambda connection: _find(connection, caller, project, producer), tenant=caller.tenant
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class EnvelopeRow:
-    """A retained envelope. `payload` and `signature` are None once they expired; see `read_envelopes` for `fits`."""
+    """A retained envelope. `payload` and `signature` are None once they have expired."""
 
     sequence: int
     event_identity: bytes
     accepted_at: datetime
     keyid: str
-    fits: bool
+    fits: bool  # False if earlier rows have used up PAGE_PAYLOAD_BYTES
     payload: bytes | None
     signature: bytes | None
 
 
-# The innermost query is bounded by its LIMIT before anything is summed. An envelope whose time is over reads as
-# expired whether or not the sweep has been there, unless its tenant is on hold: what a hold keeps can be read.
+@dataclass(frozen=True, slots=True)
+class ClosedRange:
+    """An inclusive range of sequences that will never arrive, because the replay floor was raised over them."""
+
+    first: int
+    last: int
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """Envelopes and closed ranges in order, up to the contiguous cursor. No sequence is skipped."""
+
+    stream: StreamKey
+    items: list[EnvelopeRow | ClosedRange]
+    contiguous: int
+    next_after: int
+
+
+# The innermost LIMIT bounds the rows before their sizes are summed. An expired payload is hidden even before the sweep
+# deletes it, unless the tenant has a legal hold.
 READ_ENVELOPES: LiteralString = """
 SELECT sequence, event_identity, accepted_at, keyid, fits,
        CASE WHEN fits THEN payload END, CASE WHEN fits THEN signature END
@@ -76,28 +102,52 @@ ORDER BY sequence
 """
 
 
-async def read_envelopes(
-    connection: Connection, stream: StreamKey, *, after: int, through: int, limit: int, max_bytes: int
-) -> list[EnvelopeRow]:
-    """At most `limit` retained envelopes with `after` < sequence <= `through`, in order.
+async def read_page(
+    database: Database, caller: VerifiedIdentity, project: str, producer: str, *, after: int, limit: int
+) -> Page:
+    """Return up to `limit` items that follow the sequence `after`."""
+    require_role(caller, Role.CONSUMER)
+    _require_project(caller, project)
 
-    `fits` is false from the first one before which payloads of `max_bytes` were read; theirs are left out.
-    """
-    parameters = {
-        "tenant": stream.tenant,
-        "stream": stream.stream,
-        "after": after,
-        "through": through,
-        "limit": limit,
-        "max_bytes": max_bytes,
-    }
-    cursor = await connection.execute(READ_ENVELOPES, parameters)
-    return [EnvelopeRow(*row) for row in await cursor.fetchall()]
+    async def work(connection: Connection) -> Page:
+        stream = await _find(connection, caller, project, producer)
+        contiguous = stream.cursor.contiguous
+        parameters = {
+            "tenant": stream.key.tenant,
+            "stream": stream.key.stream,
+            "after": after,
+            "through": contiguous,
+            "limit": limit,
+            "max_bytes": PAGE_PAYLOAD_BYTES,
+        }
+        rows = [EnvelopeRow(*row) for row in await (await connection.execute(READ_ENVELOPES, parameters)).fetchall()]
+        items = list(_in_order(rows, after=after, through=contiguous, limit=limit))[:limit]
+        return Page(stream.key, items, contiguous, _end(items[-1]) if items else after)
+
+    return await database.transact(work, tenant=caller.tenant)
+
+
+def _in_order(rows: list[EnvelopeRow], *, after: int, through: int, limit: int) -> Iterator[EnvelopeRow | ClosedRange]:
+    """Yield the rows that fit and a ClosedRange for each gap, which only the replay floor can have closed."""
+    expected = after + 1
+    for row in rows:
+        if not row.fits:
+            return
+        if expected < row.sequence:
+            yield ClosedRange(expected, row.sequence - 1)
+        yield row
+        expected = row.sequence + 1
+    if len(rows) < limit and expected <= through:
+        yield ClosedRange(expected, through)
+
+
+def _end(item: EnvelopeRow | ClosedRange) -> int:
+    return item.last if isinstance(item, ClosedRange) else item.sequence
 
 
 @dataclass(frozen=True, slots=True)
 class KeyRow:
-    """A key of a producer's; `state` "removed" is a tombstone."""
+    """A producer's public key. The state "removed" marks a tombstone."""
 
     keyid: str
     public_key: bytes
@@ -120,121 +170,23 @@ async def list_keys(connection: Connection, *, tenant: str, device: str) -> list
     return [KeyRow(*row) for row in await cursor.fetchall()]
 
 
-@dataclass(frozen=True, slots=True)
-class ClosedRange:
-    """Sequences that will never be there, both ends included: the replay floor rose over them."""
-
-    first: int
-    last: int
-
-
-@dataclass(frozen=True, slots=True)
-class Page:
-    """Envelopes and closed ranges of a stream in order, through the contiguous cursor at most."""
-
-    stream: StreamKey
-    items: list[EnvelopeRow | ClosedRange]
-    contiguous: int
-    next_after: int
-    """What the next page comes after."""
-
-
-async def read_streams(
-    database: Database, caller: VerifiedIdentity, project: str, *, after: str, limit: int
-) -> list[Stream]:
-    """At most `limit` streams that the caller may see, by producer, from the first one behind `after` on.
-
-    Raises Refused `role_forbidden` or `not_found`, and Unavailable; so do the functions below.
-    """
-    require_role(caller, Role.DEVICE, Role.CONSUMER)
-    if caller.role is Role.DEVICE:
-        own = caller.device or ""
-        return [await read_stream(database, caller, project, own)] if after < own else []
-    _require_project(caller, project)
-    return await database.transact(
-        lambda connection: streams.page(connection, caller.tenant, project, after=after, rows=limit),
-        tenant=caller.tenant,
-    )
-
-
-async def read_stream(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
-    """Where one stream stands."""
-    require_role(caller, Role.DEVICE, Role.CONSUMER)
-    if caller.role is Role.DEVICE and producer != caller.device:
-        raise _not_found()
-
-    async def stream(_connection: Connection, stream: Stream) -> Stream:
-        return stream
-
-    return await _with_stream(database, caller, project, producer, stream)
-
-
-async def read_page(
-    database: Database, caller: VerifiedIdentity, project: str, producer: str, *, after: int, limit: int
-) -> Page:
-    """At most `limit` items behind `after`."""
-    require_role(caller, Role.CONSUMER)
-
-    async def page(connection: Connection, stream: Stream) -> Page:
-        cursor = stream.cursor
-        rows = await read_envelopes(
-            connection,
-            stream.key,
-            after=after,
-            through=cursor.contiguous,
-            limit=limit,
-            max_bytes=PAGE_PAYLOAD_BYTES,
-        )
-        items = list(_in_order(rows, after=after, through=cursor.contiguous, limit=limit))[:limit]
-        return Page(stream.key, items, cursor.contiguous, _end(items[-1]) if items else after)
-
-    return await _with_stream(database, caller, project, producer, page)
-
-
 async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[KeyRow]:
-    """The public keys with which a producer's envelopes are verified, tombstones included, oldest first."""
+    """Return the public keys that verify a producer's envelopes, including tombstones, oldest first."""
     require_role(caller, Role.CONSUMER)
-
-    async def keys(connection: Connection, _stream: Stream) -> list[KeyRow]:
-        return await list_keys(connection, tenant=caller.tenant, device=producer)
-
-    return await _with_stream(database, caller, project, producer, keys)
-
-
-async def _with_stream(
-    database: Database,
-    caller: VerifiedIdentity,
-    project: str,
-    producer: str,
-    read: Callable[[Connection, Stream], Awaitable[T]],
-) -> T:
     _require_project(caller, project)
 
-    async def work(connection: Connection) -> T:
-        stream = await streams.find(connection, caller.tenant, project, producer)
-        if stream is None:
-            raise _not_found()
-        return await read(connection, stream)
+    async def work(connection: Connection) -> list[KeyRow]:
+        await _find(connection, caller, project, producer)
+        return await list_keys(connection, tenant=caller.tenant, device=producer)
 
     return await database.transact(work, tenant=caller.tenant)
 
 
-def _in_order(rows: list[EnvelopeRow], *, after: int, through: int, limit: int) -> Iterator[EnvelopeRow | ClosedRange]:
-    """The rows that fit, and what is missing before and behind them, which only the replay floor can have closed."""
-    expected = after + 1
-    for row in rows:
-        if not row.fits:
-            return
-        if expected < row.sequence:
-            yield ClosedRange(expected, row.sequence - 1)
-        yield row
-        expected = row.sequence + 1
-    if len(rows) < limit and expected <= through:
-        yield ClosedRange(expected, through)
-
-
-def _end(item: EnvelopeRow | ClosedRange) -> int:
-    return item.last if isinstance(item, ClosedRange) else item.sequence
+async def _find(connection: Connection, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
+    stream = await streams.find(connection, caller.tenant, project, producer)
+    if stream is None:
+        raise _not_found()
+    return stream
 
 
 def _require_project(caller: VerifiedIdentity, project: str) -> None:

@@ -1,17 +1,15 @@
-"""receive(): the checks 1 to 7 on what a verified caller sends, in this order (protocol section 4).
+"""The checks on an envelope from an authenticated caller, in the order of protocol section 4.
 
-The adapter has asked the door before (check 0 and the first half of 1), and whoever it does not know gets no further.
+1. The rate limit, then the role.
+2. The envelope's shape, its route against the caller's scope, and its identifiers.
+3. The key within that scope, and the Ed25519 signature over the exact bytes.
+4. The schema version and the payload.
+5. Under the stream's lock: duplicates, the replay floor and the sequence (`commit.py`, `rules/stream.py`).
+6. One transaction stores the identity, payload, cursor and audit event (`store.py`).
+7. The acknowledgement.
 
-1. the credential became a verified identity; then the sync limit; then the role      `door.py`, `limits.py`
-2. outer shape; the route against the verified scope; bounded identities              `envelope/`
-3. the key inside that scope; Ed25519 over the exact bytes                            `postgres/keys.py`
-4. controlplane/v1, schema version 1, the closed payload                              `envelope/v1.py`
-5. the stream's lock, what is retained, the floor, the sequence                       `commit.py`, `rules/stream.py`
-6. identity, payload, cursor and audit in one transaction                             `lane.py`, `postgres/ingest.py`
-7. only then the acknowledgement
-
-The earliest check that fails decides the reason, and no check after it runs. Every refusal of a verified caller has
-its audit event committed before it is answered; what was read before the signature held is used only to refuse.
+The first failed check decides the reason. Data read before the signature is verified is used only to refuse.
+A refusal is returned after its audit event is committed, except for the refusals that `RefusalAudit` counts.
 """
 
 import asyncio
@@ -40,21 +38,25 @@ MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key: each one needs a query."""
-REMEMBERED_SIGNERS = 50_000
-REMEMBERED_SIGNERS_S = 60.0
-"""What is remembered never changes; a key's state is read under the stream's lock and is not part of it."""
+SIGNER_CACHE_ENTRIES = 50_000
+SIGNER_CACHE_TTL_S = 60.0
+"""Cached data is immutable. A key's state is not cached: it is read under the stream's lock."""
+WINDOW_S = 60.0
+"""Repeated refusals within this time share one audit event."""
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
 @dataclass(frozen=True, slots=True)
 class Inbound:
-    """A request as an adapter hands it over, its caller let in by the door, its body within the body limit."""
+    """An authenticated request whose body is within the size limit."""
 
     caller: VerifiedIdentity
     body: bytes = field(repr=False)
 
 
 class Inbox:
-    """The inbound path of one process."""
+    """Checks envelopes and submits them for commit. Each process has one."""
 
     def __init__(
         self,
@@ -67,51 +69,46 @@ class Inbox:
         max_envelope_bytes: int,
         kinds: Kinds,
     ) -> None:
-        self._sync = RateLimiter(sync_rate, clock)
+        self.limiter = RateLimiter(sync_rate, clock)
         self.verified, self.verified_s = 0, 0.0
-        """Signatures, good and bad, and the seconds that they took."""
+        """The number of signature checks and their total duration."""
         self.refusals = RefusalAudit(committer)
-        """Of all known callers, whatever they asked for."""
         self._database = database
         self._committer = committer
         self._accepting = accepting
         self._max_envelope_bytes = max_envelope_bytes
         self._kinds = kinds
         self._signers: Cache[tuple[str, str, str, str], Signer] = Cache(
-            entries=REMEMBERED_SIGNERS, ttl_s=REMEMBERED_SIGNERS_S, clock=clock
+            entries=SIGNER_CACHE_ENTRIES, ttl_s=SIGNER_CACHE_TTL_S, clock=clock
         )
 
     @property
-    def limiter(self) -> RateLimiter:
-        """The sync limit, for what it counts."""
-        return self._sync
-
-    @property
     def lookups(self) -> Lookups:
-        """How often a signing key was remembered."""
+        """Hits and misses of the key cache."""
         return self._signers.lookups
 
     async def receive(self, inbound: Inbound) -> Verdict:
-        """The verdict on one envelope: a Receipt once it is committed, or a Refusal.
-
-        Raises Refused for a caller who is limited, and Unavailable when nothing is known.
-        """
+        """Return a Receipt once the envelope is committed, or a Refusal. Raises RateLimited and Unavailable."""
         self.require_room()
         self._take_permits(inbound.caller, 1)  # 1
         turn = EventLoopTurn(inbound.caller.tenant)
         await turn.begin()
         entry = await self._check(inbound.caller, inbound.body)  # 1 to 4
         turn.end_step()
-        return (await self._committer.commit([entry]))[0]  # 5, 6; to return is 7
+        return (await self._committer.commit([entry]))[0]  # 5 to 7
 
     async def receive_batch(self, inbound: Inbound) -> Refusal | list[Verdict]:
-        """One verdict a line, in order, all of one transaction where it can be; or one Refusal of the whole."""
+        """Return a verdict for each line, or one Refusal for the whole batch. Raises RateLimited and Unavailable."""
         self.require_room()
         caller = inbound.caller
         lines = split_lines(inbound.body)
         self._take_permits(caller, min(max(len(lines), 1), MAX_BATCH_LINES))
-        if refusal := self._refuse_whole(caller, inbound.body, lines):
-            return await self._committer.audit(refusal)
+        try:
+            require_role(caller, Role.DEVICE)
+            if not 1 <= len(lines) <= MAX_BATCH_LINES:
+                raise Refused(Reason.ENVELOPE_MALFORMED, f"a batch has 1 to {MAX_BATCH_LINES} lines")
+        except Refused as refused:
+            return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
         turn = EventLoopTurn(caller.tenant)
         await turn.begin()
@@ -124,26 +121,26 @@ class Inbox:
         return await self._commit_batch(entries)
 
     async def _commit_batch(self, entries: list[Entry]) -> list[Verdict]:
-        """One verdict an entry, in order. Undecodable lines that are refused alike share one audit event."""
+        """Return a verdict for each entry. Undecodable lines with the same error share one audit event."""
         committed: list[Entry] = []
-        alike: dict[tuple[Reason, str], int] = {}
-        places: list[int] = []
+        index_of_error: dict[tuple[Reason, str], int] = {}
+        indexes: list[int] = []
         for entry in entries:
-            place = len(committed)
+            index = len(committed)
             if isinstance(entry, AuditOnly) and entry.undecodable:
-                place = alike.setdefault((entry.reason, entry.detail), place)
-            if place == len(committed):
+                index = index_of_error.setdefault((entry.reason, entry.detail), index)
+            if index == len(committed):
                 committed.append(entry)
-            elif isinstance(first := committed[place], AuditOnly):
-                committed[place] = replace(first, occurrences=first.occurrences + 1)
-            places.append(place)
+            elif isinstance(first := committed[index], AuditOnly):
+                committed[index] = replace(first, occurrences=first.occurrences + 1)
+            indexes.append(index)
         verdicts = await self._committer.commit(committed)
-        return [verdicts[place] for place in places]
+        return [verdicts[index] for index in indexes]
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:
-        """Audit a refusal of the adapter. Beyond the sync limit, refusals share an audit event."""
+        """Audit a refusal by the HTTP layer. Beyond the rate limit, refusals share an audit event."""
         self.require_room()
-        if not self._sync.take(caller_key(inbound.caller)).granted:
+        if not self.limiter.take(caller_key(inbound.caller)).granted:
             refusal = Refusal(reason, new_correlation_id(), detail)
             self.refusals.count(inbound.caller, reason, refusal.correlation_id, action=ENVELOPE)
             return refusal
@@ -151,17 +148,17 @@ class Inbox:
         return await self._committer.audit(entry)
 
     async def close(self) -> None:
-        """Commit what is known of refused callers; nothing may come in any more."""
+        """Commit the pending audit events. Call this after the last request."""
         await self.refusals.close()
 
     def require_room(self) -> None:
-        """Raise Unavailable while the database has no room for more."""
-        # Before all else: what is refused for want of room must not take some with its audit event.
+        """Raise Unavailable while the database's disk is almost full."""
+        # This precedes all other checks, because even a refusal writes an audit event.
         if not self._accepting():
-            raise Unavailable("the database's disk is almost full; nothing is taken in until it has room again")
+            raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
     async def _check(self, caller: VerifiedIdentity, body: bytes) -> Entry:
-        """Checks 1 (the role) to 4 on one envelope: what is to be committed for it."""
+        """Run the role check and checks 2 to 4, and return the entry to commit."""
         try:
             require_role(caller, Role.DEVICE)  # 1
             if len(body) > self._max_envelope_bytes:
@@ -173,12 +170,13 @@ class Inbox:
         try:
             claims = v1.read_claims(envelope.payload, self._kinds)
             route = claims.route()
-            _require_own_route(caller, route)
+            if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
+                raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
             project = route.project
             names = claims.identities()
-            signer = await self._resolve(caller, project, envelope.keyid)  # 3
+            signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
-                raise Refused(Reason.SIGNATURE_INVALID, "the signature does not hold over the signed bytes")
+                raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
             v1.open_claims(claims)  # 4
         except Refused as refused:
             return AuditOnly(
@@ -205,8 +203,8 @@ class Inbox:
             correlation_id=new_correlation_id(),
         )
 
-    async def _resolve(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
-        """The caller's key and stream; never anyone else's."""
+    async def _find_signer(self, caller: VerifiedIdentity, project: str, keyid: str) -> Signer:
+        """Look up the key and the stream, only within the caller's tenant and device."""
         device = caller.device or ""
         scope = (caller.tenant, device, project, keyid)
         signer = self._signers.recall(scope)
@@ -218,48 +216,33 @@ class Inbox:
                 tenant=caller.tenant,
             )
             if signer is None:
-                self._sync.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
+                self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
             self._signers.remember(scope, signer)
         return signer
 
     def _verify(self, signer: Signer, envelope: dsse.Envelope) -> bool:
         began_s = time.perf_counter()
-        holds = ed25519.verify(signer.public_key, envelope.signed_bytes, envelope.signature)
+        is_valid = ed25519.verify(signer.public_key, envelope.signed_bytes, envelope.signature)
         self.verified += 1
         self.verified_s += time.perf_counter() - began_s
-        return holds
+        return is_valid
 
     def _take_permits(self, caller: VerifiedIdentity, permits: int) -> None:
-        quota = self._sync.take(caller_key(caller), permits)
+        quota = self.limiter.take(caller_key(caller), permits)
         if not quota.granted:
             limited = RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
             self.refusals.count(caller, limited.reason, limited.correlation_id, action=ENVELOPE)
             limited.audited = True
             raise limited
 
-    def _refuse_whole(self, caller: VerifiedIdentity, body: bytes, lines: list[bytes]) -> AuditOnly | None:
-        try:
-            require_role(caller, Role.DEVICE)
-            if not 1 <= len(lines) <= MAX_BATCH_LINES:
-                raise Refused(Reason.ENVELOPE_MALFORMED, f"a batch has 1 to {MAX_BATCH_LINES} lines")
-        except Refused as refused:
-            return _undecodable(caller, body, refused)
-        return None
-
 
 def split_lines(body: bytes) -> list[bytes]:
-    """The lines of a batch, split on LF alone; one LF may end the last. Of too many, no more than tells so."""
+    """Split a batch on LF, allowing a trailing LF. Splitting stops once there are too many lines."""
     lines = body.split(b"\n", MAX_BATCH_LINES + 1)
     if not lines[-1]:
         lines.pop()
     return lines
-
-
-def _require_own_route(caller: VerifiedIdentity, route: v1.Route) -> None:
-    own = route.tenant == caller.tenant and route.producer == caller.device and route.project in caller.projects
-    if not own:
-        raise Refused(Reason.ROUTE_MISMATCH, "the route is not the caller's")
 
 
 def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> AuditOnly:
@@ -271,18 +254,6 @@ def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> Aud
         undecodable=True,
         detail=refused.detail,
     )
-
-
-# The audit of refusals that are not committed before they are answered (protocol section 6).
-#
-# A row for each refusal would let a refused caller make work. So the first refusal of a caller for one reason is audited
-# by itself, and all further ones within 60 seconds as one event with their number.
-#
-# An event that the database does not take is tried again 60 seconds later. A crash loses the events not yet committed.
-
-WINDOW_S = 60.0
-
-_log: FilteringBoundLogger = structlog.get_logger("postseal.audit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,7 +268,12 @@ class _Subject:
 
 
 class RefusalAudit:
-    """Counts refusals by caller, reason, action and project."""
+    """Audits refusals in the background (protocol section 6).
+
+    One row per refusal would let a refused caller create unlimited work. So the first refusal gets its own event, and
+    repeats within WINDOW_S share a second one. A failed commit is retried after WINDOW_S. A crash loses the events that
+    are not committed yet.
+    """
 
     def __init__(self, committer: Committer) -> None:
         self._committer = committer

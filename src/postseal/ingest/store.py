@@ -1,14 +1,8 @@
-"""One group of envelopes in one transaction: two exchanges with the database, a pure decision between them.
+"""The SQL of a group commit, in two round trips: `open_group` locks and reads, `commit_group` writes and commits.
 
-1. `open_group`: begin, lock the streams in id order, then read, with snapshots taken after the locks were had, the
-   keys' states and whatever is retained under the envelopes' names
-2. (the caller judges each envelope in order)
-3. `close_group`: write identities, payloads, audit events and cursors set-wise, and now and then which keys were used;
-   commit, and look at the commit
-
-Locks are taken in id order, so that two groups cannot deadlock. The look-ups join by one index each under UNION ALL,
-never by OR, and hash and merge joins, sequential and bitmap scans are off in this transaction: each statement is a
-few index probes an envelope whatever the statistics say (a test holds the plans).
+Streams are locked in id order, so two groups cannot deadlock. The reads are separate statements, so their snapshots are
+taken after the locks are held. The transaction allows only index scans and nested loops: each envelope costs a few
+index probes whatever the statistics say. A test checks the plans.
 """
 
 from collections.abc import Sequence
@@ -20,7 +14,6 @@ from msgspec import Struct
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
 from postseal.database.key_states import STATE_NOW
-from postseal.database.key_uses import KeyUse, note
 from postseal.database.transaction import (
     BEGINNING,
     COMMIT,
@@ -34,7 +27,7 @@ from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_t
 
 
 class LookupNames(Struct, frozen=True, gc=False):
-    """The names under which an envelope is looked up: 16 bytes of event id and of the idempotency key's SHA-256."""
+    """The identifiers of an envelope. `idempotency_hash` is the first 16 bytes of the idempotency key's SHA-256."""
 
     stream: StreamKey
     keyid: str
@@ -52,11 +45,11 @@ class LockedStream(Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class OpenGroup:
-    """What the database says of a group's streams, keys and names, true until the transaction ends."""
+    """A group's streams, keys and matching identities, as read under the stream locks."""
 
     streams: dict[StreamKey, LockedStream]
     keys: dict[tuple[str, str], KeyState]
-    """By tenant and keyid; a key that is not there was removed."""
+    """By tenant and keyid. A missing key was removed."""
     identity_of_event: dict[tuple[StreamKey, bytes], bytes]
     event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes]
 
@@ -72,11 +65,20 @@ class RetainedRow(Struct, frozen=True, gc=False):
     retention_s: int
 
     def __repr__(self) -> str:
-        return f"RetainedRow({self.event_identity.hex()})"  # neither payload nor signature may get into a log
+        return f"RetainedRow({self.event_identity.hex()})"  # Keep the payload and signature out of logs.
+
+
+class KeyUse(Struct, frozen=True, gc=False):
+    """A key that signed new envelopes of a stream, with the longest retention among them."""
+
+    tenant: str
+    keyid: str
+    stream: int
+    retention_s: int
 
 
 class AuditRow(Struct, frozen=True, gc=False):
-    """One audit event of the inbound path; the database adds time, transaction and number."""
+    """An audit event. The database adds the time, the transaction id and the event number."""
 
     tenant: str
     project: str | None
@@ -103,16 +105,15 @@ ORDER BY s.stream
 FOR NO KEY UPDATE OF s
 """
 
-# By the database's clock after the locks were had.
+# The state is evaluated by the database's clock, after the locks are held.
 READ_KEYS: LiteralString = """
 SELECT k.tenant, k.keyid, {state}
 FROM unnest(%(tenants)s::text[], %(keyids)s::text[]) AS wanted (tenant, keyid)
 JOIN keys k ON k.tenant = wanted.tenant AND k.keyid = wanted.keyid
 """.replace("{state}", STATE_NOW)
 
-# An equality join leaves the planner free to probe another index by (tenant, stream) and read a whole stream: with few
-# rows or none that costs the same, and a generic plan of a fresh database lost most of its speed within seconds. An
-# order over a range of rows, of which the first is asked for, leaves the one index that has that order.
+# With an equality join, a generic plan made on an empty table may use another index on (tenant, stream) and scan the
+# whole stream. A row range with ORDER BY and LIMIT 1 leaves the planner only the index with that order.
 LOOK_UP: LiteralString = """
 SELECT true, i.tenant, i.stream, uuid_send(i.event_id), i.event_identity
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(event_ids)s::uuid[]) AS w (tenant, stream, event_id)
@@ -133,40 +134,6 @@ CROSS JOIN LATERAL (
 ) AS i
 """
 
-# A cursor that did not move although its stream is locked would be a bug or somebody's trigger. It must fail before
-# COMMIT, by a division by zero: the retry would find a duplicate and acknowledge it.
-WRITE: LiteralString = """
-WITH retained AS (
-    INSERT INTO identities
-        (tenant, stream, sequence, event_id, idempotency_hash, event_identity, keyid, accepted_at)
-    SELECT n.*, clock_timestamp()
-    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(event_id)s::uuid[],
-                %(idempotency_hash)s::uuid[], %(event_identity)s::bytea[], %(keyid)s::text[]) AS n
-), stored AS (
-    INSERT INTO payloads (tenant, stream, sequence, payload, signature, expires_at)
-    SELECT n.tenant, n.stream, n.sequence, n.payload, n.signature,
-           clock_timestamp() + make_interval(secs => n.retention_s)
-    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[],
-                %(signature)s::bytea[], %(retention_s)s::bigint[])
-         AS n (tenant, stream, sequence, payload, signature, retention_s)
-), audited AS (
-    INSERT INTO audit_events (tenant, project, account, device, outcome, reason, event_identity, undecodable,
-                              occurrences, correlation_id, salt, action)
-    SELECT n.*
-    FROM unnest(%(a_tenant)s::text[], %(a_project)s::text[], %(a_account)s::text[], %(a_device)s::text[],
-                %(a_outcome)s::text[], %(a_reason)s::text[], %(a_event_identity)s::bytea[],
-                %(a_undecodable)s::bool[], %(a_occurrences)s::bigint[], %(a_correlation_id)s::uuid[],
-                %(a_salt)s::bytea[], %(a_action)s::text[]) AS n
-), moved AS (
-    UPDATE streams s SET contiguous = n.contiguous, highest = n.highest, above = n.above
-    FROM unnest(%(s_tenant)s::text[], %(s_stream)s::bigint[], %(s_contiguous)s::bigint[], %(s_highest)s::bigint[],
-                %(s_above)s::bytea[]) AS n (tenant, stream, contiguous, highest, above)
-    WHERE s.tenant = n.tenant AND s.stream = n.stream
-    RETURNING 1
-)
-SELECT 1 / (count(*) = cardinality(%(s_stream)s::bigint[]))::int FROM moved
-"""
-
 GROUP_LOCK_TIMEOUT: LiteralString = "200ms"
 """Long enough for another process's group to commit. All tenants wait meanwhile."""
 GROUP_BOUNDS: LiteralString = SET_BOUNDS_AND_PLANS.replace(
@@ -178,11 +145,10 @@ _LOCK_STREAMS = Statement(LOCK_STREAMS)
 _LOCK_FREE_STREAMS = Statement(f"{LOCK_STREAMS} SKIP LOCKED")
 _READ_KEYS = Statement(READ_KEYS)
 _LOOK_UP = Statement(LOOK_UP)
-_WRITE = Statement(WRITE)
 
 
 async def open_group(connection: Connection, names: Sequence[LookupNames], *, skip_locked: bool) -> OpenGroup:
-    """Begin a transaction and lock the streams of `names`; a group that names none is only begun.
+    """Begin a transaction, lock the streams of `names`, and read their keys and matching identities.
 
     With `skip_locked`, streams that another transaction has locked are missing from the result, and other locks have
     the usual timeout.
@@ -220,7 +186,55 @@ async def open_group(connection: Connection, names: Sequence[LookupNames], *, sk
     return group
 
 
-async def close_group(
+# The last line divides by zero unless every cursor was updated. Only a bug or a foreign trigger can cause that, but it
+# must fail before COMMIT: otherwise a retry would be acknowledged as a duplicate.
+WRITE: LiteralString = """
+WITH retained AS (
+    INSERT INTO identities
+        (tenant, stream, sequence, event_id, idempotency_hash, event_identity, keyid, accepted_at)
+    SELECT n.*, clock_timestamp()
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(event_id)s::uuid[],
+                %(idempotency_hash)s::uuid[], %(event_identity)s::bytea[], %(keyid)s::text[]) AS n
+), stored AS (
+    INSERT INTO payloads (tenant, stream, sequence, payload, signature, expires_at)
+    SELECT n.tenant, n.stream, n.sequence, n.payload, n.signature,
+           clock_timestamp() + make_interval(secs => n.retention_s)
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[],
+                %(signature)s::bytea[], %(retention_s)s::bigint[])
+         AS n (tenant, stream, sequence, payload, signature, retention_s)
+), audited AS (
+    INSERT INTO audit_events (tenant, project, account, device, outcome, reason, event_identity, undecodable,
+                              occurrences, correlation_id, salt, action)
+    SELECT n.*
+    FROM unnest(%(a_tenant)s::text[], %(a_project)s::text[], %(a_account)s::text[], %(a_device)s::text[],
+                %(a_outcome)s::text[], %(a_reason)s::text[], %(a_event_identity)s::bytea[],
+                %(a_undecodable)s::bool[], %(a_occurrences)s::bigint[], %(a_correlation_id)s::uuid[],
+                %(a_salt)s::bytea[], %(a_action)s::text[]) AS n
+), moved AS (
+    UPDATE streams s SET contiguous = n.contiguous, highest = n.highest, above = n.above
+    FROM unnest(%(s_tenant)s::text[], %(s_stream)s::bigint[], %(s_contiguous)s::bigint[], %(s_highest)s::bigint[],
+                %(s_above)s::bytea[]) AS n (tenant, stream, contiguous, highest, above)
+    WHERE s.tenant = n.tenant AND s.stream = n.stream
+    RETURNING 1
+)
+SELECT 1 / (count(*) = cardinality(%(s_stream)s::bigint[]))::int FROM moved
+"""
+
+# The stream's lock keeps two transactions from writing the same row.
+RECORD_KEY_USES: LiteralString = """
+INSERT INTO key_uses (tenant, keyid, stream, last_at, kept_until)
+SELECT n.tenant, n.keyid, n.stream, clock_timestamp(), clock_timestamp() + make_interval(secs => n.retention_s)
+FROM unnest(%(tenant)s::text[], %(keyid)s::text[], %(stream)s::bigint[], %(retention_s)s::bigint[])
+     AS n (tenant, keyid, stream, retention_s)
+ON CONFLICT (tenant, keyid, stream) DO UPDATE
+SET last_at = greatest(key_uses.last_at, excluded.last_at),
+    kept_until = greatest(key_uses.kept_until, excluded.kept_until)
+"""
+_RECORD_KEY_USES = Statement(RECORD_KEY_USES)
+_WRITE = Statement(WRITE)
+
+
+async def commit_group(
     connection: Connection,
     witness: CommitWitness,
     *,
@@ -229,50 +243,45 @@ async def close_group(
     cursors: dict[StreamKey, Cursor],
     uses: Sequence[KeyUse],
 ) -> None:
-    """Write all of it and commit; returns only when the commit is certain."""
-    write = _WRITE(**_retained_columns(retained), **_audit_columns(audits), **_cursor_columns(cursors))
-    noting = [note(uses)] if uses else []
-    *_, committed = await exchange(connection, [write, *noting, COMMIT])
+    """Write the rows and commit. Raises Unavailable or psycopg.Error unless the commit is confirmed."""
+    write = _WRITE(
+        tenant=arrays.texts([row.names.stream.tenant for row in retained]),
+        stream=arrays.int8s([row.names.stream.stream for row in retained]),
+        sequence=arrays.int8s([row.sequence for row in retained]),
+        event_id=arrays.uuids([row.names.event_id for row in retained]),
+        idempotency_hash=arrays.uuids([row.names.idempotency_hash for row in retained]),
+        event_identity=arrays.byteas([row.event_identity for row in retained]),
+        keyid=arrays.texts([row.names.keyid for row in retained]),
+        payload=arrays.byteas([row.payload for row in retained]),
+        signature=arrays.byteas([row.signature for row in retained]),
+        retention_s=arrays.int8s([row.retention_s for row in retained]),
+        a_tenant=arrays.texts([row.tenant for row in audits]),
+        a_project=arrays.texts([row.project for row in audits]),
+        a_account=arrays.texts([row.account for row in audits]),
+        a_device=arrays.texts([row.device for row in audits]),
+        a_outcome=arrays.texts([row.outcome for row in audits]),
+        a_reason=arrays.texts([row.reason for row in audits]),
+        a_event_identity=arrays.byteas([row.event_identity for row in audits]),
+        a_undecodable=arrays.bools([row.undecodable for row in audits]),
+        a_occurrences=arrays.int8s([row.occurrences for row in audits]),
+        a_correlation_id=arrays.uuids([row.correlation_id for row in audits]),
+        a_salt=arrays.byteas([row.salt for row in audits]),
+        a_action=arrays.texts([row.action for row in audits]),
+        s_tenant=arrays.texts([key.tenant for key in cursors]),
+        s_stream=arrays.int8s([key.stream for key in cursors]),
+        s_contiguous=arrays.int8s([cursor.contiguous for cursor in cursors.values()]),
+        s_highest=arrays.int8s([cursor.highest for cursor in cursors.values()]),
+        s_above=arrays.byteas([bitmap_to_bytes(cursor.above) for cursor in cursors.values()]),
+    )
+    calls = [write]
+    if uses:
+        calls.append(
+            _RECORD_KEY_USES(
+                tenant=arrays.texts([use.tenant for use in uses]),
+                keyid=arrays.texts([use.keyid for use in uses]),
+                stream=arrays.int8s([use.stream for use in uses]),
+                retention_s=arrays.int8s([use.retention_s for use in uses]),
+            )
+        )
+    *_, committed = await exchange(connection, [*calls, COMMIT])
     witness.require_commit(committed.tag)
-
-
-def _retained_columns(rows: Sequence[RetainedRow]) -> dict[str, bytes]:
-    return {
-        "tenant": arrays.texts([row.names.stream.tenant for row in rows]),
-        "stream": arrays.int8s([row.names.stream.stream for row in rows]),
-        "sequence": arrays.int8s([row.sequence for row in rows]),
-        "event_id": arrays.uuids([row.names.event_id for row in rows]),
-        "idempotency_hash": arrays.uuids([row.names.idempotency_hash for row in rows]),
-        "event_identity": arrays.byteas([row.event_identity for row in rows]),
-        "keyid": arrays.texts([row.names.keyid for row in rows]),
-        "payload": arrays.byteas([row.payload for row in rows]),
-        "signature": arrays.byteas([row.signature for row in rows]),
-        "retention_s": arrays.int8s([row.retention_s for row in rows]),
-    }
-
-
-def _audit_columns(rows: Sequence[AuditRow]) -> dict[str, bytes]:
-    return {
-        "a_tenant": arrays.texts([row.tenant for row in rows]),
-        "a_project": arrays.texts([row.project for row in rows]),
-        "a_account": arrays.texts([row.account for row in rows]),
-        "a_device": arrays.texts([row.device for row in rows]),
-        "a_outcome": arrays.texts([row.outcome for row in rows]),
-        "a_reason": arrays.texts([row.reason for row in rows]),
-        "a_event_identity": arrays.byteas([row.event_identity for row in rows]),
-        "a_undecodable": arrays.bools([row.undecodable for row in rows]),
-        "a_occurrences": arrays.int8s([row.occurrences for row in rows]),
-        "a_correlation_id": arrays.uuids([row.correlation_id for row in rows]),
-        "a_salt": arrays.byteas([row.salt for row in rows]),
-        "a_action": arrays.texts([row.action for row in rows]),
-    }
-
-
-def _cursor_columns(cursors: dict[StreamKey, Cursor]) -> dict[str, bytes]:
-    return {
-        "s_tenant": arrays.texts([key.tenant for key in cursors]),
-        "s_stream": arrays.int8s([key.stream for key in cursors]),
-        "s_contiguous": arrays.int8s([cursor.contiguous for cursor in cursors.values()]),
-        "s_highest": arrays.int8s([cursor.highest for cursor in cursors.values()]),
-        "s_above": arrays.byteas([bitmap_to_bytes(cursor.above) for cursor in cursors.values()]),
-    }

@@ -98,6 +98,8 @@ class Operator:
         """The pool of the delivery role, for operations that declare `sends`."""
         self.sender = sender
         """The service's shared push sender. A command has none."""
+        self.operation_name = ""
+        """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
         self._connection: Connection | None = None
@@ -142,8 +144,8 @@ class Operator:
             operator.audited = []
             return await step(operator, *args, **kwargs)
 
-        work.__qualname__ = step.__qualname__  # The pool counts repeated failures by this name.
-        return await self.database.transact(work, tenant=self.tenant_filter)
+        kind = f"{self.operation_name}:{step.__name__}"
+        return await self.database.transact(work, tenant=self.tenant_filter, kind=kind)
 
     async def execute(self, query: LiteralString, request: Request | None = None, /, **values: Any) -> int:
         """Run a statement and return its row count.
@@ -293,6 +295,8 @@ class Operation(Generic[In, Out]):
     async def __call__(self, operator: Operator, request: In) -> Out:
         """Validate, authorise and run. Raises AdminError, Refused and Unavailable."""
         request = self.validate(request)
+        operator = copy(operator)
+        operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._authorise, request)
             return await self.function(operator, request)
@@ -305,7 +309,6 @@ class Operation(Generic[In, Out]):
                 raise RuntimeError(f"{self.function.__name__} wrote no audit event")
             return result
 
-        run.__qualname__ = self.function.__qualname__
         return await operator.transact(run)
 
     async def _authorise(self, operator: Operator, request: In) -> None:
