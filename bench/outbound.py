@@ -31,9 +31,9 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, sett
 from postseal.process import collect_rarely
 from postseal.registry.signer import folder_of, write_key
 from postseal.rules.delivery import AttemptResult, Verdict
+from postseal.service.compose import composed_worker, deployment_key, running_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.worker_service import composed_worker, deployment_key, running_worker
 
 PROJECT = "main"
 TENANTS = [f"bench-{number}" for number in range(4)]

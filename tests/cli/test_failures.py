@@ -12,8 +12,8 @@ from ran import Cli
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.connections import connections_a_process
 from postseal.database.postmaster import MAX_CONNECTIONS
+from postseal.service.compose import connections_a_process
 from postseal.settings import Settings
 
 CANARY = "c4nary-pa55word"

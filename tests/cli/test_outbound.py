@@ -583,9 +583,7 @@ def test_logins(outbound: Cli, access: Access) -> None:
     allow = outbound("login", "allow", "acme", "billing", "--project", "zeus", "--project", "apollo")
     assert allow.text == "login billing may insert intents for apollo, zeus of tenant acme\n"
     assert outbound("login", "allow", "acme", "billing", "--project", "zeus", "--json").document["projects"] == ["zeus"]
-    assert outbound("login", "list", "acme", "--json").document["items"] == [
-        {"login": "billing", "projects": ["zeus"]}
-    ]
+    assert outbound("login", "list", "acme", "--json").document["items"] == [{"login": "billing", "projects": ["zeus"]}]
     assert outbound("login", "list", "acme").text.splitlines()[1].split() == ["billing", "zeus"]
     assert outbound("login", "disallow", "acme", "billing", "--json").document == {"tenant": "acme", "login": "billing"}
     assert "tenant 'acme' allows no such login" in outbound("login", "disallow", "acme", "billing").why

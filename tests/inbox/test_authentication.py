@@ -17,9 +17,9 @@ from postseal.database.pool import FAILURES_IN_A_ROW, Connection
 from postseal.errors import Refused, Unavailable
 from postseal.limits import EventLoopTurn, Rate
 from postseal.outcomes import Reason
-from postseal.readiness import Readiness
 from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
 from postseal.service.compose import running_service
+from postseal.service.status import Readiness
 from postseal.settings import Settings
 
 

@@ -12,10 +12,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from postseal.database.access import Access, open_access
 from postseal.database.embedded import home_of
+from postseal.delivery.destinations import deployment_key_file
 from postseal.errors import StartupError
 from postseal.registry.signer import folder_of
 from postseal.settings import PATHS, Settings, load_settings
-from postseal.worker_service import deployment_key_file
 
 LOG = structlog.wrap_logger(structlog.ReturnLogger())
 OF_ANOTHER_SERVER = {

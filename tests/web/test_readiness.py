@@ -13,7 +13,6 @@ from wire import get
 from fleet import as_owner
 from outgoing import signing_key
 from own_server import own_server
-from postseal import readiness
 from postseal.database import pool
 from postseal.database.access import Access
 from postseal.delivery import failover
@@ -21,6 +20,7 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
 from postseal.ingest.commit import Lane
 from postseal.metrics import Metrics
+from postseal.service import status
 from postseal.settings import Settings
 from until import until
 
@@ -28,8 +28,8 @@ from until import until
 @pytest.fixture
 def site(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """A server with its own data folder that probes on every request."""
-    monkeypatch.setattr(readiness, "REMEMBERED_FOR_S", 0.0)
-    monkeypatch.setattr(readiness, "PROBE_DEADLINE_S", 30.0)
+    monkeypatch.setattr(status, "PROBE_CACHE_S", 0.0)
+    monkeypatch.setattr(status, "PROBE_DEADLINE_S", 30.0)
     with running_site(access, Settings(data_dir=str(tmp_path))) as site:
         yield site
 

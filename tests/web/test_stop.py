@@ -12,8 +12,8 @@ from postseal.database.access import Access
 from postseal.delivery import worker
 from postseal.http import server
 from postseal.process import allow_open_files
+from postseal.service.compose import worker_files
 from postseal.settings import Settings
-from postseal.worker_service import worker_files
 
 REQUESTS = 30
 HOLD_S = 0.3

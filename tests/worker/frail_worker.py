@@ -12,18 +12,18 @@ from dataclasses import replace
 
 import psycopg
 
-from postseal import worker_service
 from postseal.cli import main
 from postseal.database import exchange
 from postseal.database.transaction import Connection
 from postseal.rules.delivery import Backoff
+from postseal.service import compose
 
 LEASES_S = (1.0, 3.0)
 LOST_SHARE = 0.03
 BACKOFF = Backoff(base_s=0.2, factor=1.5, cap_s=1.0)
 
 _notes = os.open(sys.argv.pop(1), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-_pace_of, _exchange = worker_service.pace_of, exchange.exchange
+_worker_config, _exchange = compose.worker_config, exchange.exchange
 
 
 async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list[exchange.Answer]:
@@ -35,7 +35,7 @@ async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list
 
 
 exchange.exchange = _lossy
-worker_service.pace_of = lambda settings: replace(
-    _pace_of(settings), lease_s=random.uniform(*LEASES_S), backoff=BACKOFF
+compose.worker_config = lambda settings: replace(
+    _worker_config(settings), lease_s=random.uniform(*LEASES_S), backoff=BACKOFF
 )
 main()

@@ -24,8 +24,8 @@ from worker_process import (
 
 from fleet import as_owner
 from postseal.database.access import Access
+from postseal.service.compose import worker_files
 from postseal.settings import Settings
-from postseal.worker_service import worker_files
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

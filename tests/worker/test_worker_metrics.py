@@ -15,9 +15,8 @@ from postseal.database.access import Access
 from postseal.delivery.push import Sender
 from postseal.delivery.worker import Worker
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.service.compose import Service, running_service
+from postseal.service.compose import Service, running_service, running_worker
 from postseal.settings import Settings
-from postseal.worker_service import running_worker
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -34,7 +33,7 @@ async def serving(access: Access, folder: Path, sender: Sender) -> AsyncGenerato
     )
     async with (
         running_worker(settings, access, sender=sender) as delivery,
-        running_service(settings, access, sealed=delivery.worker.wake) as service,
+        running_service(settings, access, on_enqueue=delivery.worker.wake) as service,
     ):
         service.sampler.watch(delivery.worker, delivery.database)
         yield service, delivery.worker

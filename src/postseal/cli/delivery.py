@@ -28,11 +28,10 @@ from postseal.database.delivery_pages import MAX_PAGE_ROWS, DeliveryFilter, Plac
 from postseal.database.pool import Database, Part
 from postseal.delivery.deliveries import ShownDelivery, ShownIntent
 from postseal.delivery.destinations import scope_of
-from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, outbox_of
 from postseal.rules.delivery import State
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.dsse import MAX_ENVELOPE_BYTES
-from postseal.worker_service import outbox_of
 
 DeliveryId = Annotated[UUID, Argument(metavar="DELIVERY", help="The delivery's id.", show_default=False)]
 COLUMNS = ("delivery", "destination", "sequence", "state", "attempt", "code", "dueAtMs")

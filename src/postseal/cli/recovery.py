@@ -41,9 +41,9 @@ def backup_database(
     session: Session, *, to: Annotated[Path, Option(metavar="FOLDER", help="New folder for the archive.")]
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included."""
+    from postseal.delivery.destinations import deployment_key_file
     from postseal.recovery.backup import back_up
     from postseal.registry.signer import folder_of
-    from postseal.worker_service import deployment_key_file
 
     settings, archive = session.settings, to.expanduser().absolute()
     with session.access(migrates=False) as access:  # a backup taken before an upgrade must keep the old schema
@@ -241,7 +241,7 @@ def migrate(
     ] = False,
 ) -> None:
     """Apply pending migrations as the database's owner. An embedded database migrates automatically."""
-    from postseal.worker_service import deployment_key_file
+    from postseal.delivery.destinations import deployment_key_file
 
     key_file = deployment_key_file(session.settings)
     with session.access() as access:

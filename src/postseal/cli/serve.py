@@ -10,11 +10,11 @@ from typer import Option, Typer, echo
 from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json
-from postseal.database.connections import connections_a_process
 from postseal.database.embedded import home_of
 from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.errors import StartupError
 from postseal.http.server import Supervisor, address_of, bind, run
+from postseal.service.compose import connections_a_process
 from postseal.settings import MAX_PORT, Settings
 
 MAX_PROCESSES = 64

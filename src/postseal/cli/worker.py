@@ -19,8 +19,8 @@ from postseal.cli.output import print_json, print_record
 from postseal.database.access import Access
 from postseal.delivery.worker import BatchReport, Counts
 from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
+from postseal.service.compose import composed_worker, running_worker, worker_files
 from postseal.settings import Settings
-from postseal.worker_service import composed_worker, running_worker, worker_files
 
 END_S = 15.0
 """How long the end may take beyond `stop_grace_s`, whatever hangs."""

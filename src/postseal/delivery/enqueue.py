@@ -27,10 +27,11 @@ from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_posit
 from postseal.errors import PATTERNS, Refused, Unavailable
 from postseal.limits import EventLoopTurn
 from postseal.outcomes import Reason
-from postseal.registry.signer import SigningFailed, SigningKeys, sign
+from postseal.registry.kinds import kinds_of
+from postseal.registry.signer import PemFolder, SigningFailed, SigningKeys, folder_of, sign
 from postseal.registry.signing_keys import FIND_ACTIVE, SigningKey, list_signing
 from postseal.rules.delivery import EnqueueCode, State
-from postseal.settings import MAX_ATTEMPTS
+from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import canonical, dsse, ed25519, v1
 from postseal.wire.schema import ID, IDEMPOTENCY_KEY, Kinds
 
@@ -686,3 +687,20 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
     updated = (await connection.execute(INSERT_DELIVERIES, parameters)).rowcount
     if updated != len({row.stream for row in rows}):
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
+
+
+def outbox_of(
+    settings: Settings,
+    database: Database,
+    signing_keys: SigningKeys | None = None,
+    *,
+    on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _enqueued: None,
+) -> Outbox:
+    """Build the outbox. Signing keys default to the PEM directory. Raises StartupError."""
+    return Outbox(
+        database,
+        signing_keys or PemFolder(folder_of(settings)),
+        kinds=kinds_of(settings),
+        attempt_limit=settings.attempt_limit,
+        on_commit=on_commit,
+    )

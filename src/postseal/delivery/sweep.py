@@ -21,12 +21,12 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database import payloads
 from postseal.database.access import Access
-from postseal.database.connections import SWEEP_CONNECTIONS
 from postseal.database.payloads import MAX_BATCH, Expired
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import Unavailable
 from postseal.settings import Settings
 
+SWEEP_CONNECTIONS = 2  # one per database role
 LOOK_EVERY_S = 10.0
 """How long a sweep waits when nothing has expired, when another one is at it, or after a failure."""
 MIN_BATCH = 10

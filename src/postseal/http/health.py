@@ -17,8 +17,7 @@ from starlette.responses import Response
 from postseal.http.documents import Health, json_response
 from postseal.http.routing import JSON, Call, Content, responding, said
 from postseal.metrics import Metrics
-from postseal.readiness import Readiness
-from postseal.service.status import Sampler
+from postseal.service.status import Readiness, Sampler
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0

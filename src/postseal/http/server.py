@@ -38,9 +38,8 @@ from postseal.process import (
     handling_signals,
     shutdown_on_signal,
 )
-from postseal.service.compose import Service, running_service
+from postseal.service.compose import Service, running_service, running_worker, worker_files
 from postseal.settings import Settings
-from postseal.worker_service import running_worker, worker_files
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
@@ -228,7 +227,7 @@ async def _run(
         # The worker shares the stop event, so that pushes and requests drain at the same time.
         delivery = await enter(running_worker(settings, access, stop=shutdown.requested)) if settings.worker else None
         service = await enter(
-            running_service(settings, access, sealed=delivery.worker.wake if delivery else lambda: None)
+            running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
         )
         if sweeper:
             service.sampler.watch_sweep(sweeper)

@@ -19,7 +19,6 @@ from postseal.http.responses import Refusals
 from postseal.http.routing import Call, Router
 from postseal.http.streams import StreamCalls
 from postseal.outbound.keyset import Keysets
-from postseal.readiness import Readiness, check_key_files
 from postseal.service.compose import Service
 
 
@@ -55,10 +54,7 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
     )
     lifetimes_s = (settings.invitation_lifetime_s, credential_lifetime_s, settings.key_window_s)
     office = Office(reception, service.admin, *lifetimes_s)
-    pools = (service.ingest, service.admin, service.reads, service.delivery)
-    health = HealthCalls(
-        Readiness(pools, service.committer, service.accepting, time.monotonic, lambda: check_key_files(service))
-    )
+    health = HealthCalls(service.readiness)
     published = PublishedCalls(service.kinds)
     calls = [
         *enrolments.calls(),

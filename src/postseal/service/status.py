@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import LiteralString, NamedTuple
@@ -15,18 +15,21 @@ from psycopg.rows import TupleRow
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
-from postseal.database.pool import Database
+from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
+from postseal.database.pool import Database, explained
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.destinations import FAILING
+from postseal.delivery.destinations import FAILING, deployment_key, read_fingerprint
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
-from postseal.errors import Unavailable
+from postseal.errors import StartupError, Unavailable
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.limits import RateLimiter
 from postseal.logs import where
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
+from postseal.registry.signer import PemFolder, SigningKeys
+from postseal.settings import Settings
 
 SAMPLE_EVERY_S = 1.0
 BACKLOG_FOR_S = 15.0
@@ -34,7 +37,7 @@ PROCESS_FOR_S = 15.0
 """Reading /proc takes tens of milliseconds on a busy machine, during which no request is served."""
 BACKLOG_DEADLINE_S = 2.0
 
-_log: FilteringBoundLogger = structlog.get_logger("postseal.metrics")
+_log: FilteringBoundLogger = structlog.get_logger("postseal.status")
 
 
 # Row limits keep the backlog queries cheap. Beyond a limit, the figure is a lower bound.
@@ -334,3 +337,115 @@ async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
     finally:
         task.cancel()
         sampler.sample()
+
+
+PROBE_DEADLINE_S = 3.0
+PROBE_CACHE_S = 1.0
+
+# A transaction that has only an id would be committed without waiting for the disk.
+WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', 'ready')"
+# Each role locks the tables that it writes. This mode conflicts with no lock that a request takes. The exception
+# releases each lock at once, so the probe cannot deadlock with a migration.
+LOCK_TABLES: LiteralString = """
+DO $$
+DECLARE written regclass;
+BEGIN
+    FOR written IN
+        SELECT oid FROM pg_class
+        WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r' AND has_table_privilege(oid, 'INSERT, DELETE')
+    LOOP
+        BEGIN
+            EXECUTE 'LOCK TABLE ' || written || ' IN ROW EXCLUSIVE MODE';
+            RAISE 'release the lock';
+        EXCEPTION WHEN raise_exception THEN NULL;
+        END;
+    END LOOP;
+END $$
+"""
+SOME_ACTIVE_KEYS: LiteralString = (
+    "SELECT tenant, keyid FROM signing_keys WHERE state = 'active' ORDER BY tenant LIMIT 10"
+)
+
+
+class Readiness:
+    """Probes whether every kind of request would succeed. The result is cached for one second.
+
+    The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
+    unresponsive standby and a failed login. It also checks table locks, durability settings, key files and the commit
+    queue. Repeated failures of one kind of real request fail the probe too.
+    """
+
+    def __init__(
+        self,
+        databases: Sequence[Database],
+        committer: Committer,
+        accepting: Callable[[], bool],
+        clock: Callable[[], float],
+        check_keys: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._check_keys = check_keys
+        self._databases = databases
+        self._committer = committer
+        self._accepting = accepting
+        self._clock = clock
+        self._probing = asyncio.Lock()
+        self._probed_s: float | None = None
+        self._fault: str | None = None
+
+    async def require(self) -> None:
+        """Raise Unavailable unless every kind of request would work."""
+        async with self._probing:
+            if self._probed_s is None or self._clock() - self._probed_s >= PROBE_CACHE_S:
+                before, self._fault = self._fault, await self._probe()
+                if self._fault not in (None, before):
+                    _log.warning("not_ready", why=self._fault)
+                self._probed_s = self._clock()
+        if self._fault is not None:
+            raise Unavailable(self._fault)
+
+    async def _probe(self) -> str | None:
+        if not self._accepting():
+            return "the database's disk is almost full"
+        try:
+            async with asyncio.timeout(PROBE_DEADLINE_S):
+                await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
+                await self._committer.probe()
+                if self._check_keys is not None:
+                    await self._check_keys()
+        except Unavailable as error:
+            return str(error)
+        except TimeoutError:
+            return f"no commit within {PROBE_DEADLINE_S:g} s"
+        except psycopg.Error as error:
+            return f"the database refuses to commit: {explained(error)}"
+        return next(filter(None, (each.failing() for each in self._databases)), None)
+
+
+async def _probe_writes(connection: Connection) -> None:
+    await connection.execute(WRITE_AHEAD)
+    try:
+        await connection.execute(LOCK_TABLES)
+    except psycopg.errors.LockNotAvailable:
+        raise Unavailable("a table is locked against writes: look for its holder in pg_locks") from None
+    [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
+    if off:
+        raise Unavailable(NOT_DURABLE.format(off))
+
+
+async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
+    """Raise Unavailable if the deployment key or the signing folder is unusable. The message is public: no paths."""
+
+    async def read(connection: Connection) -> tuple[bytes | None, list[tuple[str, str]]]:
+        return await read_fingerprint(connection), await (await connection.execute(SOME_ACTIVE_KEYS)).fetchall()
+
+    fingerprint, active = await database.transact(read, tenant=None)
+    try:
+        # An embedded database without secrets gets its key on first use. The probe must not create files.
+        if fingerprint is not None or settings.database_url is not None:
+            await asyncio.to_thread(deployment_key, settings, fingerprint)
+    except StartupError:
+        raise Unavailable(
+            "the deployment key is missing, unreadable or does not match the database: check `deployment_key_file`"
+        ) from None
+    if active and isinstance(keys, PemFolder) and not await asyncio.to_thread(keys.is_usable, active):
+        raise Unavailable("the folder of signing keys is missing, empty or unreadable: check `signing_keys_dir`")
