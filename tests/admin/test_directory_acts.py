@@ -6,15 +6,14 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from acts import counts, do, scalar, trail
+from acts import counts, scalar, trail
 
 from fleet import as_owner, enrol, issue, local_operator
-from postseal.admin import keys
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError
 from postseal.outcomes import Reason
+from postseal.registry import keys
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.authentication import Role, TokenVerifier
 from postseal.registry.credentials import (
@@ -34,12 +33,12 @@ from postseal.registry.devices import (
     retire_device,
 )
 from postseal.registry.fields import Request
+from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant, list_projects, list_tenants
 
 pytestmark = pytest.mark.anyio
 
-ADA = Actor("os:ada")
 DAY_S = 86_400
 
 
@@ -168,10 +167,10 @@ async def test_streams_and_keys_are_listed_by_project_and_device(database: Datab
 
     listed = (await list_streams(local_operator(database), StreamQuery("gemini"))).items
     assert [(stream.project, stream.producer) for stream in listed] == [("gemini", "d2")]
-    [key] = await do(database, keys.list_of_tenant, "acme", "d1", window_s=DAY_S)
+    [key] = (await keys.list_keys(local_operator(database), KeysQuery("d1"))).items
     assert (key.keyid, key.state) == (first.keyid, "active")
     assert 0 <= key.age_s < 60
-    listed = await do(database, keys.list_of_tenant, "acme", window_s=DAY_S)
+    listed = (await keys.list_keys(local_operator(database), KeysQuery())).items
     assert {key.keyid for key in listed} == {first.keyid, second.keyid}
 
 
@@ -251,14 +250,14 @@ async def test_what_belongs_to_another_tenant_is_not_there(database: Database, a
         lambda: retire_device(other, DeviceName("d1")),
         lambda: revoke_credential(other, CredentialName(str(device.token.credential_id))),
         lambda: show_stream(other, StreamName("apollo", "d1")),
-        lambda: do(database, keys.revoke, ADA, "other", device.keyid),
-        lambda: do(database, keys.retire, ADA, "nope", device.keyid),
-        lambda: do(database, keys.list_of_tenant, "other", "d1", window_s=DAY_S),
+        lambda: keys.revoke_key(local_operator(database, "other"), KeyName(device.keyid)),
+        lambda: keys.retire_key(local_operator(database, "nope"), KeyName(device.keyid)),
+        lambda: keys.list_keys(local_operator(database, "other"), KeysQuery("d1")),
     ]:
         with pytest.raises(AdminError) as refused:
             await attempt()
         assert refused.value.reason is Reason.NOT_FOUND
     assert (await list_devices(local_operator(database, "other"), DeviceQuery())).items == []
-    assert await do(database, keys.list_of_tenant, "other", window_s=DAY_S) == []
+    assert (await keys.list_keys(local_operator(database, "other"), KeysQuery())).items == []
     assert (await list_credentials(local_operator(database, "other"), CredentialQuery())).items == []
     assert (await list_streams(local_operator(database, "other"), StreamQuery())).items == []

@@ -7,15 +7,15 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from acts import counts, do, scalar, trail
+from acts import counts, scalar, trail
 
 from fleet import as_owner, local_operator
-from postseal.admin import keys
 from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Refused
 from postseal.outcomes import Reason
+from postseal.registry import keys
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.credentials import (
     CredentialName,
@@ -29,6 +29,7 @@ from postseal.registry.devices import (
     withdraw_invitations,
 )
 from postseal.registry.enrolment import Enrolled, enrol
+from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
@@ -282,7 +283,7 @@ async def retired_device_again(applicant: Applicant, access: Access) -> object:
 async def revoked_key_of_the_device(applicant: Applicant, access: Access) -> object:
     """A further project for a key that was revoked."""
     await applicant.send(await invited(applicant))
-    await do(applicant.database, keys.revoke, Actor("os:ada"), "acme", applicant.keyid)
+    await keys.revoke_key(local_operator(applicant.database), KeyName(applicant.keyid))
     return await applicant.send(await invited(applicant, "gemini", adds_key=True))
 
 
@@ -303,7 +304,7 @@ async def revoked_key_again(applicant: Applicant, access: Access) -> object:
     """A lost answer of a key that was revoked meanwhile."""
     code = await invited(applicant)
     await applicant.send(code)
-    await do(applicant.database, keys.revoke, Actor("os:ada"), "acme", applicant.keyid)
+    await keys.revoke_key(local_operator(applicant.database), KeyName(applicant.keyid))
     return await applicant.send(code)
 
 

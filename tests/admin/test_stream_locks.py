@@ -6,19 +6,19 @@ from typing import Any
 
 import psycopg
 import pytest
-from acts import do, scalar, trail
+from acts import scalar, trail
 
 from fleet import Device, as_owner, enrol, local_operator, locked_stream
-from postseal.admin import keys
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.errors import AdminError
 from postseal.outcomes import Outcome, Reason
+from postseal.registry import keys
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
+from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, show_stream
 from postseal.rules.stream import bitmap_to_bytes
 from postseal.service.compose import running_service
@@ -27,8 +27,6 @@ from postseal.wire.canonical import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
-
-ADA = Actor("os:ada")
 
 
 def two_streams(access: Access) -> tuple[Device, Device]:
@@ -54,8 +52,8 @@ def stand_at(access: Access, device: Device, *, floor: int = 0, contiguous: int,
 @pytest.mark.parametrize(
     ("act", "row"),
     [
-        (lambda database, device: do(database, keys.revoke, ADA, "acme", device.keyid), "keys"),
-        (lambda database, device: do(database, keys.retire, ADA, "acme", device.keyid), "keys"),
+        (lambda database, device: keys.revoke_key(local_operator(database), KeyName(device.keyid)), "keys"),
+        (lambda database, device: keys.retire_key(local_operator(database), KeyName(device.keyid)), "keys"),
         (lambda database, device: retire_device(local_operator(database), DeviceName(device.name)), "streams"),
     ],
     ids=["key revoke", "key retire", "device retire"],
@@ -84,8 +82,8 @@ async def test_all_streams_are_locked_in_order_before_anything_changes(
 @pytest.mark.parametrize(
     ("act", "reason"),
     [
-        (lambda database, device: do(database, keys.revoke, ADA, "acme", device.keyid), Reason.KEY_REVOKED),
-        (lambda database, device: do(database, keys.retire, ADA, "acme", device.keyid), Reason.KEY_RETIRED),
+        (lambda database, device: keys.revoke_key(local_operator(database), KeyName(device.keyid)), Reason.KEY_REVOKED),
+        (lambda database, device: keys.retire_key(local_operator(database), KeyName(device.keyid)), Reason.KEY_RETIRED),
         (
             lambda database, device: retire_device(local_operator(database), DeviceName(device.name)),
             Reason.STREAM_RETIRED,
@@ -110,13 +108,13 @@ async def test_a_running_service_heeds_the_act_at_once(
 async def test_keys_only_fall(database: Database, access: Access) -> None:
     """active, verify-only, revoked: each step once and never back; each is audited with both states."""
     device = enrol(access, "d1")
-    await do(database, keys.retire, ADA, "acme", device.keyid)
+    await keys.retire_key(local_operator(database), KeyName(device.keyid))
     with pytest.raises(AdminError, match="the key is verify-only already"):
-        await do(database, keys.retire, ADA, "acme", device.keyid)
-    await do(database, keys.revoke, ADA, "acme", device.keyid)
-    for act in (keys.retire, keys.revoke):
+        await keys.retire_key(local_operator(database), KeyName(device.keyid))
+    await keys.revoke_key(local_operator(database), KeyName(device.keyid))
+    for act in (keys.retire_key, keys.revoke_key):
         with pytest.raises(AdminError, match="the key is revoked already"):
-            await do(database, act, ADA, "acme", device.keyid)
+            await act(local_operator(database), KeyName(device.keyid))
     details = [(action, detail["from"], detail["to"]) for _, action, detail in trail(access, "acme")]
     assert details == [("key.retire", "active", "verify-only"), ("key.revoke", "verify-only", "revoked")]
 
@@ -126,9 +124,9 @@ async def test_a_retiring_key_can_be_retired_at_once(database: Database, access:
     device = enrol(access, "d1")
     with as_owner(access) as owner:
         owner.execute("UPDATE keys SET state = 'retiring', accept_until = clock_timestamp() + interval '1 hour'")
-    await do(database, keys.retire, ADA, "acme", device.keyid)
-    [key] = await do(database, keys.list_of_tenant, "acme", window_s=86_400)
-    assert (key.state, key.accept_until) == ("verify-only", None)
+    await keys.retire_key(local_operator(database), KeyName(device.keyid))
+    [key] = (await keys.list_keys(local_operator(database), KeysQuery())).items
+    assert (key.state, key.accept_until_ms) == ("verify-only", None)
 
 
 async def test_the_floor_closes_holes(database: Database, access: Access) -> None:

@@ -239,7 +239,7 @@ def test_keys(on_database: Cli, access: Access) -> None:
     device, other = enrol(access, "d1"), enrol(access, "d2")
     with as_owner(access) as owner:
         owner.execute("UPDATE keys SET registered_at = registered_at - interval '50 hours' WHERE device = 'd1'")
-    [key] = on_database("key", "list", "acme", "--device", "d1", "--json").document["keys"]
+    [key] = on_database("key", "list", "acme", "--device", "d1", "--json").document["items"]
     assert (key["keyid"], key["device"], key["state"], key["acceptUntilMs"]) == (device.keyid, "d1", "active", None)
     assert key["ageS"] == pytest.approx(50 * 3600, abs=60)
     header, first, _ = on_database("key", "list", "acme").text.splitlines()
@@ -249,7 +249,6 @@ def test_keys(on_database: Cli, access: Access) -> None:
     assert on_database("key", "revoke", "acme", other.keyid, "--json").document == {
         "tenant": "acme",
         "keyid": other.keyid,
-        "state": "revoked",
     }
     assert on_database("key", "retire", "acme", other.keyid).why == "postseal: the key is revoked already\n"
 

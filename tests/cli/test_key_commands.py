@@ -50,11 +50,11 @@ def test_a_device_rotates(commands: Cli, access: Access, device: Device) -> None
     """Register adds a key, rotate replaces the active ones; list tells who is taken until when."""
     (added, added_id), (new, new_id) = new_key(), new_key()
     registered = commands("key", "register", "acme", "d1", "--public-key", added, "--json").document
-    assert registered == {"tenant": "acme", "device": "d1", "keyid": added_id}
+    assert registered == {"tenant": "acme", "device": "d1", "keyid": added_id, "retiring": [], "acceptUntilMs": None}
     rotated = commands("key", "rotate", "acme", "d1", "--public-key", new, "--overlap-hours", 2, "--json").document
     assert (rotated["device"], rotated["keyid"]) == ("d1", new_id)
     assert rotated["retiring"] == sorted([device.keyid, added_id])
-    rows = {row["keyid"]: row for row in commands("key", "list", "acme", "--json").document["keys"]}
+    rows = {row["keyid"]: row for row in commands("key", "list", "acme", "--json").document["items"]}
     assert {keyid: row["state"] for keyid, row in rows.items()} == {
         device.keyid: "retiring",
         added_id: "retiring",
@@ -77,7 +77,7 @@ def test_a_removal(commands: Cli, access: Access, device: Device) -> None:
     """--dry-run says what holds a key and changes nothing; then it goes, and its tombstone is listed."""
     dry = ("key", "remove", "acme", device.keyid, "--dry-run")
     text = commands(*dry).text
-    assert text.startswith(f"key {device.keyid} is kept for as long as this holds it:\n  it is active")
+    assert text.startswith(f"key {device.keyid} cannot be removed yet:\n  it is active")
     assert commands("key", "revoke", "acme", device.keyid).text == f"key {device.keyid} is revoked\n"
     found = commands(*dry, "--json").document
     assert [(obstacle["kind"], obstacle["place"]) for obstacle in found["obstacles"]] == [
@@ -85,18 +85,18 @@ def test_a_removal(commands: Cli, access: Access, device: Device) -> None:
         ("payload", "apollo"),
     ]
     assert found["freeAtMs"] == max(obstacle["untilMs"] for obstacle in found["obstacles"])
-    assert "is kept, until 2" in commands(*dry).text
+    assert "cannot be removed until 2" in commands(*dry).text
     why = commands("key", "remove", "acme", device.keyid).why
     assert "cannot be removed yet: its last envelope is too recent until 2" in why
     assert "; payloads in project apollo that it signed are kept until 2" in why
     with as_owner(access) as owner:
         past = "last_at = now() - interval '91 days', kept_until = now() - interval '1 day'"
         owner.execute(f"UPDATE key_uses SET {past}".encode())  # noqa: S608 - a constant
-    assert commands(*dry).text == f"nothing holds key {device.keyid}: it can be removed now\n"
+    assert commands(*dry).text == f"key {device.keyid} can be removed now\n"
     assert commands("key", "list", "acme").text.splitlines()[1].split()[-4] == "now"
     removed = commands("key", "remove", "acme", device.keyid, "--json").document
-    assert removed == {"tenant": "acme", "keyid": device.keyid, "state": "removed"}
-    [row] = commands("key", "list", "acme", "--json").document["keys"]
+    assert removed == {"tenant": "acme", "keyid": device.keyid}
+    [row] = commands("key", "list", "acme", "--json").document["items"]
     assert (row["state"], row["obstacles"], row["freeAtMs"]) == ("removed", [], None)
     assert commands("key", "remove", "acme", device.keyid).why == "postseal: the key is removed already\n"
 
@@ -127,13 +127,13 @@ def test_a_tenants_signing_key(commands: Cli, access: Access, tmp_path: Path) ->
     assert (rotated["keyFile"], Path(rotated["nextKeyFile"]).stem) == (made["nextKeyFile"], rotated["nextKeyid"])
     files = {file.stem for file in (tmp_path / "signing" / "acme").iterdir()}
     assert files == {first, rotated["keyid"], rotated["nextKeyid"]}
-    rows = commands("key", "list", "acme", "--signing", "--json").document["keys"]
+    rows = commands("key", "list", "acme", "--signing", "--json").document["items"]
     assert [(row["keyid"], row["state"]) for row in rows] == [
         (first, "retiring"),
         (rotated["keyid"], "active"),
         (rotated["nextKeyid"], "next"),
     ]
-    assert commands("key", "list", "acme", "--json").document["keys"] == []
+    assert commands("key", "list", "acme", "--json").document["items"] == []
     assert commands("key", "retire", "acme", first).text == f"key {first} is verify-only\n"
     assert "too recent" in commands("key", "remove", "acme", first, "--dry-run").text
     assert "rotate it first" in commands("key", "retire", "acme", rotated["keyid"]).why
@@ -162,7 +162,7 @@ def test_wrong_usage(commands: Cli, words: list[str]) -> None:
     """Exit code 2, and nothing is done."""
     ran = commands("key", *words)
     assert (ran.code, ran.out) == (2, "")
-    assert commands("key", "list", "acme", "--signing", "--json").document["keys"] == []
+    assert commands("key", "list", "acme", "--signing", "--json").document["items"] == []
 
 
 def test_a_public_key_that_is_none(commands: Cli, device: Device) -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from plane import Opened, Plane, running_plane
 
-from postseal import renewal
 from postseal.database.access import Access
 from postseal.device import Device, http
 from postseal.http import device as web_device
 from postseal.limits import Rate
+from postseal.registry import enrolment
 
 
 @pytest.fixture(scope="module")
@@ -19,7 +19,7 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
     """Devices may change their keys as often as tests want: which tests of other modules must not be let."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(web_device, "RATE", Rate(per_s=1e6, burst=10**6))
-        patched.setattr(renewal, "MAX_KEYS", 10**6)
+        patched.setattr(enrolment, "MAX_KEYS", 10**6)
         with running_plane(lasting_access, tmp_path_factory.mktemp("keys")) as plane:
             yield plane
 

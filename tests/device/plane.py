@@ -14,8 +14,6 @@ from loops import in_thread
 
 from fleet import as_owner, local_operator
 from outgoing import signing_key, wish
-from postseal.admin import keys
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
@@ -24,6 +22,7 @@ from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.http.server import bind, listening
+from postseal.registry import keys
 from postseal.registry.devices import (
     DeviceName,
     NewInvitation,
@@ -31,6 +30,7 @@ from postseal.registry.devices import (
     retire_device,
 )
 from postseal.registry.fields import Request
+from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
 from postseal.registry.signer import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
@@ -44,7 +44,6 @@ Opened = Callable[..., Device]
 
 PROJECT = "apollo"
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
-OPERATOR = Actor("operator-1")
 
 
 def beat(number: int) -> dict[str, Any]:
@@ -112,7 +111,7 @@ class Plane:
 
     def revoke_key(self, keyid: str) -> None:
         """Revoke a device's key."""
-        self.act(lambda connection: keys.revoke(connection, OPERATOR, self.tenant, keyid))
+        self.operate(keys.revoke_key, KeyName(keyid))
 
     def raise_floor(self, name: str, floor: int, *, force: bool = False) -> None:
         """Close what is missing in a stream."""

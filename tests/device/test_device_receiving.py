@@ -10,8 +10,6 @@ import pytest
 from plane import BOOT_ID, Opened, Plane, beat
 
 from fleet import as_owner
-from postseal.admin import signing_keys
-from postseal.admin.actor import Actor
 from postseal.device import (
     Device,
     HomeUnusable,
@@ -23,6 +21,9 @@ from postseal.device import (
     receive,
 )
 from postseal.device.http import HttpClient, Response
+from postseal.registry import keys, signing_keys
+from postseal.registry.fields import Request
+from postseal.registry.keys import KeyName
 from postseal.registry.signer import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -198,10 +199,8 @@ def test_a_new_signing_key_is_followed(plane: Plane, device: Device, monkeypatch
     device.receive(kept.append)
     seed = ed25519.generate()
     write_key(plane.signing, plane.tenant, seed)
-    plane.act(
-        lambda connection: signing_keys.rotate(
-            connection, Actor("operator-1"), plane.tenant, ed25519.public_key(seed), overlap_s=60
-        )
+    plane.operate(
+        lambda operator, _: operator.transact(signing_keys.rotate, ed25519.public_key(seed), overlap_s=60), Request()
     )
     plane.deliver("sensor")
     monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
@@ -216,10 +215,10 @@ def test_a_device_that_was_away_while_all_signing_keys_were_replaced(
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
     waiting = device.send("heartbeat", beat(1))
-    seed, [old], actor = ed25519.generate(), device.status().identity.trusted, Actor("operator-1")
+    seed, [old] = ed25519.generate(), device.status().identity.trusted
     write_key(plane.signing, plane.tenant, seed)
-    plane.act(lambda connection: signing_keys.revoke(connection, actor, plane.tenant, old))
-    plane.act(lambda connection: signing_keys.create(connection, actor, plane.tenant, ed25519.public_key(seed)))
+    plane.operate(keys.revoke_key, KeyName(old))
+    plane.operate(lambda operator, _: operator.transact(signing_keys.add, ed25519.public_key(seed)), Request())
     plane.deliver("sensor")
     monkeypatch.setattr(receive, "KEYSET_RETRY_S", 0.0)
     assert device.receive(lambda _event: None).deferred == 1

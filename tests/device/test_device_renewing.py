@@ -300,6 +300,6 @@ def test_a_service_that_lost_two_rotations_learns_the_key(device: Device) -> Non
 
 def test_the_limit_of_keys_is_named(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error asked for a new code, which does not help."""
-    monkeypatch.setattr("postseal.renewal.MAX_KEYS", 1)
+    monkeypatch.setattr("postseal.registry.enrolment.MAX_KEYS", 1)
     with pytest.raises(NotEnrolled, match="revoke old ones"):
         device.rotate_key()

@@ -11,20 +11,21 @@ from securesystemslib.signer import SSlibKey
 
 from fleet import as_owner
 from outgoing import signing_key
-from postseal.admin import signing_keys
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
-from postseal.database.pool import Connection, Database, Part
+from postseal.database.pool import Database, Part
 from postseal.errors import Refused
-from postseal.outbound.keyset import Keysets
 from postseal.outcomes import Reason
+from postseal.registry import keys, signing_keys
+from postseal.registry.keys import KeyName
+from postseal.registry.operation import Operator
 from postseal.registry.signer import PemFolder, path_of, write_key
+from postseal.registry.signing_keys import Keysets
+from postseal.settings import Settings
 from postseal.wire import canonical, ed25519, keyset
 from postseal.wire.keyset import KeysetRefused, follow
 
 pytestmark = pytest.mark.anyio
 
-ADA = Actor("os:ada")
 HOUR_S = 3_600
 """Of every overlap here."""
 
@@ -38,11 +39,8 @@ class Signing:
     async def do(self, act: Any, *arguments: Any, **options: Any) -> Any:
         """One act."""
         async with Database(self.access.of(Part.ADMIN), prepare=True, size=1) as admin:
-
-            async def work(connection: Connection) -> Any:
-                return await act(connection, ADA, "acme", *arguments, **options)
-
-            return await admin.transact(work, tenant=None)
+            operator = Operator(admin, Settings(key_removal_days=1), "os:ada", "acme")
+            return await operator.transact(lambda operator: act(operator, *arguments, **options))
 
     async def rotate(self) -> bytes:
         """Another key in place of the active one; its seed."""
@@ -116,7 +114,7 @@ async def test_one_version_always_has_the_same_payload(signing: Signing, first: 
 
 async def test_revoked_key_neither_signs_nor_is_trusted(signing: Signing, first: bytes) -> None:
     second = await signing.rotate()
-    await signing.do(signing_keys.revoke, keyid_of(first))
+    await signing.do(keys.revoke_key, KeyName(keyid_of(first)))
     raw = await signing.served()
     assert [each["keyid"] for each in json.loads(raw)["signatures"]] == [keyid_of(second)]
     with pytest.raises(KeysetRefused, match="no signature"):
@@ -130,7 +128,7 @@ async def test_removed_key_is_omitted(signing: Signing, first: bytes) -> None:
     second = await signing.rotate()
     with as_owner(signing.access) as owner:
         owner.execute("UPDATE signing_keys SET accept_until = now() - interval '9 days' WHERE state = 'retiring'")
-    await signing.do(signing_keys.remove, keyid_of(first), window_s=HOUR_S)
+    await signing.do(keys.remove_key, KeyName(keyid_of(first)))
     raw = await signing.served()
     assert [key.keyid for key in believed(raw, second).keys] == [keyid_of(second)]
     assert len(json.loads(raw)["signatures"]) == 1

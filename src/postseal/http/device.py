@@ -18,7 +18,7 @@ from postseal.http.routing import Asked, Call, Router
 from postseal.limits import Rate, RateLimiter
 from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
-from postseal.renewal import add_key, renew_credential
+from postseal.registry.enrolment import add_key, renew_credential
 from postseal.wire import base64url
 
 DEVICES = (Role.DEVICE,)

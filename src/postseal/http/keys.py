@@ -11,10 +11,9 @@ from msgspec import Struct
 from postseal.database.pool import Database
 from postseal.http.documents import Nothing
 from postseal.http.routing import Asked, Call, Router
-from postseal.outbound.keyset import Keysets
 from postseal.outcomes import Reason
 from postseal.registry.authentication import Role
-from postseal.registry.signing_keys import list_verifying
+from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.wire import base64url
 from postseal.wire.keyset import SignedKeyset
 

@@ -18,7 +18,7 @@ from postseal.http.request import BodyBudget, TrustedProxies
 from postseal.http.responses import Refusals
 from postseal.http.routing import Call, Router
 from postseal.http.streams import StreamCalls
-from postseal.outbound.keyset import Keysets
+from postseal.registry.signing_keys import Keysets
 from postseal.service.compose import Service
 
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import LiteralString
 
-from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.database.pool import Connection, Database
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity, require_role
+from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.registry.streams import Stream
 from postseal.rules.stream import StreamKey
 

@@ -13,7 +13,6 @@ from msgspec import Struct
 
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
-from postseal.database.key_states import STATE_NOW
 from postseal.database.transaction import (
     BEGINNING,
     COMMIT,
@@ -22,6 +21,7 @@ from postseal.database.transaction import (
     CommitWitness,
     Connection,
 )
+from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 

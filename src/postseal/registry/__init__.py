@@ -4,6 +4,8 @@ OPERATION_MODULES = {
     "postseal.registry.tenants": ("tenant", "project"),
     "postseal.registry.devices": ("device",),
     "postseal.registry.credentials": ("credential",),
+    "postseal.registry.keys": ("key",),
+    "postseal.registry.signing_keys": ("key",),
     "postseal.registry.streams": ("stream",),
     "postseal.delivery.destinations": ("destination",),
     "postseal.registry.logins": ("login",),

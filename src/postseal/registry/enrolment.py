@@ -1,30 +1,19 @@
-"""Enrolment: a one-time code and a key's own signature become a device and its credential (protocol section 8).
+"""Enrolment of devices, and renewal of their keys and credentials (protocol section 8).
 
-In one transaction, in this order:
-
-1. lock the invitation of the code; two that come with one code are served one after the other
-2. the public key is a good one, and its signature over code, device, key id and tenant holds
-3. first use: make the device (or lock it, where the invitation adds a key), its key, and in each project its stream
-   and the destination from which it pulls; use again: the same key and proof bring the answer that was lost, with
-   another credential
-4. the credential, for the projects of the invitation and no others: whoever made it answered for those alone
-5. the audit event
-
-Whatever is wrong is answered with the same words, so that nothing can be learnt by asking.
+A device can repeat each request if the response is lost. All functions need the pool of the admin role.
 """
 
 import hashlib
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import LiteralString, NoReturn
+from typing import Any, LiteralString, NoReturn
 from uuid import UUID
 
 from postseal.database.pool import STRANGERS, Connection, Database
-from postseal.delivery import destinations
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.registry import credentials, devices, keys
-from postseal.registry.authentication import Role
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
@@ -34,7 +23,7 @@ from postseal.wire.identity import generate_credential, proves
 
 @dataclass(frozen=True, slots=True)
 class Enrolled:
-    """What a new device is told. `credential` is shown this once; `repr` does not show it."""
+    """The result of an enrolment. The credential cannot be shown again."""
 
     tenant: str
     device: str
@@ -44,15 +33,6 @@ class Enrolled:
     expires_at: datetime
     again: bool
     """Whether the code was spent before."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Request:
-    hash_of_code: bytes
-    public_key: bytes
-    keyid: str
-    proof_hash: bytes
-    max_pending: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,129 +66,109 @@ INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO
 INSERT_STREAMS: LiteralString = """
 INSERT INTO streams (tenant, producer, project) SELECT %s, %s, unnest(%s::text[]) ON CONFLICT DO NOTHING
 """
+# An existing destination with the device's name is left alone. A deleted one is revived to continue its sequence.
+INSERT_DESTINATION: LiteralString = """
+WITH created AS (
+    INSERT INTO destinations AS d (tenant, project, destination, mode, max_pending)
+    VALUES (%s, %s, %s, 'pull', %s)
+    ON CONFLICT (tenant, project, destination) DO UPDATE
+    SET mode = 'pull', url = NULL, max_pending = excluded.max_pending, created_at = clock_timestamp(),
+        disabled_at = NULL, disabled_reason = NULL
+    WHERE d.disabled_reason = 'deleted'
+    RETURNING tenant, stream
+)
+INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
+ON CONFLICT (tenant, stream) DO UPDATE
+SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL, paused_until = NULL
+"""
 
 
 async def enrol(
     database: Database, *, code: str, public_key: bytes, proof: bytes, credential_lifetime_s: int, max_pending: int
 ) -> Enrolled:
-    """Enrol the device that `code` invites, with an Ed25519 key (32 bytes) and its proof (64 bytes).
+    """Exchange a one-time code, an Ed25519 public key and a proof of possession for a device's credential.
 
-    `database` is the administrators' part; as many as `max_pending` deliveries may wait for the device in each project.
-    Raises Refused `enrolment_refused`, and Unavailable.
+    `max_pending` limits each of the device's pull destinations. Raises Unavailable, and Refused `enrolment_refused`
+    with the same message for every cause, so that a caller learns nothing from it.
     """
     hash_of_code = code_hash(code)
     if hash_of_code is None:
         _refuse()
-    proof_hash = hashlib.sha256(proof).digest()
-    request = _Request(hash_of_code, public_key, ed25519.thumbprint(public_key), proof_hash, max_pending)
+    keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
     async def work(connection: Connection) -> Enrolled:
         row = await (await connection.execute(LOCK_INVITATION, [hash_of_code])).fetchone()
         if row is None:
             _refuse()
         invitation = Invitation(*row)
-        if not proves(
-            public_key,
-            proof,
-            code=code,
-            device=invitation.device,
-            keyid=request.keyid,
-            tenant=invitation.tenant,
-        ):
+        tenant, device, projects = invitation.tenant, invitation.device, invitation.projects
+        if not proves(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
             _refuse()
-        if invitation.keyid is None:
-            await _first_use(connection, invitation, request)
+        is_repeat = invitation.keyid is not None
+        if is_repeat:
+            await _check_repeat(connection, invitation, keyid, proof_hash)
         else:
-            await _use_again(connection, invitation, request)
-        return await _give_credential(connection, invitation, request, credential_lifetime_s)
+            await _register(connection, invitation, public_key, max_pending)
+
+        # The credential covers only the invitation's projects. An earlier credential stays valid, or else a replayed
+        # request could lock the device out.
+        token = generate_credential()
+        expires_at = await credentials.insert(
+            connection,
+            credential_id=token.credential_id,
+            secret_hash=token.secret_hash,
+            tenant=tenant,
+            account=invitation.account,
+            device=device,
+            role=Role.DEVICE,
+            projects=projects,
+            lifetime_s=credential_lifetime_s,
+            renewed_from=invitation.credential_id,
+        )
+        await connection.execute(SPEND_INVITATION, (keyid, proof_hash, token.credential_id, hash_of_code))
+        await _audit(
+            connection,
+            invitation,
+            "device.enrol",
+            keyid=keyid,
+            projects=projects,
+            credentialId=str(token.credential_id),
+            addsKey=invitation.adds_key,
+            again=is_repeat,
+        )
+        return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
     return await database.transact(work, tenant=STRANGERS)
 
 
-async def _first_use(connection: Connection, invitation: Invitation, request: _Request) -> None:
-    """Step 3 of a code that is not spent."""
+async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:
+    """Create the device, its key, and a stream and a pull destination in each project."""
     tenant, device = invitation.tenant, invitation.device
     if invitation.adds_key:
-        await _lock_open_device(connection, invitation)
-        now = await devices.projects_of(connection, tenant, device)
-        if not set(now) <= set(invitation.reach):
-            _refuse()  # the device has come to write where nobody answered for this key
+        if not await _lock_if_active(connection, tenant, device):
+            _refuse()
+        if not set(await devices.projects_of(connection, tenant, device)) <= set(invitation.reach):
+            _refuse()  # The device has since joined a project for which the inviting operator was not authorised.
     elif not (await connection.execute(INSERT_DEVICE, (tenant, device, invitation.account))).rowcount:
         _refuse()
-    is_new = await keys.insert_if_new(
-        connection, tenant=tenant, keyid=request.keyid, device=device, public_key=request.public_key
-    )
-    if is_new:
-        if await keys.count(connection, tenant, device) > MAX_KEYS:
-            _refuse()
-    else:
-        # The device's own key may open further projects.
-        await _require_active_key(connection, invitation, request.keyid)
+    if not await keys.insert_if_new(connection, tenant, device, public_key):
+        # A device may join more projects with its current key.
+        await _require_active_key(connection, invitation, ed25519.thumbprint(public_key))
+    elif await keys.count(connection, tenant, device) > MAX_KEYS:
+        _refuse()
     await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))
     for project in invitation.projects:
-        # One that has its name already stays as it is.
-        await destinations.create(
-            connection, tenant, project, device, mode="pull", url=None, max_pending=request.max_pending
-        )
+        await connection.execute(INSERT_DESTINATION, (tenant, project, device, max_pending))
 
 
-async def _use_again(connection: Connection, invitation: Invitation, request: _Request) -> None:
-    """Step 3 of a spent code: only what came the first time, and only while no operator has undone it."""
-    if (invitation.keyid, invitation.proof_hash) != (request.keyid, request.proof_hash):
+async def _check_repeat(connection: Connection, invitation: Invitation, keyid: str, proof_hash: bytes) -> None:
+    """Allow a spent code only for the same request, while its device, key and credential are still valid."""
+    tenant, device, earlier = invitation.tenant, invitation.device, invitation.credential_id
+    is_same = (invitation.keyid, invitation.proof_hash) == (keyid, proof_hash)
+    if not is_same or not await _lock_if_active(connection, tenant, device):
         _refuse()
-    await _lock_open_device(connection, invitation)
-    await _require_active_key(connection, invitation, request.keyid)
-    earlier = invitation.credential_id
-    # It stays valid: whoever repeats a recorded request must not end the credential that the device has.
-    if (
-        earlier is None
-        or await credentials.find_expiry(connection, invitation.tenant, invitation.device, earlier) is None
-    ):
-        _refuse()
-
-
-async def _give_credential(
-    connection: Connection, invitation: Invitation, request: _Request, lifetime_s: int
-) -> Enrolled:
-    """Steps 4 and 5."""
-    tenant, device, token = invitation.tenant, invitation.device, generate_credential()
-    again = invitation.keyid is not None
-    projects = invitation.projects
-    expires_at = await credentials.insert(
-        connection,
-        credential_id=token.credential_id,
-        secret_hash=token.secret_hash,
-        tenant=tenant,
-        account=invitation.account,
-        device=device,
-        role=Role.DEVICE,
-        projects=projects,
-        lifetime_s=lifetime_s,
-        renewed_from=invitation.credential_id,
-    )
-    await connection.execute(
-        SPEND_INVITATION, (request.keyid, request.proof_hash, token.credential_id, request.hash_of_code)
-    )
-    await record_event(
-        connection,
-        tenant=tenant,
-        account=invitation.account,
-        device=device,
-        action="device.enrol",
-        detail={
-            "keyid": request.keyid,
-            "projects": projects,
-            "credentialId": str(token.credential_id),
-            "addsKey": invitation.adds_key,
-            "again": again,
-        },
-    )
-    return Enrolled(tenant, device, projects, request.keyid, token.reveal(), expires_at, again)
-
-
-async def _lock_open_device(connection: Connection, invitation: Invitation) -> None:
-    device = await devices.lock(connection, invitation.tenant, invitation.device)
-    if device is None or device.retired:
+    await _require_active_key(connection, invitation, keyid)
+    if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
 
 
@@ -218,8 +178,96 @@ async def _require_active_key(connection: Connection, invitation: Invitation, ke
         _refuse()
 
 
-def _refuse() -> NoReturn:
-    # From None: what stood behind it is nobody's business.
-    raise Refused(
-        Reason.ENROLMENT_REFUSED, "the code, the key or the proof is not accepted; ask for a new code"
-    ) from None
+@dataclass(frozen=True, slots=True)
+class RenewedKey:
+    """The active key, and the key that it replaces. `accept_until` is None unless the latter is still retiring."""
+
+    keyid: str
+    replaces: str
+    accept_until: datetime | None
+
+
+async def add_key(
+    database: Database, caller: VerifiedIdentity, *, signer: str, public_key: bytes, proof: bytes, overlap_s: int
+) -> RenewedKey:
+    """Replace the key `signer`, whose request signature was verified. It stays accepted for `overlap_s` seconds.
+
+    Raises Refused `enrolment_refused`, `conflict` if the device has too many keys, and Unavailable.
+    """
+    tenant, device, keyid = caller.tenant, caller.device or "", ed25519.thumbprint(public_key)
+    if not proves(public_key, proof, code=signer, device=device, keyid=keyid, tenant=tenant):
+        _refuse("the proof of the new key is invalid")
+
+    async def work(connection: Connection) -> RenewedKey:
+        if not await _lock_if_active(connection, tenant, device):
+            _refuse("the device is retired")
+        known = await keys.find_of_device(connection, tenant, device, keyid)
+        if known is None:
+            if await keys.count(connection, tenant, device) >= MAX_KEYS:
+                raise Refused(Reason.CONFLICT, "the device has too many keys: an operator has to revoke some")
+            if not await keys.start_retiring(connection, tenant, device, overlap_s=overlap_s, keyid=signer):
+                _refuse("the key that signed the request is not active")
+            if not await keys.insert_if_new(connection, tenant, device, public_key):
+                _refuse("the key was used before: generate a new one")
+            await _audit(connection, caller, "device.rotate-key", keyid=keyid, retiring=signer, overlapS=overlap_s)
+        elif known[1] is not KeyState.ACTIVE:
+            _refuse(f"the new key is {known[1]}")
+        previous = await keys.find(connection, tenant, signer)
+        return RenewedKey(keyid, signer, previous.accept_until if previous else None)
+
+    return await database.transact(work, tenant=tenant)
+
+
+async def renew_credential(
+    database: Database, caller: VerifiedIdentity, *, new_id: UUID, secret_hash: bytes, lifetime_s: int
+) -> datetime:
+    """Add a credential for a device whose request signature was verified, and return its expiry.
+
+    Raises Refused `not_found` if the caller's credential is not valid in this database, `conflict` if `new_id` is
+    taken or revoked, and Unavailable.
+    """
+    tenant, device = caller.tenant, caller.device or ""
+    not_renewable = Refused(Reason.NOT_FOUND, "this service cannot renew the credential")
+    try:
+        current_id = UUID(caller.credential_id)
+    except ValueError:
+        raise not_renewable from None
+
+    async def work(connection: Connection) -> datetime:
+        if not await _lock_if_active(connection, tenant, device):
+            _refuse("the device is retired")
+        if await credentials.find_expiry(connection, tenant, device, current_id) is None:
+            raise not_renewable
+        if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
+            return expires_at
+        expires_at = await credentials.insert(
+            connection,
+            credential_id=new_id,
+            secret_hash=secret_hash,
+            tenant=tenant,
+            account=caller.account,
+            device=device,
+            role=Role.DEVICE,
+            projects=sorted(caller.projects),
+            lifetime_s=lifetime_s,
+            renewed_from=current_id,
+        )
+        await _audit(
+            connection, caller, "device.renew-credential", credentialId=str(new_id), renewedFrom=str(current_id)
+        )
+        return expires_at
+
+    return await database.transact(work, tenant=tenant)
+
+
+async def _lock_if_active(connection: Connection, tenant: str, device: str) -> bool:
+    found = await devices.lock(connection, tenant, device)
+    return found is not None and not found.retired
+
+
+async def _audit(connection: Connection, by: Invitation | VerifiedIdentity, action: str, **detail: Any) -> None:
+    await record_event(connection, tenant=by.tenant, account=by.account, device=by.device, action=action, detail=detail)
+
+
+def _refuse(message: str = "the code, the key or the proof is not accepted; ask for a new code") -> NoReturn:
+    raise Refused(Reason.ENROLMENT_REFUSED, message) from None

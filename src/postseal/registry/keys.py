@@ -1,24 +1,48 @@
-"""Devices' public keys: found inside a verified scope (protocol section 4, check 3), registered and changed."""
+"""Devices' public keys, and the lifecycle that they share with signing keys (protocol section 8).
 
-from dataclasses import asdict, dataclass
-from datetime import datetime
-from typing import LiteralString
+A change to a device's key locks the device's streams, so each envelope is judged entirely before or after it.
+Only local operators can change a signing key.
+"""
 
-from psycopg.rows import TupleRow
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, LiteralString
 
-from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
-from postseal.database.page import WHOLE, ListPart
+from msgspec import Meta
+
 from postseal.database.transaction import Connection
-from postseal.rules.keys import KeyState
+from postseal.errors import AdminError
+from postseal.outcomes import Reason
+from postseal.registry import devices
+from postseal.registry.fields import (
+    DEFAULT_LIMIT,
+    DeviceFilter,
+    DeviceId,
+    Keyid,
+    Limit,
+    Request,
+    Result,
+    doc,
+    milliseconds,
+)
+from postseal.registry.operation import Document, Operator, Table, View, operation
+from postseal.registry.retention import is_on_hold
+from postseal.rules import keys as rules
+from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use
 from postseal.rules.stream import StreamKey
+from postseal.wire import base64url, ed25519
+
+# Expressions for a row `k` of `keys` or `signing_keys`. A retiring key expires by the database's clock.
+STATE_NOW: LiteralString = (
+    "CASE WHEN k.state = 'retiring' AND k.accept_until <= clock_timestamp() THEN 'verify-only' ELSE k.state END"
+)
+ACCEPT_UNTIL_NOW: LiteralString = "CASE WHEN k.accept_until > clock_timestamp() THEN k.accept_until END"
 
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """A key that a device may have signed with, and the device's stream in one project.
-
-    All of it is immutable, so it may be remembered; whether the key may bring anything new is not in here.
-    """
+    """A device's key and its stream in one project. It omits the key's state, so it can be cached."""
 
     keyid: str
     public_key: bytes
@@ -34,7 +58,7 @@ WHERE k.tenant = %(tenant)s AND k.keyid = %(keyid)s AND k.device = %(device)s AN
 
 
 async def find_signer(connection: Connection, *, tenant: str, device: str, project: str, keyid: str) -> Signer | None:
-    """The device's key of that id; None if it has none, or is not enrolled in the project."""
+    """Return None if the device has no such key or is not enrolled in the project."""
     cursor = await connection.execute(
         FIND_SIGNER, {"tenant": tenant, "device": device, "project": project, "keyid": keyid}
     )
@@ -52,84 +76,56 @@ WHERE k.tenant = %(tenant)s AND k.keyid = %(keyid)s AND k.device = %(device)s
 
 
 async def find_of_device(connection: Connection, tenant: str, device: str, keyid: str) -> tuple[bytes, KeyState] | None:
-    """The public half and the state of the device's key of that id, in whatever state."""
+    """Return a device's public key and its current state."""
     cursor = await connection.execute(FIND_OF_DEVICE, {"tenant": tenant, "device": device, "keyid": keyid})
     row = await cursor.fetchone()
     return (bytes(row[0]), KeyState(row[1])) if row else None
 
 
-INSERT: LiteralString = """
-INSERT INTO keys (tenant, keyid, device, public_key)
-VALUES (%(tenant)s, %(keyid)s, %(device)s, %(public_key)s)
-ON CONFLICT DO NOTHING
-"""
-
-
-async def insert_if_new(connection: Connection, *, tenant: str, keyid: str, device: str, public_key: bytes) -> bool:
-    """Register an active key; False if the tenant ever had one of that id, its device whatever."""
-    parameters = {"tenant": tenant, "keyid": keyid, "device": device, "public_key": public_key}
-    return (await connection.execute(INSERT, parameters)).rowcount == 1
-
-
 @dataclass(frozen=True, slots=True)
-class RegisteredKey:
-    """A key and how it stands at `read_at`, by the database's clock.
+class StoredKey:
+    """A device's key, or a signing key if `device` is None, as of `read_at`."""
 
-    `age_s` is the whole seconds since it was registered; `accept_until` is None unless it retires.
-    """
-
-    keyid: str
-    device: str
     state: KeyState
-    age_s: int
+    keyid: str
+    device: str | None
     accept_until: datetime | None
     registered_at: datetime
     changed_at: datetime
+    ended_at: datetime | None
+    """When the key stopped signing."""
     read_at: datetime
 
 
-COLUMNS: LiteralString = """
-SELECT k.keyid, k.device, {state}, extract(epoch FROM clock_timestamp() - k.registered_at)::bigint,
-       {accept_until}, k.registered_at, k.changed_at, clock_timestamp()
-FROM keys k
-WHERE k.tenant = %(tenant)s
+_SELECT: LiteralString = """
+SELECT {state}, k.keyid, {device}, {accept_until}, k.registered_at, k.changed_at,
+       CASE WHEN k.state IN ('next', 'active') OR k.accept_until > clock_timestamp() THEN NULL
+            ELSE coalesce(k.accept_until, k.changed_at) END,
+       clock_timestamp()
+FROM {table} k WHERE k.tenant = %(tenant)s
 """.replace("{state}", STATE_NOW).replace("{accept_until}", ACCEPT_UNTIL_NOW)
-FIND: LiteralString = COLUMNS + "AND k.keyid = %(keyid)s"
+DEVICE_KEYS: LiteralString = _SELECT.format(table="keys", device="k.device")
+SIGNING_KEYS: LiteralString = _SELECT.format(table="signing_keys", device="NULL")
 
 
-async def find(connection: Connection, tenant: str, keyid: str) -> RegisteredKey | None:
-    """The tenant's key of that id, in whatever state."""
-    row = await (await connection.execute(FIND, {"tenant": tenant, "keyid": keyid})).fetchone()
-    return _key(row) if row else None
+async def select(connection: Connection, query: LiteralString, tenant: str, **parameters: Any) -> list[StoredKey]:
+    """Run a query that starts with DEVICE_KEYS or SIGNING_KEYS."""
+    cursor = await connection.execute(query, {"tenant": tenant, **parameters})
+    return [StoredKey(KeyState(state), *others) for state, *others in await cursor.fetchall()]
 
 
-COUNT: LiteralString = """
-SELECT count(*) FROM keys
-WHERE tenant = %(tenant)s AND device = %(device)s AND state NOT IN ('revoked', 'removed')
+async def find(connection: Connection, tenant: str, keyid: str, among: LiteralString = DEVICE_KEYS) -> StoredKey | None:
+    """Read a key in any state."""
+    found = await select(connection, among + "AND k.keyid = %(keyid)s", tenant, keyid=keyid)
+    return found[0] if found else None
+
+
+INSERT: LiteralString = """
+INSERT INTO keys (tenant, device, keyid, public_key) VALUES (%s, %s, %s, %s) ON CONFLICT DO NOTHING
 """
-
-
-async def count(connection: Connection, tenant: str, device: str) -> int:
-    """How many keys a device has that are neither revoked nor removed; so many while the device is locked.
-
-    A thief can fill a device's places with keys of their own: revoking these makes room at once, removing takes months.
-    """
-    row = await (await connection.execute(COUNT, {"tenant": tenant, "device": device})).fetchone()
-    return row[0] if row else 0
-
-
-SET_STATE: LiteralString = """
-UPDATE keys SET state = %(state)s, accept_until = NULL, changed_at = clock_timestamp()
-WHERE tenant = %(tenant)s AND keyid = %(keyid)s
-"""
-
-
-async def set_state(connection: Connection, tenant: str, keyid: str, state: KeyState) -> None:
-    """Let a key stand at `state`, not `retiring`; the caller holds the locks of its device's streams."""
-    await connection.execute(SET_STATE, {"tenant": tenant, "keyid": keyid, "state": state})
-
-
-LET_RETIRE: LiteralString = """
+# Revoked keys do not count. A thief can use up the limit, and removing those keys takes months.
+COUNT: LiteralString = "SELECT 1 FROM keys WHERE tenant = %s AND device = %s AND state NOT IN ('revoked', 'removed')"
+START_RETIRING: LiteralString = """
 UPDATE keys SET state = 'retiring', changed_at = clock_timestamp(),
                 accept_until = statement_timestamp() + make_interval(secs => %(overlap_s)s)
 WHERE tenant = %(tenant)s AND device = %(device)s AND state = 'active'
@@ -138,15 +134,66 @@ RETURNING keyid, accept_until
 """
 
 
-async def let_retire(
+async def insert_if_new(connection: Connection, tenant: str, device: str, public_key: bytes) -> bool:
+    """Store an active key. Return False if any device of the tenant ever had it."""
+    cursor = await connection.execute(INSERT, (tenant, device, ed25519.thumbprint(public_key), public_key))
+    return cursor.rowcount == 1
+
+
+async def count(connection: Connection, tenant: str, device: str) -> int:
+    """Count the keys of a locked device that MAX_KEYS limits."""
+    return (await connection.execute(COUNT, (tenant, device))).rowcount
+
+
+async def start_retiring(
     connection: Connection, tenant: str, device: str, *, overlap_s: int, keyid: str | None = None
 ) -> dict[str, datetime]:
-    """Let a device's active keys, or that one of them, accept for `overlap_s` seconds more; until when each does.
+    """Give a device's active keys, or only `keyid`, a deadline. Return the deadlines by key id.
 
-    The caller has locked the device; where `overlap_s` can be 0, also its streams.
+    Lock the device first, and also its streams if `overlap_s` can be 0.
     """
     parameters = {"tenant": tenant, "device": device, "overlap_s": overlap_s, "keyid": keyid}
-    return dict(await (await connection.execute(LET_RETIRE, parameters)).fetchall())
+    return dict(await (await connection.execute(START_RETIRING, parameters)).fetchall())
+
+
+class ListedKey(Result):
+    """The state of a key, and the blockers of its removal."""
+
+    keyid: str
+    state: str
+    age_s: int
+    registered_at_ms: int
+    changed_at_ms: int
+    accept_until_ms: int | None
+    free_at_ms: int | None
+    obstacles: list[str]
+
+
+class DeviceKey(ListedKey):
+    """A device's key. `acceptUntilMs` is null unless it is retiring. `lastAcceptedAtMs` is updated once a minute.
+
+    `obstacles` lists why the key cannot be removed: `active`, `retiring`, `window` (used too recently), `payload`
+    (its payloads are retained), `holes` (one of its streams has gaps) or `on-hold` (a legal hold). They end at
+    `freeAtMs`, which is null if there are none or their end is unknown.
+    """
+
+    device: str
+    last_accepted_at_ms: int | None
+
+
+class DeviceKeyList(Result):
+    """Keys by device, oldest first. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[DeviceKey]
+    next: str | None
+
+
+class KeysQuery(Request):
+    """A page of keys."""
+
+    device: DeviceFilter = None
+    after: Keyid | None = None
+    limit: Limit = DEFAULT_LIMIT
 
 
 LIST: LiteralString = """
@@ -159,17 +206,340 @@ LIST: LiteralString = """
        OR (k.device, k.registered_at, k.keyid) > (SELECT a.device, a.registered_at, a.keyid FROM keys a
                                                   WHERE a.tenant = %(tenant)s AND a.keyid = %(after)s))
 ORDER BY k.device, k.registered_at, k.keyid LIMIT %(limit)s
-""".replace("{columns}", COLUMNS)
+""".replace("{columns}", DEVICE_KEYS)
 
 
-async def list_of_tenant(
-    connection: Connection, tenant: str, device: str | None = None, part: ListPart = WHOLE
-) -> list[RegisteredKey]:
-    """A tenant's keys, or those of one of its devices, by device, oldest first; `part.after` is one's id."""
-    cursor = await connection.execute(LIST, {"tenant": tenant, "device": device, **asdict(part)})
-    return [_key(row) for row in await cursor.fetchall()]
+def listed_fields(key: StoredKey, blockers: list[Blocker]) -> dict[str, Any]:
+    """Return the fields of `ListedKey`."""
+    return {
+        "keyid": key.keyid,
+        "state": key.state,
+        "age_s": round((key.read_at - key.registered_at).total_seconds()),
+        "registered_at_ms": _ms(key.registered_at),
+        "changed_at_ms": _ms(key.changed_at),
+        "accept_until_ms": _ms(key.accept_until),
+        "free_at_ms": _ms(rules.free_at(blockers)),
+        "obstacles": sorted({blocker.kind for blocker in blockers}),
+    }
 
 
-def _key(row: TupleRow) -> RegisteredKey:
-    keyid, device, state, *others = row
-    return RegisteredKey(keyid, device, KeyState(state), *others)
+def key_table(keys: Document, columns: Sequence[str] = ("device", "state", "age", "lastAcceptedAtMs")) -> Table:
+    """Format a list of keys."""
+    rows: list[Document] = []
+    for key in keys["items"]:
+        units = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
+        age = next((f"{key['ageS'] // length}{unit}" for unit, length in units if key["ageS"] >= length), "0s")
+        is_removable = not key["obstacles"] and key["state"] != KeyState.REMOVED
+        rows.append(key | {"age": age, "removable": "now" if is_removable else _time(key["freeAtMs"])})
+    return Table(rows, ("keyid", *columns, "removable", "obstacles", "registeredAtMs"))
+
+
+@operation(
+    "GET", "/v1/admin/keys", errors=[Reason.NOT_FOUND], checks_projects=True, command="key list TENANT", show=key_table
+)
+async def list_keys(operator: Operator, request: KeysQuery) -> DeviceKeyList:
+    """List devices' keys with their state and last use."""
+    connection, tenant = operator.connection, operator.tenant
+    if request.device:
+        await devices.require_visible(operator, request.device)
+    projects = None if operator.projects is None else sorted(operator.projects)
+    keys = await select(
+        connection, LIST, tenant, projects=projects, device=request.device, after=request.after, limit=request.limit
+    )
+    uses, on_hold = await _read_uses(operator, keys), await is_on_hold(connection, tenant)
+    items = [
+        DeviceKey(
+            **listed_fields(key, find_blockers(operator, key, uses[key.keyid], on_hold=on_hold)),
+            device=key.device or "",
+            last_accepted_at_ms=_ms(max((use.last_at for use in uses[key.keyid]), default=None)),
+        )
+        for key in keys
+    ]
+    return DeviceKeyList(items, items[-1].keyid if len(items) == request.limit else None)
+
+
+def _parse_hours(text: str) -> int:
+    if not text.isdecimal() or int(text) * 3_600 > MAX_OVERLAP_S:
+        raise ValueError(f"expected 0 to {MAX_OVERLAP_S // 3_600} hours")
+    return int(text) * 3_600
+
+
+MAX_OVERLAP_S = 365 * 86_400
+Overlap = Annotated[
+    Annotated[int, Meta(ge=0, le=MAX_OVERLAP_S)] | None,
+    doc("How long the previous keys are still accepted.", option="--overlap-hours", metavar="N", parse=_parse_hours),
+]
+
+
+class NewKey(Request):
+    """A key to add to a device. With `overlapS`, its other active keys retire after that many seconds."""
+
+    device: DeviceId
+    public_key: Annotated[str, Meta(min_length=43, max_length=43), doc("32 bytes in base64url.", metavar="KEY")]
+    overlap_s: Overlap = None
+
+    def __post_init__(self) -> None:
+        try:
+            base64url.decode(self.public_key)
+        except ValueError:
+            raise ValueError("publicKey must be in base64url without padding") from None
+
+
+class AddedKey(Result):
+    """The new active key. The keys in `retiring` are accepted until `acceptUntilMs`."""
+
+    keyid: str
+    retiring: list[str]
+    accept_until_ms: int | None
+
+
+def checked_keyid(public_key: bytes) -> str:
+    """Return a public key's id. Raises `request_invalid` if the key is malformed or weak."""
+    try:
+        ed25519.check_public_key(public_key)
+    except ValueError as error:
+        raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
+    return ed25519.thumbprint(public_key)
+
+
+@operation(
+    "POST",
+    "/v1/admin/keys",
+    status=201,
+    errors=[Reason.NOT_FOUND, Reason.CONFLICT],
+    checks_projects=True,
+    command="key register TENANT DEVICE",
+)
+async def register_key(operator: Operator, request: NewKey) -> AddedKey:
+    """Add an active key to a device. No proof of possession is required. With an overlap, the other keys retire."""
+    connection, tenant, device, overlap_s = operator.connection, operator.tenant, request.device, request.overlap_s
+    await devices.require_owned(operator, device)
+    public_key = base64url.decode(request.public_key)
+    keyid = checked_keyid(public_key)
+    if (await devices.lock_with_streams(connection, tenant, device)).retired:
+        raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
+    if await count(connection, tenant, device) >= MAX_KEYS:
+        raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke those that are not needed")
+    retiring = {} if overlap_s is None else await start_retiring(connection, tenant, device, overlap_s=overlap_s)
+    signing_key = await find(connection, tenant, keyid, SIGNING_KEYS)
+    if signing_key or not await insert_if_new(connection, tenant, device, public_key):
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
+    if overlap_s is None:
+        await operator.audit("key.register", device=device, keyid=keyid)
+    else:
+        await operator.audit("key.rotate", device=device, keyid=keyid, retiring=sorted(retiring), overlapS=overlap_s)
+    return AddedKey(keyid, sorted(retiring), _ms(max(retiring.values(), default=None)))
+
+
+@operation("POST", command="key rotate TENANT DEVICE")
+async def rotate_key(operator: Operator, request: NewKey) -> AddedKey:
+    """Replace a device's keys, or the signing key. The default overlap is `rotation_overlap_hours`."""
+    overlap_s = operator.settings.rotation_overlap_s if request.overlap_s is None else request.overlap_s
+    return await register_key(operator, NewKey(request.device, request.public_key, overlap_s))
+
+
+class KeyName(Request):
+    """One key."""
+
+    keyid: Annotated[Keyid, doc("The key's id.")]
+
+
+# Every change to a signing key starts with this statement, which serialises them. The version is at least the time in
+# milliseconds, so that after a restore it still exceeds the versions that devices have seen.
+BUMP_KEYSET: LiteralString = """
+INSERT INTO keysets (tenant, version) VALUES (%(tenant)s, extract(epoch FROM clock_timestamp()) * 1000)
+ON CONFLICT (tenant) DO UPDATE
+SET version = greatest(keysets.version + 1, excluded.version)
+"""
+SET_STATE: LiteralString = """
+UPDATE keys SET state = %(state)s, accept_until = NULL, changed_at = clock_timestamp()
+WHERE tenant = %(tenant)s AND keyid = %(keyid)s
+"""
+SET_SIGNING_STATE: LiteralString = SET_STATE.replace("UPDATE keys", "UPDATE signing_keys")
+
+
+@operation(
+    "POST",
+    "/v1/admin/keys/{keyid}/retire",
+    errors=[Reason.CONFLICT],
+    checks_projects=True,
+    command="key retire TENANT KEYID",
+    show="key {keyid} is verify-only",
+)
+async def retire_key(operator: Operator, request: KeyName) -> None:
+    """Refuse a key's new envelopes. Its existing signatures stay valid."""
+    key = await _lock_key(operator, request.keyid)
+    if key.device is None and key.state is KeyState.ACTIVE:
+        raise AdminError(Reason.CONFLICT, "the key signs for the tenant: rotate it first")
+    await _transition(operator, key, "retire", KeyState.VERIFY_ONLY)
+
+
+@operation(
+    "POST",
+    "/v1/admin/keys/{keyid}/revoke",
+    errors=[Reason.CONFLICT],
+    checks_projects=True,
+    command="key revoke TENANT KEYID",
+    show="key {keyid} is revoked",
+)
+async def revoke_key(operator: Operator, request: KeyName) -> None:
+    """Revoke a compromised key immediately."""
+    await _transition(operator, await _lock_key(operator, request.keyid), "revoke", KeyState.REVOKED)
+
+
+@operation(
+    "POST",
+    "/v1/admin/keys/{keyid}/remove",
+    errors=[Reason.CONFLICT],
+    checks_projects=True,
+    command="key remove TENANT KEYID",
+    show="key {keyid} is removed",
+)
+async def remove_key(operator: Operator, request: KeyName) -> None:
+    """Remove a key that is no longer needed. Its envelopes become `key_unknown`. The public key stays stored."""
+    key = await _lock_key(operator, request.keyid)
+    if blockers := (await check_removal.function(operator, request)).obstacles:
+        reasons = "; ".join(blocker.message for blocker in blockers)
+        raise AdminError(Reason.CONFLICT, f"the key cannot be removed yet: {reasons}")
+    await _transition(operator, key, "remove", KeyState.REMOVED)
+
+
+async def _require_key(operator: Operator, keyid: str) -> StoredKey:
+    for among in (SIGNING_KEYS, DEVICE_KEYS) if operator.is_local else (DEVICE_KEYS,):
+        if key := await find(operator.connection, operator.tenant, keyid, among):
+            return key
+    operator.require_any(())  # Over HTTP, a missing key gives the same error as another project's.
+    raise AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no such key: see `postseal key list`")
+
+
+async def _lock_key(operator: Operator, keyid: str) -> StoredKey:
+    """Authorise a change, take its locks, and read the key again under them."""
+    device = (await _require_key(operator, keyid)).device
+    if device is None:
+        await operator.execute(BUMP_KEYSET)
+    else:
+        await devices.require_owned(operator, device)
+        await devices.lock_with_streams(operator.connection, operator.tenant, device)
+    return await _require_key(operator, keyid)
+
+
+async def _transition(operator: Operator, key: StoredKey, verb: str, to: KeyState) -> None:
+    if not rules.can_transition(key.state, to):
+        problem = f"and cannot become {to}" if key.state is KeyState.NEXT else "already"
+        raise AdminError(Reason.CONFLICT, f"the key is {key.state} {problem}")
+    detail = {"keyid": key.keyid, "from": key.state, "to": to}
+    if key.device is None:
+        await operator.execute(SET_SIGNING_STATE, keyid=key.keyid, state=to)
+        await operator.audit(f"signing-key.{verb}", **detail)
+    else:
+        await operator.execute(SET_STATE, keyid=key.keyid, state=to)
+        await operator.audit(f"key.{verb}", device=key.device, **detail)
+
+
+class RemovalBlocker(Result):
+    """One reason why a key cannot be removed."""
+
+    kind: BlockerKind
+    place: str | None
+    until_ms: int | None
+    message: str
+
+
+class RemovalCheck(Result):
+    """The blockers of a removal, and when the last one ends, if that is known."""
+
+    free_at_ms: int | None
+    obstacles: list[RemovalBlocker]
+
+
+MESSAGES = {
+    BlockerKind.NEXT: "it is the next signing key (revoke it first)",
+    BlockerKind.ACTIVE: "it is active (rotate, retire or revoke it first)",
+    BlockerKind.RETIRING: "it is accepted until {until} (retire or revoke it to end that now)",
+    BlockerKind.WINDOW: "its last envelope is too recent until {until}",
+    BlockerKind.PAYLOAD: "payloads in project {place} that it signed are kept until {until}",
+    BlockerKind.HOLES: "its stream in project {place} has gaps (see `postseal stream show`)",
+    BlockerKind.ON_HOLD: "its tenant has a legal hold (see `postseal hold list`)",
+    BlockerKind.ENVELOPE: "envelopes for {place} that it signed are kept (see `postseal retention show`)",
+}
+READ_USES: LiteralString = """
+SELECT u.keyid, s.project, u.last_at, u.kept_until, octet_length(s.above) > 0
+FROM key_uses u
+JOIN streams s ON s.tenant = u.tenant AND s.stream = u.stream
+WHERE u.tenant = %(tenant)s AND u.keyid = ANY(%(keyids)s)
+ORDER BY u.keyid, s.project
+"""
+# `sealed_at` rises with a destination's sequence, so the scan can stop at the first envelope that was signed after
+# the key had ended.
+FIND_RETAINED: LiteralString = """
+SELECT d.project, d.destination
+FROM destinations d
+CROSS JOIN LATERAL (
+    SELECT v.keyid
+    FROM payloads p
+    JOIN deliveries v ON v.tenant = p.tenant AND v.stream = p.stream AND v.sequence = p.sequence
+    WHERE p.tenant = d.tenant AND p.stream = d.stream
+      AND (p.expires_at IS NULL OR clock_timestamp() < p.expires_at)
+      AND (v.keyid = %(keyid)s OR v.sealed_at > %(ended_at)s::timestamptz + interval '1 minute')
+    ORDER BY p.sequence LIMIT 1
+) AS first
+WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
+ORDER BY d.project, d.destination LIMIT 20
+"""
+
+
+def _show_check(check: Document) -> View:
+    if not check["obstacles"]:
+        return f"key {check['keyid']} can be removed now"
+    when = f"until {_time(check['freeAtMs'])}" if check["freeAtMs"] else "yet"
+    return [f"key {check['keyid']} cannot be removed {when}:", *(f"  {each['message']}" for each in check["obstacles"])]
+
+
+@operation("GET", command="key remove TENANT KEYID --dry-run", show=_show_check)
+async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
+    """Only show why the key cannot be removed, and until when."""
+    key = await _require_key(operator, request.keyid)
+    if key.state is KeyState.REMOVED:
+        raise AdminError(Reason.CONFLICT, "the key is removed already")
+    uses, on_hold = await _read_uses(operator, [key]), await is_on_hold(operator.connection, operator.tenant)
+    blockers = find_blockers(operator, key, uses[key.keyid], on_hold=on_hold) + await find_retained(operator, key)
+    check = RemovalCheck(_ms(rules.free_at(blockers)), [])
+    for blocker in blockers:
+        message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
+        check.obstacles.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
+    return check
+
+
+def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
+    """Return the blockers of a removal, except those of `find_retained`."""
+    if key.state is KeyState.REMOVED:
+        return []
+    until, window, now = key.accept_until, timedelta(seconds=operator.settings.key_window_s), key.read_at
+    if key.device is None:
+        return rules.find_signing_key_blockers(key.state, until, key.ended_at, on_hold=on_hold, window=window, now=now)
+    return rules.find_device_key_blockers(key.state, until, uses, on_hold=on_hold, window=window, now=now)
+
+
+async def find_retained(operator: Operator, key: StoredKey) -> list[Blocker]:
+    """Return up to 20 destinations that retain envelopes of a former signing key."""
+    if key.device is not None or key.ended_at is None or key.state is KeyState.REMOVED:
+        return []
+    parameters = {"tenant": operator.tenant, "keyid": key.keyid, "ended_at": key.ended_at}
+    cursor = await operator.connection.execute(FIND_RETAINED, parameters)
+    return [Blocker(BlockerKind.ENVELOPE, f"{project}/{name}") for project, name in await cursor.fetchall()]
+
+
+async def _read_uses(operator: Operator, keys: list[StoredKey]) -> dict[str, list[Use]]:
+    uses: dict[str, list[Use]] = {key.keyid: [] for key in keys}
+    cursor = await operator.connection.execute(READ_USES, {"tenant": operator.tenant, "keyids": list(uses)})
+    for keyid, *columns in await cursor.fetchall():
+        uses[keyid].append(Use(*columns))
+    return uses
+
+
+def _ms(at: datetime | None) -> int | None:
+    return None if at is None else milliseconds(at)
+
+
+def _time(at_ms: int | None) -> str:
+    return "-" if at_ms is None else f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%SZ}"

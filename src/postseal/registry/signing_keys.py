@@ -1,23 +1,50 @@
-"""The public halves of tenants' signing keys: registered, found, changed, published. The private ones never come here.
+"""The keys with which the service signs for a tenant, and the signed key set that devices follow (protocol section 8).
 
-Whoever changes one takes the version of the tenant's set first (`postgres/keysets.py`), so such acts come one after the
-other.
+The active key signs. The next key is published in advance, so devices still trust one key if the active key is lost.
+A rotation activates the next key. Envelopes that applications signed with the previous key are accepted until the
+overlap ends.
+
+`postseal.registry.keys` retires, revokes and removes these keys. `postseal.registry.signer` has the private keys.
 """
 
+import asyncio
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
+from pathlib import Path
 from typing import LiteralString
 
-from psycopg.rows import TupleRow
+from msgspec import UNSET
 
-from postseal.database.key_states import ACCEPT_UNTIL_NOW, STATE_NOW
-from postseal.database.transaction import Connection
-from postseal.rules.keys import KeyState
+from postseal.database.pool import Connection, Database
+from postseal.errors import AdminError, Refused, Unavailable
+from postseal.limits import Cache
+from postseal.outcomes import Reason
+from postseal.registry import keys
+from postseal.registry.fields import Request, Result, milliseconds
+from postseal.registry.operation import Operator, operation
+from postseal.registry.retention import is_on_hold
+from postseal.registry.signer import (
+    CACHE_SIZE,
+    CACHE_TTL_S,
+    SigningFailed,
+    SigningKeys,
+    folder_of,
+    path_of,
+    sign,
+    write_key,
+)
+from postseal.rules.keys import MAX_KEYS, KeyState
+from postseal.wire import base64url, ed25519, keyset
+from postseal.wire.keyset import Keyset, KeysetKey, SignedKeyset
 
 
 @dataclass(frozen=True, slots=True)
 class SigningKey:
-    """A key with which the control plane signs for a tenant, as it stands now."""
+    """A public signing key and its current state."""
 
     keyid: str
     public_key: bytes
@@ -25,121 +52,151 @@ class SigningKey:
     registered_at: datetime
 
 
-# Of two that come at once the second waits for the first, and then conflicts with it: one key is active.
+SELECT: LiteralString = """
+SELECT k.keyid, k.public_key, {state}, k.registered_at FROM signing_keys k WHERE k.tenant = %(tenant)s
+""".replace("{state}", keys.STATE_NOW)
+OLDEST_FIRST: LiteralString = " ORDER BY k.registered_at, k.keyid"
+FIND_ACTIVE: LiteralString = SELECT + "AND k.state = 'active'"
+LIST_SIGNING: LiteralString = (
+    SELECT + "AND (k.state = 'active' OR k.state = 'retiring' AND clock_timestamp() < k.accept_until)" + OLDEST_FIRST
+)
+LIST_VERIFYING: LiteralString = SELECT + "AND k.state IN ('next', 'active', 'retiring', 'verify-only')" + OLDEST_FIRST
+
+
+async def find_active(connection: Connection, tenant: str) -> SigningKey | None:
+    """Return the key that signs new envelopes."""
+    row = await (await connection.execute(FIND_ACTIVE, {"tenant": tenant})).fetchone()
+    return SigningKey(*row) if row else None
+
+
+async def find_next(connection: Connection, tenant: str) -> str | None:
+    """Return the id of the key that the next rotation activates."""
+    row = await (await connection.execute(SELECT + "AND k.state = 'next'", {"tenant": tenant})).fetchone()
+    return row[0] if row else None
+
+
+async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
+    """List the keys that are accepted for presigned envelopes, oldest first."""
+    cursor = await connection.execute(LIST_SIGNING, {"tenant": tenant})
+    return [SigningKey(*row) for row in await cursor.fetchall()]
+
+
+async def list_verifying(connection: Connection, tenant: str) -> list[SigningKey]:
+    """List the keys that receivers should trust, oldest first."""
+    cursor = await connection.execute(LIST_VERIFYING, {"tenant": tenant})
+    return [SigningKey(*row) for row in await cursor.fetchall()]
+
+
+class SigningKeyList(Result):
+    """All signing keys that a tenant ever had, oldest first."""
+
+    items: list[keys.ListedKey]
+
+
+@operation("GET", command="key list TENANT --signing", show=partial(keys.key_table, columns=("state", "age")))
+async def list_signing_keys(operator: Operator, _: Request) -> SigningKeyList:
+    """List the tenant's signing keys."""
+    on_hold = await is_on_hold(operator.connection, operator.tenant)
+    items: list[keys.ListedKey] = []
+    for key in await keys.select(operator.connection, keys.SIGNING_KEYS + OLDEST_FIRST, operator.tenant):
+        # The search for retained envelopes is expensive, so skip it if the key is blocked anyway.
+        blockers = keys.find_blockers(operator, key, on_hold=on_hold) or await keys.find_retained(operator, key)
+        items.append(keys.ListedKey(**keys.listed_fields(key, blockers)))
+    return SigningKeyList(items)
+
+
+class KeyFiles(Result):
+    """The active and the next signing key, with the files of their private keys."""
+
+    keyid: str
+    key_file: str
+    next_keyid: str
+    next_key_file: str
+
+
+@operation("POST", atomic=False, command="key create TENANT")
+async def create_signing_keys(operator: Operator, _: Request) -> KeyFiles:
+    """Generate a tenant's active and next signing key."""
+    active, next_keyid = await operator.transact(_find_current)
+    if active:
+        raise AdminError(Reason.CONFLICT, f"tenant {operator.tenant!r} has an active signing key already")
+    if next_keyid:
+        raise AdminError(
+            Reason.CONFLICT, f"tenant {operator.tenant!r} has a next signing key: run `postseal key rotate`"
+        )
+    with _new_key_file(operator) as (key, file), _new_key_file(operator) as (next_key, next_file):
+
+        async def add_both(operator: Operator) -> None:
+            await add(operator, key, KeyState.ACTIVE)
+            await add(operator, next_key, KeyState.NEXT)
+
+        await operator.transact(add_both)
+    return KeyFiles(file.stem, str(file), next_file.stem, str(next_file))
+
+
+class SigningRotation(Request):
+    """A rotation of the signing key."""
+
+    overlap_s: keys.Overlap = None
+
+
+class RotatedKeyFiles(KeyFiles):
+    """The keys after a rotation. `retiring` and its deadline are null if no key was active."""
+
+    retiring: str | None
+    accept_until_ms: int | None
+
+
+@operation("POST", atomic=False, command="key rotate TENANT")
+async def rotate_signing_key(operator: Operator, request: SigningRotation) -> RotatedKeyFiles:
+    """Activate the next signing key, whose file must be on this machine, and generate its successor."""
+    tenant, folder = operator.tenant, folder_of(operator.settings)
+    overlap_s = operator.settings.rotation_overlap_s if request.overlap_s is None else request.overlap_s
+    active, next_keyid = await operator.transact(_find_current)
+    if next_keyid is None:
+        if active is None:
+            raise _no_active_key(tenant)
+        with _new_key_file(operator) as (key, _):
+            next_keyid = await operator.transact(add, key, KeyState.NEXT)
+    if not (file := path_of(folder, tenant, next_keyid)).exists():
+        raise AdminError(
+            Reason.CONFLICT,
+            f"the file of the next signing key is missing. Copy it to {file}. "
+            f"If it is lost, run `postseal key revoke {tenant} {next_keyid}` first",
+        )
+    with _new_key_file(operator) as (key, next_file):
+        done = await operator.transact(rotate, key, overlap_s=overlap_s)
+    file = path_of(folder, tenant, done.keyid)
+    return RotatedKeyFiles(done.keyid, str(file), next_file.stem, str(next_file), done.retiring, done.accept_until_ms)
+
+
+async def _find_current(operator: Operator) -> tuple[SigningKey | None, str | None]:
+    connection, tenant = operator.connection, operator.tenant
+    return await find_active(connection, tenant), await find_next(connection, tenant)
+
+
+@contextmanager
+def _new_key_file(operator: Operator) -> Generator[tuple[bytes, Path]]:
+    """Write a private key before it is registered, so that a crash cannot leave a registered key without its file."""
+    seed = ed25519.generate()
+    file = write_key(folder_of(operator.settings), operator.tenant, seed)
+    try:
+        yield ed25519.public_key(seed), file
+    except AdminError:
+        file.unlink()
+        raise
+    except Unavailable as error:
+        raise Unavailable(f"{error}; {file} is kept, since its key may be registered") from None
+
+
+# Unique indexes allow one active and one next key per tenant.
 INSERT: LiteralString = """
 INSERT INTO signing_keys (tenant, keyid, public_key, state)
 VALUES (%(tenant)s, %(keyid)s, %(public_key)s, %(state)s)
 ON CONFLICT DO NOTHING
 """
-
-
-async def insert_if_none(
-    connection: Connection, *, tenant: str, keyid: str, public_key: bytes, state: KeyState = KeyState.ACTIVE
-) -> bool:
-    """Register the tenant's active or next signing key; False if it has one, or ever had one of that id."""
-    parameters = {"tenant": tenant, "keyid": keyid, "public_key": public_key, "state": state}
-    return (await connection.execute(INSERT, parameters)).rowcount == 1
-
-
-FIND_NEXT: LiteralString = "SELECT keyid FROM signing_keys WHERE tenant = %(tenant)s AND state = 'next'"
-
-
-async def find_next(connection: Connection, tenant: str) -> str | None:
-    """The id of the key that signs from the tenant's next rotation on."""
-    row = await (await connection.execute(FIND_NEXT, {"tenant": tenant})).fetchone()
-    return row[0] if row else None
-
-
-COLUMNS: LiteralString = """
-SELECT k.keyid, k.public_key, {state}, k.registered_at FROM signing_keys k WHERE k.tenant = %(tenant)s
-""".replace("{state}", STATE_NOW)
-FIND_ACTIVE: LiteralString = COLUMNS + "AND k.state = 'active'"
-
-
-async def find_active(connection: Connection, tenant: str) -> SigningKey | None:
-    """The key with which new envelopes of the tenant are signed."""
-    row = await (await connection.execute(FIND_ACTIVE, {"tenant": tenant})).fetchone()
-    return SigningKey(*row) if row else None
-
-
-LIST_SIGNING: LiteralString = COLUMNS + (
-    "AND (k.state = 'active' OR k.state = 'retiring' AND clock_timestamp() < k.accept_until) "
-    "ORDER BY k.registered_at, k.keyid"
-)
-
-
-async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
-    """The keys under which envelopes that were signed elsewhere are taken, oldest first."""
-    cursor = await connection.execute(LIST_SIGNING, {"tenant": tenant})
-    return [SigningKey(*row) for row in await cursor.fetchall()]
-
-
-LIST_VERIFYING: LiteralString = COLUMNS + (
-    "AND k.state IN ('next', 'active', 'retiring', 'verify-only') ORDER BY k.registered_at, k.keyid"
-)
-
-
-async def list_verifying(connection: Connection, tenant: str) -> list[SigningKey]:
-    """The keys whose signatures are to be believed, oldest first: neither revoked ones nor removed ones."""
-    cursor = await connection.execute(LIST_VERIFYING, {"tenant": tenant})
-    return [SigningKey(*row) for row in await cursor.fetchall()]
-
-
-@dataclass(frozen=True, slots=True)
-class RegisteredSigningKey:
-    """A signing key and how it stands at `read_at`, by the database's clock.
-
-    `age_s` is the whole seconds since it was registered; `accept_until` is None unless it retires, and `ended_at`, when
-    it ended to sign, unless it has.
-    """
-
-    keyid: str
-    state: KeyState
-    age_s: int
-    accept_until: datetime | None
-    registered_at: datetime
-    changed_at: datetime
-    ended_at: datetime | None
-    read_at: datetime
-
-
-REGISTERED: LiteralString = """
-SELECT k.keyid, {state}, extract(epoch FROM clock_timestamp() - k.registered_at)::bigint, {accept_until},
-       k.registered_at, k.changed_at,
-       CASE WHEN k.state IN ('next', 'active') OR k.accept_until > clock_timestamp() THEN NULL
-            ELSE coalesce(k.accept_until, k.changed_at) END,
-       clock_timestamp()
-FROM signing_keys k WHERE k.tenant = %(tenant)s
-""".replace("{state}", STATE_NOW).replace("{accept_until}", ACCEPT_UNTIL_NOW)
-FIND: LiteralString = REGISTERED + "AND k.keyid = %(keyid)s"
-
-
-async def find(connection: Connection, tenant: str, keyid: str) -> RegisteredSigningKey | None:
-    """The tenant's signing key of that id, in whatever state."""
-    row = await (await connection.execute(FIND, {"tenant": tenant, "keyid": keyid})).fetchone()
-    return _registered(row) if row else None
-
-
-LIST: LiteralString = REGISTERED + "ORDER BY k.registered_at, k.keyid"
-
-
-async def list_of_tenant(connection: Connection, tenant: str) -> list[RegisteredSigningKey]:
-    """All signing keys that a tenant ever had, oldest first."""
-    return [_registered(row) for row in await (await connection.execute(LIST, {"tenant": tenant})).fetchall()]
-
-
-SET_STATE: LiteralString = """
-UPDATE signing_keys SET state = %(state)s, accept_until = NULL, changed_at = clock_timestamp()
-WHERE tenant = %(tenant)s AND keyid = %(keyid)s
-"""
-
-
-async def set_state(connection: Connection, tenant: str, keyid: str, state: KeyState) -> None:
-    """Let a signing key stand at `state`, not `retiring`; `active` only where no other key is."""
-    await connection.execute(SET_STATE, {"tenant": tenant, "keyid": keyid, "state": state})
-
-
-LET_RETIRE: LiteralString = """
+COUNT: LiteralString = "SELECT 1 FROM signing_keys WHERE tenant = %(tenant)s AND state <> 'removed'"
+START_RETIRING: LiteralString = """
 UPDATE signing_keys SET state = 'retiring', changed_at = clock_timestamp(),
                         accept_until = statement_timestamp() + make_interval(secs => %(overlap_s)s)
 WHERE tenant = %(tenant)s AND state = 'active'
@@ -147,45 +204,108 @@ RETURNING keyid, accept_until
 """
 
 
-async def let_active_retire(connection: Connection, tenant: str, *, overlap_s: int) -> tuple[str, datetime] | None:
-    """Let the active key be taken for `overlap_s` seconds more; its id and until when. None if there is none."""
-    parameters = {"tenant": tenant, "overlap_s": overlap_s}
-    row = await (await connection.execute(LET_RETIRE, parameters)).fetchone()
-    return (row[0], row[1]) if row else None
+@dataclass(frozen=True, slots=True)
+class Rotation:
+    """The active key, and the previous one with its deadline."""
+
+    keyid: str
+    retiring: str | None
+    accept_until_ms: int | None
 
 
-# Sequences of a destination are given out under its lock, so `sealed_at` rises with them: behind the first envelope
-# that was sealed after the key had ended there is none of its own, and only what is kept from before it is looked
-# through.
-KEPT: LiteralString = """
-SELECT d.project, d.destination
-FROM destinations d
-CROSS JOIN LATERAL (
-    SELECT v.keyid
-    FROM payloads p
-    JOIN deliveries v ON v.tenant = p.tenant AND v.stream = p.stream AND v.sequence = p.sequence
-    WHERE p.tenant = d.tenant AND p.stream = d.stream
-      AND (p.expires_at IS NULL OR clock_timestamp() < p.expires_at)
-      AND (v.keyid = %(keyid)s OR v.sealed_at > %(ended_at)s::timestamptz + interval '1 minute')
-    ORDER BY p.sequence LIMIT 1
-) AS first
-WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
-ORDER BY d.project, d.destination LIMIT %(limit)s
-"""
-MAX_KEPT = 20
-"""Destinations that are named at once."""
+async def add(operator: Operator, public_key: bytes, state: KeyState = KeyState.ACTIVE) -> str:
+    """Register the active or the next key in the current transaction, and return its id. Raises AdminError."""
+    await operator.execute(keys.BUMP_KEYSET)
+    keyid = await _insert(operator, public_key, state)
+    await operator.audit("signing-key.add-next" if state is KeyState.NEXT else "signing-key.create", keyid=keyid)
+    return keyid
 
 
-async def kept_for(connection: Connection, tenant: str, key: RegisteredSigningKey) -> list[str]:
-    """The destinations (project/destination) for which envelopes are kept that a key which ended signed: MAX_KEPT.
+async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Rotation:
+    """Activate the next key in the current transaction. Raises AdminError.
 
-    What was not delivered is kept, and so is what is dead and could be redriven.
+    `public_key` becomes the next key, or the active key if the tenant has no next key.
     """
-    parameters = {"tenant": tenant, "keyid": key.keyid, "ended_at": key.ended_at, "limit": MAX_KEPT}
-    cursor = await connection.execute(KEPT, parameters)
-    return [f"{project}/{destination}" for project, destination in await cursor.fetchall()]
+    await operator.execute(keys.BUMP_KEYSET)
+    keyid = await find_next(operator.connection, operator.tenant)
+    cursor = await operator.connection.execute(START_RETIRING, {"tenant": operator.tenant, "overlap_s": overlap_s})
+    previous, deadline = await cursor.fetchone() or (None, None)
+    if keyid is not None:
+        await operator.execute(keys.SET_SIGNING_STATE, keyid=keyid, state=KeyState.ACTIVE)
+        await operator.audit("signing-key.add-next", keyid=await _insert(operator, public_key, KeyState.NEXT))
+    elif previous is not None:
+        keyid = await _insert(operator, public_key, KeyState.ACTIVE)
+    else:
+        raise _no_active_key(operator.tenant)
+    await operator.audit("signing-key.rotate", keyid=keyid, retiring=previous, overlapS=overlap_s)
+    return Rotation(keyid, previous, None if deadline is None else milliseconds(deadline))
 
 
-def _registered(row: TupleRow) -> RegisteredSigningKey:
-    keyid, state, *others = row
-    return RegisteredSigningKey(keyid, KeyState(state), *others)
+async def _insert(operator: Operator, public_key: bytes, state: KeyState) -> str:
+    tenant, keyid = operator.tenant, keys.checked_keyid(public_key)
+    if await operator.execute(COUNT) >= MAX_KEYS:
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has {MAX_KEYS} signing keys: remove unused ones")
+    if await keys.find(operator.connection, tenant, keyid, keys.SIGNING_KEYS):
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
+    if not await operator.execute(INSERT, keyid=keyid, public_key=public_key, state=state):
+        which = "a next" if state is KeyState.NEXT else "an active"
+        raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has {which} signing key already")
+    return keyid
+
+
+def _no_active_key(tenant: str) -> AdminError:
+    return AdminError(Reason.CONFLICT, f"tenant {tenant!r} has no active signing key: run `postseal key create`")
+
+
+# One statement, so that the version matches the keys. It reads the stored state, not STATE_NOW, because the content
+# of a version must not change with time.
+READ_KEYSET: LiteralString = """
+SELECT coalesce(s.version, 0), k.keyid, k.public_key, k.state, k.accept_until
+FROM signing_keys k
+LEFT JOIN keysets s ON s.tenant = k.tenant
+WHERE k.tenant = %(tenant)s AND k.state <> 'removed'
+ORDER BY k.registered_at, k.keyid
+"""
+
+
+async def read_keyset(connection: Connection, tenant: str) -> Keyset:
+    """Read a tenant's key set, including revoked keys. An empty set has version 0."""
+    rows = await (await connection.execute(READ_KEYSET, {"tenant": tenant})).fetchall()
+    members = [
+        KeysetKey(keyid, base64url.encode(public_key), state, UNSET if until is None else milliseconds(until))
+        for _, keyid, public_key, state, until in rows
+    ]
+    return Keyset(members, tenant, rows[0][0] if rows else 0)
+
+
+class Keysets:
+    """Signs and caches key sets. `database` is the pool of the delivery role.
+
+    Every available key that is not revoked signs the set, so a device that trusts any of them can learn the others.
+    """
+
+    def __init__(self, database: Database, signer: SigningKeys, clock: Callable[[], float] = time.monotonic) -> None:
+        self._database = database
+        self._signer = signer
+        self._signed: Cache[tuple[str, int], SignedKeyset] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+
+    async def of(self, tenant: str) -> SignedKeyset:
+        """Return a tenant's current set. Raises Refused `signing_unavailable` if no key can sign, and Unavailable."""
+        current = await self._database.transact(lambda connection: read_keyset(connection, tenant), tenant=tenant)
+        if signed := self._signed.peek((tenant, current.version)):
+            return signed
+        payload = keyset.encode(current)
+        message = keyset.signed_bytes(payload)
+        attempts = (self._sign(tenant, key, message) for key in current.keys if key.state != KeyState.REVOKED)
+        signatures = [each for each in await asyncio.gather(*attempts) if each is not None]
+        if not signatures:
+            raise Refused(Reason.SIGNING_UNAVAILABLE, "none of the tenant's signing keys is available on this server")
+        signed = keyset.wrap(payload, signatures)
+        self._signed.remember((tenant, current.version), signed)
+        return signed
+
+    async def _sign(self, tenant: str, key: KeysetKey, message: bytes) -> tuple[str, bytes] | None:
+        try:
+            return key.keyid, await sign(self._signer, tenant, key.keyid, base64url.decode(key.public_key), message)
+        except SigningFailed:
+            return None  # The private key may be kept offline.

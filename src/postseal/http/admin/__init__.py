@@ -6,7 +6,6 @@ transaction of the act.
 
 from postseal.http.admin.dead_letters import DeadLetterCalls
 from postseal.http.admin.deliveries import DeliveryCalls
-from postseal.http.admin.keys import KeyCalls
 from postseal.http.admin.office import Office
 from postseal.http.routing import Call
 
@@ -14,7 +13,6 @@ from postseal.http.routing import Call
 def calls(office: Office, attempt_limit: int) -> list[Call]:
     """All of them."""
     nouns = (
-        KeyCalls(office),
         DeliveryCalls(office),
         DeadLetterCalls(office, attempt_limit),
     )

@@ -1,29 +1,33 @@
 """A tenant's signing key from its creation to its tombstone, and the version that each act leaves."""
 
 import asyncio
-from typing import Any
 
 import pytest
 from acts import do, scalar, trail
 
 from fleet import as_owner
 from outgoing import new_destination
-from postseal.admin import signing_keys
-from postseal.admin.actor import Actor
-from postseal.database import keysets
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.errors import AdminError
+from postseal.errors import AdminError, Refused
 from postseal.outcomes import Reason
+from postseal.registry import keys, signing_keys
+from postseal.registry.fields import Request
+from postseal.registry.keys import KeyName
+from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import find_active, list_signing, list_verifying
-from postseal.rules.keys import MAX_KEYS, BlockerKind
+from postseal.rules.keys import MAX_KEYS, BlockerKind, KeyState
+from postseal.settings import Settings
 from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
-ADA = Actor("os:ada")
-HOUR_S, DAY_S = 3_600, 86_400
-WINDOW = {"window_s": DAY_S}
+HOUR_S = 3_600
+
+
+def operator(database: Database) -> Operator:
+    """A local operator who can remove a key one day after its last use."""
+    return Operator(database, Settings(key_removal_days=1), "os:ada", "acme")
 
 
 def public_key() -> bytes:
@@ -40,23 +44,23 @@ def access(access: Access) -> Access:
 
 async def rotated(database: Database, overlap_s: int = HOUR_S) -> tuple[str, str]:
     """A tenant whose first key (the former) was rotated to another."""
-    first = await do(database, signing_keys.create, ADA, "acme", public_key())
-    return first, (await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=overlap_s)).keyid
+    first = await operator(database).transact(signing_keys.add, public_key())
+    return first, (await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=overlap_s)).keyid
 
 
 async def states(database: Database) -> dict[str, str]:
     """The states of the tenant's signing keys, by id."""
-    return {key.keyid: key.state for key in await do(database, signing_keys.list_of_tenant, "acme", **WINDOW)}
+    return {key.keyid: key.state for key in (await signing_keys.list_signing_keys(operator(database), Request())).items}
 
 
 async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
-    """What holds a key."""
-    return [obstacle.kind for obstacle in await do(database, signing_keys.obstacles, "acme", keyid, **WINDOW)]
+    """The blockers of a key's removal."""
+    return [blocker.kind for blocker in (await keys.check_removal(operator(database), KeyName(keyid))).obstacles]
 
 
 async def version(database: Database) -> int:
     """Of the tenant's set."""
-    return (await do(database, keysets.read, "acme"))[0]
+    return (await do(database, signing_keys.read_keyset, "acme")).version
 
 
 def age(access: Access, keyid: str, by: str = "2 days") -> None:
@@ -105,53 +109,53 @@ async def test_a_rotation_leaves_one_active_key(database: Database, access: Acce
 async def test_every_act_makes_a_newer_version(database: Database, access: Access) -> None:
     """Also after the database went back to an earlier moment: then it is as great as the time."""
     seen = [await version(database)]
-    first = await do(database, signing_keys.create, ADA, "acme", public_key())
+    first = await operator(database).transact(signing_keys.add, public_key())
     seen.append(await version(database))
-    second = (await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S)).keyid
+    second = (await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S)).keyid
     seen.append(await version(database))
-    await do(database, signing_keys.retire, ADA, "acme", first)
+    await keys.retire_key(operator(database), KeyName(first))
     seen.append(await version(database))
-    await do(database, signing_keys.revoke, ADA, "acme", second)
+    await keys.revoke_key(operator(database), KeyName(second))
     seen.append(await version(database))
     age(access, first)
-    await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
+    await keys.remove_key(operator(database), KeyName(first))
     seen.append(await version(database))
     assert seen[0] == 0
     assert seen == sorted(set(seen))
     with as_owner(access) as owner:
         owner.execute("UPDATE keysets SET version = 1")
-    await do(database, signing_keys.create, ADA, "acme", public_key())
+    await operator(database).transact(signing_keys.add, public_key())
     assert await version(database) > seen[-1]
 
 
 async def test_a_refused_act_changes_no_version(database: Database, access: Access) -> None:
     """What cannot be done is told, and leaves everything as it was."""
-    nothing_to_rotate = (signing_keys.rotate, [public_key()], {"overlap_s": 0}, "has no active signing key")
-    with pytest.raises(AdminError, match=nothing_to_rotate[3]):
-        await do(database, nothing_to_rotate[0], ADA, "acme", *nothing_to_rotate[1], **nothing_to_rotate[2])
+    with pytest.raises(AdminError, match="has no active signing key"):
+        await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
     first, second = await rotated(database)
-    await do(database, signing_keys.retire, ADA, "acme", first)
+    await keys.retire_key(operator(database), KeyName(first))
     before, stood = await version(database), await states(database)
-    cases: list[tuple[Any, list[Any], dict[str, Any], str]] = [
-        (signing_keys.create, [public_key()], {}, "has an active signing key already"),
-        (signing_keys.rotate, [bytes(32)], {"overlap_s": 0}, "canonical"),
-        (signing_keys.retire, [second], {}, "signs for the tenant: rotate it first"),
-        (signing_keys.retire, [first], {}, "the key is verify-only already"),
-        (signing_keys.revoke, ["A" * 43], {}, "has no such key"),
-        (signing_keys.remove, [first], WINDOW, "its last envelope is too recent until"),
-        (signing_keys.remove, [second], WINDOW, "it is active"),
-    ]
-    for act, arguments, options, line in cases:
-        with pytest.raises(AdminError, match=line):
-            await do(database, act, ADA, "acme", *arguments, **options)
+    with pytest.raises(AdminError, match="has an active signing key already"):
+        await operator(database).transact(signing_keys.add, public_key())
+    with pytest.raises(AdminError, match="canonical"):
+        await operator(database).transact(signing_keys.rotate, bytes(32), overlap_s=0)
+    for change, keyid, message in [
+        (keys.retire_key, second, "signs for the tenant: rotate it first"),
+        (keys.retire_key, first, "the key is verify-only already"),
+        (keys.revoke_key, "A" * 43, "has no such key"),
+        (keys.remove_key, first, "its last envelope is too recent until"),
+        (keys.remove_key, second, "it is active"),
+    ]:
+        with pytest.raises(AdminError, match=message):
+            await change(operator(database), KeyName(keyid))
     assert (await version(database), await states(database)) == (before, stood)
 
 
 async def test_rotations_that_come_at_once(database: Database, access: Access) -> None:
     """One after the other: each replaces the one before it, and one key is active in the end."""
-    await do(database, signing_keys.create, ADA, "acme", public_key())
+    await operator(database).transact(signing_keys.add, public_key())
     rotations = await asyncio.gather(
-        *(do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S) for _ in range(4))
+        *(operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S) for _ in range(4))
     )
     stood = await states(database)
     assert sorted(stood.values()) == ["active"] + ["retiring"] * 4
@@ -161,9 +165,9 @@ async def test_rotations_that_come_at_once(database: Database, access: Access) -
 
 async def test_each_condition_of_a_removal(database: Database, access: Access) -> None:
     """It signs, it retires, it ended too lately, envelopes of it are kept: each holds alone; then it goes."""
-    first = await do(database, signing_keys.create, ADA, "acme", public_key())
+    first = await operator(database).transact(signing_keys.add, public_key())
     assert await kinds(database, first) == [BlockerKind.ACTIVE]
-    await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S)
+    await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S)
     assert await kinds(database, first) == [BlockerKind.RETIRING]
     age(access, first, "1 second")
     assert await kinds(database, first) == [BlockerKind.WINDOW]
@@ -175,16 +179,16 @@ async def test_each_condition_of_a_removal(database: Database, access: Access) -
     assert await kinds(database, first) == []
     seal(access, first, 3, sealed="-3 days", expires=None)
     seal(access, "k" * 43, 4, sealed="-1 hour", expires=None)
-    [obstacle] = await do(database, signing_keys.obstacles, "acme", first, **WINDOW)
-    assert (obstacle.kind, obstacle.place) == (BlockerKind.ENVELOPE, "apollo/orders")
+    [blocker] = (await keys.check_removal(operator(database), KeyName(first))).obstacles
+    assert (blocker.kind, blocker.place) == (BlockerKind.ENVELOPE, "apollo/orders")
     with pytest.raises(AdminError, match="envelopes for apollo/orders that it signed are kept"):
-        await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
+        await keys.remove_key(operator(database), KeyName(first))
     with as_owner(access) as owner:
         owner.execute("UPDATE payloads SET expires_at = clock_timestamp() + interval '1 hour' WHERE sequence = 3")
     assert await kinds(database, first) == [BlockerKind.ENVELOPE]
     with as_owner(access) as owner:
         owner.execute("DELETE FROM payloads WHERE sequence = 3")
-    await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
+    await keys.remove_key(operator(database), KeyName(first))
     assert (await states(database))[first] == "removed"
     assert first not in {key.keyid for key in await do(database, list_verifying, "acme")}
     assert trail(access, "acme")[-1][1:] == (
@@ -196,17 +200,17 @@ async def test_each_condition_of_a_removal(database: Database, access: Access) -
 async def test_a_removed_key_never_comes_back(database: Database, access: Access) -> None:
     """Neither by a rotation nor by being made anew."""
     key = public_key()
-    first = await do(database, signing_keys.create, ADA, "acme", key)
-    await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=0)
+    first = await operator(database).transact(signing_keys.add, key)
+    await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
     age(access, first)
-    await do(database, signing_keys.remove, ADA, "acme", first, **WINDOW)
+    await keys.remove_key(operator(database), KeyName(first))
     with pytest.raises(AdminError, match="has or had this key"):
-        await do(database, signing_keys.rotate, ADA, "acme", key, overlap_s=0)
+        await operator(database).transact(signing_keys.rotate, key, overlap_s=0)
 
 
 async def test_a_tenant_has_a_bounded_number_of_signing_keys(database: Database, access: Access) -> None:
     """A set of keys is served whole, so one beyond the bound is a conflict."""
-    await do(database, signing_keys.create, ADA, "acme", public_key())
+    await operator(database).transact(signing_keys.add, public_key())
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO signing_keys (tenant, keyid, public_key, state)"
@@ -215,20 +219,20 @@ async def test_a_tenant_has_a_bounded_number_of_signing_keys(database: Database,
             [MAX_KEYS],
         )
     with pytest.raises(AdminError, match=f"has {MAX_KEYS} signing keys") as refused:
-        await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=0)
+        await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
     assert refused.value.reason is Reason.CONFLICT
 
 
 async def test_the_next_key_is_known_before_it_signs(database: Database) -> None:
     """It is published from the beginning, signs after the first rotation, and another one takes its place."""
-    first = await do(database, signing_keys.create, ADA, "acme", public_key())
-    second = await do(database, signing_keys.add_next, ADA, "acme", public_key())
+    first = await operator(database).transact(signing_keys.add, public_key())
+    second = await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
     assert [key.keyid for key in await do(database, list_verifying, "acme")] == [first, second]
     assert (await do(database, find_active, "acme")).keyid == first
     assert await kinds(database, second) == [BlockerKind.NEXT]
-    with pytest.raises(AdminError, match="has a next key"):
-        await do(database, signing_keys.add_next, ADA, "acme", public_key())
-    rotation = await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=HOUR_S)
+    with pytest.raises(AdminError, match="has a next signing key"):
+        await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
+    rotation = await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S)
     assert (rotation.keyid, rotation.retiring) == (second, first)
     assert (await do(database, find_active, "acme")).keyid == second
     assert list((await states(database)).values()) == ["retiring", "active", "next"]
@@ -236,14 +240,28 @@ async def test_the_next_key_is_known_before_it_signs(database: Database) -> None
 
 async def test_a_revoked_key_is_followed_by_the_next(database: Database) -> None:
     """Whoever revokes before the rotation can still rotate; a lost next key is revoked, and another one made."""
-    first = await do(database, signing_keys.create, ADA, "acme", public_key())
-    second = await do(database, signing_keys.add_next, ADA, "acme", public_key())
-    await do(database, signing_keys.revoke, ADA, "acme", first)
+    first = await operator(database).transact(signing_keys.add, public_key())
+    second = await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
+    await keys.revoke_key(operator(database), KeyName(first))
     with pytest.raises(AdminError, match="run `postseal key rotate`"):
-        await do(database, signing_keys.require_none, "acme")
-    rotation = await do(database, signing_keys.rotate, ADA, "acme", public_key(), overlap_s=0)
-    assert (rotation.keyid, rotation.retiring, rotation.accept_until) == (second, None, None)
+        await signing_keys.create_signing_keys(operator(database), Request())
+    rotation = await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
+    assert (rotation.keyid, rotation.retiring, rotation.accept_until_ms) == (second, None, None)
     lost = await do(database, signing_keys.find_next, "acme")
-    await do(database, signing_keys.revoke, ADA, "acme", lost)
+    await keys.revoke_key(operator(database), KeyName(lost))
     assert await do(database, signing_keys.find_next, "acme") is None
-    await do(database, signing_keys.add_next, ADA, "acme", public_key())
+    await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
+
+
+async def test_an_operator_credential_cannot_change_signing_keys(database: Database) -> None:
+    first, _ = await rotated(database)
+    remote = Operator(database, Settings(), "ops", "acme", ["apollo"])
+    for change in (keys.retire_key, keys.revoke_key, keys.remove_key):
+        with pytest.raises(AdminError, match="not found in the projects"):
+            await change(remote, KeyName(first))
+    for generate, request in (
+        (signing_keys.create_signing_keys, Request()),
+        (signing_keys.rotate_signing_key, signing_keys.SigningRotation()),
+    ):
+        with pytest.raises(Refused, match="direct access"):
+            await generate(remote, request)

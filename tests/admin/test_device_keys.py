@@ -6,30 +6,33 @@ from typing import Any
 import pytest
 from acts import do, scalar, trail
 
-from fleet import Device, as_owner, enrol, local_operator, payload_of
-from postseal.admin import keys
-from postseal.admin.actor import Actor
-from postseal.admin.removal import sentence
+from fleet import Device, as_owner, enrol, payload_of
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.errors import AdminError
 from postseal.ingest.read import list_keys
 from postseal.outcomes import Outcome, Reason
+from postseal.registry import keys
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
 )
+from postseal.registry.keys import KeyName, KeysQuery, NewKey
+from postseal.registry.operation import Operator
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.rules.keys import MAX_KEYS, BlockerKind
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import ed25519
+from postseal.wire import base64url, ed25519
 
 pytestmark = pytest.mark.anyio
 
-ADA = Actor("os:ada")
-HOUR_S, DAY_S = 3_600, 86_400
-WINDOW = {"window_s": DAY_S}
+HOUR_S = 3_600
+
+
+def operator(database: Database) -> Operator:
+    """A local operator who can remove a key one day after its last use."""
+    return Operator(database, Settings(key_removal_days=1), "os:ada", "acme")
 
 
 @pytest.fixture
@@ -44,14 +47,19 @@ def new_key() -> tuple[bytes, bytes]:
     return seed, ed25519.public_key(seed)
 
 
+async def register(database: Database, device: str, public_key: bytes, overlap_s: int | None = None) -> keys.AddedKey:
+    """Add a key, or with an overlap rotate to it."""
+    return await keys.register_key(operator(database), NewKey(device, base64url.encode(public_key), overlap_s))
+
+
 async def states(database: Database) -> dict[str, str]:
     """The states of all keys of tenant acme, by id."""
-    return {key.keyid: key.state for key in await do(database, keys.list_of_tenant, "acme", **WINDOW)}
+    return {key.keyid: key.state for key in (await keys.list_keys(operator(database), KeysQuery())).items}
 
 
 async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
-    """What holds a key."""
-    return [obstacle.kind for obstacle in await do(database, keys.obstacles, "acme", keyid, **WINDOW)]
+    """The blockers of a key's removal."""
+    return [blocker.kind for blocker in (await keys.check_removal(operator(database), KeyName(keyid))).obstacles]
 
 
 def used(access: Access, device: Device, keyid: str, *, last: str = "-2 days", kept: str = "-1 hour") -> None:
@@ -73,7 +81,7 @@ def with_hole(access: Access, device: Device, above: bytes) -> None:
 async def test_a_registered_key_signs_beside_the_others(database: Database, access: Access, device: Device) -> None:
     """Both bring something new, and the trail tells who spoke for it."""
     seed, public_key = new_key()
-    keyid = await do(database, keys.register, ADA, "acme", "d1", public_key)
+    keyid = (await register(database, "d1", public_key)).keyid
     assert await states(database) == {device.keyid: "active", keyid: "active"}
     async with running_service(Settings(), access) as service:
         for sequence, signer in ((1, seed), (2, device.seed)):
@@ -93,7 +101,7 @@ async def test_a_rotation_overlaps(database: Database, access: Access, device: D
             return getattr(verdict, "outcome", None) or getattr(verdict, "reason", None)
 
         assert await send(before) is Outcome.ACCEPTED
-        rotated = await do(database, keys.rotate, ADA, "acme", "d1", public_key, overlap_s=HOUR_S)
+        rotated = await register(database, "d1", public_key, overlap_s=HOUR_S)
         assert await states(database) == {device.keyid: "retiring", rotated.keyid: "active"}
         assert await send(device.envelope(4, seed=seed)) is Outcome.GAP
         assert await send(device.envelope(2)) is Outcome.REORDERED
@@ -107,20 +115,20 @@ async def test_a_rotation_overlaps(database: Database, access: Access, device: D
     assert action == "key.rotate"
     assert detail == {"device": "d1", "keyid": rotated.keyid, "retiring": [device.keyid], "overlapS": HOUR_S}
     with pytest.raises(AdminError, match="the key is verify-only already"):
-        await do(database, keys.retire, ADA, "acme", device.keyid)
+        await keys.retire_key(operator(database), KeyName(device.keyid))
 
 
 async def test_a_rotation_without_overlap_ends_the_old_keys_now(database: Database, device: Device) -> None:
     """All that were active; those that retire already keep their time."""
-    first = await do(database, keys.rotate, ADA, "acme", "d1", new_key()[1], overlap_s=HOUR_S)
-    second = await do(database, keys.rotate, ADA, "acme", "d1", new_key()[1], overlap_s=0)
+    first = await register(database, "d1", new_key()[1], overlap_s=HOUR_S)
+    second = await register(database, "d1", new_key()[1], overlap_s=0)
     assert second.retiring == [first.keyid]
     assert await states(database) == {device.keyid: "retiring", first.keyid: "verify-only", second.keyid: "active"}
 
 
 async def test_what_cannot_be_a_key(database: Database, access: Access, device: Device) -> None:
     """A point that is none, a key that the tenant had, also as its signing key, and of a device that is retired."""
-    await do(database, keys.register, ADA, "acme", "d1", new_key()[1])
+    await register(database, "d1", new_key()[1])
     signing = new_key()[1]
     with as_owner(access) as owner:
         owner.execute(
@@ -128,7 +136,7 @@ async def test_what_cannot_be_a_key(database: Database, access: Access, device: 
             [ed25519.thumbprint(signing), signing],
         )
     enrol(access, "gone")
-    await retire_device(local_operator(database), DeviceName("gone"))
+    await retire_device(operator(database), DeviceName("gone"))
     fresh = new_key()[1]
     for name, public_key, reason in [
         ("d1", bytes(32), Reason.REQUEST_INVALID),
@@ -138,9 +146,9 @@ async def test_what_cannot_be_a_key(database: Database, access: Access, device: 
         ("gone", fresh, Reason.CONFLICT),
         ("nobody", fresh, Reason.NOT_FOUND),
     ]:
-        for act, options in ((keys.register, {}), (keys.rotate, {"overlap_s": 0})):
+        for overlap_s in (None, 0):
             with pytest.raises(AdminError) as refused:
-                await do(database, act, ADA, "acme", name, public_key, **options)
+                await register(database, name, public_key, overlap_s)
             assert refused.value.reason is reason
     assert (await states(database))[device.keyid] == "active"
 
@@ -155,21 +163,21 @@ async def test_a_device_has_a_bounded_number_of_keys(database: Database, access:
             [MAX_KEYS],
         )
     with pytest.raises(AdminError, match=f"has {MAX_KEYS} keys"):
-        await do(database, keys.register, ADA, "acme", "d1", new_key()[1])
-    for make_room, options in ((keys.remove, WINDOW), (keys.revoke, {})):
-        await do(database, make_room, ADA, "acme", "k" * 42 + ("2" if options else "3"), **options)
-        await do(database, keys.register, ADA, "acme", "d1", new_key()[1])
+        await register(database, "d1", new_key()[1])
+    for make_room, digit in ((keys.remove_key, "2"), (keys.revoke_key, "3")):
+        await make_room(operator(database), KeyName("k" * 42 + digit))
+        await register(database, "d1", new_key()[1])
         with pytest.raises(AdminError, match=f"has {MAX_KEYS} keys"):
-            await do(database, keys.register, ADA, "acme", "d1", new_key()[1])
+            await register(database, "d1", new_key()[1])
 
 
 async def test_each_condition_of_a_removal(database: Database, access: Access, device: Device) -> None:
     """One after the other holds alone, is named in the refusal, and ends; then the key goes."""
     keyid = device.keyid
     assert await kinds(database, keyid) == [BlockerKind.ACTIVE]
-    await do(database, keys.rotate, ADA, "acme", "d1", new_key()[1], overlap_s=HOUR_S)
+    await register(database, "d1", new_key()[1], overlap_s=HOUR_S)
     assert await kinds(database, keyid) == [BlockerKind.RETIRING]
-    await do(database, keys.retire, ADA, "acme", keyid)
+    await keys.retire_key(operator(database), KeyName(keyid))
     assert await kinds(database, keyid) == []
 
     used(access, device, keyid, last="-23 hours")
@@ -183,12 +191,12 @@ async def test_each_condition_of_a_removal(database: Database, access: Access, d
     assert await kinds(database, keyid) == [BlockerKind.HOLES]
 
     with_hole(access, device, b"")
-    await place_hold(local_operator(database), NewHold("case-17", reason="a claim"))
+    await place_hold(operator(database), NewHold("case-17", reason="a claim"))
     assert await kinds(database, keyid) == [BlockerKind.ON_HOLD]
-    with pytest.raises(AdminError, match="on hold"):
-        await do(database, keys.remove, ADA, "acme", keyid, **WINDOW)
-    await release_hold(local_operator(database), Release("case-17", reason="settled"))
-    await do(database, keys.remove, ADA, "acme", keyid, **WINDOW)
+    with pytest.raises(AdminError, match="legal hold"):
+        await keys.remove_key(operator(database), KeyName(keyid))
+    await release_hold(operator(database), Release("case-17", reason="settled"))
+    await keys.remove_key(operator(database), KeyName(keyid))
     assert (await states(database))[keyid] == "removed"
     [removal] = [detail for _, action, detail in trail(access, "acme") if action == "key.remove"]
     assert removal == {"device": "d1", "keyid": keyid, "from": "verify-only", "to": "removed"}
@@ -198,22 +206,22 @@ async def test_a_refusal_names_everything_that_holds(database: Database, access:
     """In one line, each with its place or end; and the dry run says the same."""
     used(access, device, device.keyid, last="-1 hour", kept="3 days")
     with_hole(access, device, b"\x02")
-    obstacles = await do(database, keys.obstacles, "acme", device.keyid, **WINDOW)
+    obstacles = (await keys.check_removal(operator(database), KeyName(device.keyid))).obstacles
     with pytest.raises(AdminError) as refused:
-        await do(database, keys.remove, ADA, "acme", device.keyid, **WINDOW)
+        await keys.remove_key(operator(database), KeyName(device.keyid))
     assert refused.value.reason is Reason.CONFLICT
-    assert [obstacle.kind for obstacle in obstacles] == [
+    assert [blocker.kind for blocker in obstacles] == [
         BlockerKind.ACTIVE,
         BlockerKind.WINDOW,
         BlockerKind.PAYLOAD,
         BlockerKind.HOLES,
     ]
-    assert all(sentence(obstacle) in str(refused.value) for obstacle in obstacles)
+    assert all(blocker.message in str(refused.value) for blocker in obstacles)
     assert "\n" not in str(refused.value)
     assert await states(database) == {device.keyid: "active"}
-    [listed] = await do(database, keys.list_of_tenant, "acme", **WINDOW)
-    assert (listed.obstacles, listed.free_at) == (["active", "holes", "payload", "window"], None)
-    assert listed.last_accepted_at is not None
+    [listed] = (await keys.list_keys(operator(database), KeysQuery())).items
+    assert (listed.obstacles, listed.free_at_ms) == (["active", "holes", "payload", "window"], None)
+    assert listed.last_accepted_at_ms is not None
 
 
 async def test_a_removed_key_is_a_tombstone(database: Database, access: Access, device: Device) -> None:
@@ -222,23 +230,23 @@ async def test_a_removed_key_is_a_tombstone(database: Database, access: Access, 
     body = device.envelope(1)
     async with running_service(Settings(), access) as service:
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.ACCEPTED
-        await do(database, keys.rotate, ADA, "acme", "d1", public_key, overlap_s=0)
+        await register(database, "d1", public_key, overlap_s=0)
         with as_owner(access) as owner:
             past = "last_at = last_at - interval '2 days', kept_until = last_at - interval '1 hour'"
             owner.execute(f"UPDATE key_uses SET {past}".encode())  # noqa: S608 - a constant
-        await do(database, keys.remove, ADA, "acme", device.keyid, **WINDOW)
+        await keys.remove_key(operator(database), KeyName(device.keyid))
         for again in (body, device.envelope(2)):
             assert (await service.inbox.receive(device.inbound(again))).reason is Reason.KEY_UNKNOWN
         same = device.envelope(1, seed=seed, **device_names(body))
         assert (await service.inbox.receive(device.inbound(same))).outcome is Outcome.DUPLICATE
-    for act, options in ((keys.register, {}), (keys.rotate, {"overlap_s": 0})):
+    for overlap_s in (None, 0):
         with pytest.raises(AdminError, match="has or had this key"):
-            await do(database, act, ADA, "acme", "d1", ed25519.public_key(device.seed), **options)
-    for act in (keys.retire, keys.revoke):
+            await register(database, "d1", ed25519.public_key(device.seed), overlap_s)
+    for act in (keys.retire_key, keys.revoke_key):
         with pytest.raises(AdminError, match="the key is removed already"):
-            await do(database, act, ADA, "acme", device.keyid)
+            await act(operator(database), KeyName(device.keyid))
     with pytest.raises(AdminError, match="the key is removed already"):
-        await do(database, keys.remove, ADA, "acme", device.keyid, **WINDOW)
+        await keys.remove_key(operator(database), KeyName(device.keyid))
     tombstone, _ = await do(database, list_keys, tenant="acme", device="d1")
     assert (tombstone.keyid, tombstone.public_key, tombstone.state) == (
         device.keyid,
@@ -268,7 +276,7 @@ async def test_revoking_while_envelopes_come_in(
 
         async def revoke() -> None:
             await begun.wait()
-            await do(database, keys.revoke, ADA, "acme", device.keyid)
+            await keys.revoke_key(operator(database), KeyName(device.keyid))
 
         revoking = asyncio.create_task(revoke())
         verdicts = [await asyncio.gather(*(send(20 * turn + n) for n in range(1, 21))) for turn in range(8)]
