@@ -23,7 +23,7 @@ main()
 
 
 def run_light(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `postseal` where nothing of the server's half is installed but what reads arguments."""
+    """Run `postseal` where nothing of the server extra is installed but what reads arguments."""
     command = [sys.executable, "-c", WITHOUT_THE_SERVERS_HALF, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
@@ -64,18 +64,18 @@ def test_an_envelope_is_sealed_without_the_servers_half(tmp_path: Path):
     assert of_a_device.stderr == ""
     lacking = run_light("tenant", "list")
     assert (lacking.returncode, lacking.stdout) == (1, "")
-    assert lacking.stderr == "postseal: tenant list needs the server's half: pip install 'postseal[server]'\n"
+    assert lacking.stderr == "postseal: tenant list needs the server extra: pip install 'postseal[server]'\n"
 
 
 def test_what_cannot_be_sealed_is_one_line(cli: Cli, tmp_path: Path):
     """A key that is none, and data that is no object, are told as such."""
     key = tmp_path / "key.pem"
     key.write_text("no key")
-    assert "no Ed25519 private key" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1).why
+    assert "not an Ed25519 private key" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1).why
     key.write_bytes(ed25519.seed_to_pem(ed25519.generate()))
     assert "one JSON object" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", "[]").why
     assert (
-        "cannot be sealed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"x":1.5}').why
+        "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"x":1.5}').why
     )
 
 

@@ -129,10 +129,7 @@ def test_a_key_file_is_never_overwritten(on_database: Cli, access: Access, tmp_p
     file = tmp_path / "key.pem"
     file.write_text("precious")
     words = ["device", "enroll", "acme", "d1", "--project", "apollo", "--generate", "--key-out"]
-    assert (
-        on_database(*words, file).why
-        == f"postseal: {file} exists already and is not overwritten: choose another file\n"
-    )
+    assert on_database(*words, file).why == f"postseal: {file} already exists. Choose another file.\n"
     assert file.read_text() == "precious"
     assert "d1" not in on_database("device", "list", "acme").text
     missing = tmp_path / "no" / "key.pem"
@@ -164,7 +161,7 @@ def test_a_key_that_was_not_enrolled_is_not_left_behind(on_database: Cli, access
     assert not file.exists()
     unasked = on_database("device", "enroll", "acme", "d1", "--project", "apollo", "--key-out", file)
     assert unasked.code == 2
-    assert "say --generate" in unasked.err
+    assert "Add --generate" in unasked.err
     assert not file.exists()
 
 

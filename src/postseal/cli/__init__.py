@@ -1,10 +1,6 @@
-"""The command line: `postseal <noun> <verb>` (protocol section 11), one module a noun.
+"""The command line. Device commands need only the base install; the others need the `server` extra.
 
-`postseal device` on a device itself (`own_device.py`) needs nothing but what a device has. Everything else is of the
-server's half, with the library that reads its arguments (`program.py`).
-
-Exit codes: 0 done, 1 refused or failed with one line on stderr that says why, 2 wrong usage, 3 restored with breaches,
-130 interrupted, 143 terminated.
+Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
 """
 
 import sys
@@ -20,11 +16,11 @@ ON_DEVICE = {
     "outbox": "List, retry or drop rejected events.",
     "rotate-key": "Switch to a new signing key.",
 }
-"""What `postseal device` does on the device itself."""
+"""The `postseal device` commands that run on the device itself."""
 
 
 def main() -> None:
-    """The program `postseal`, of which only the part that is named is imported."""
+    """Run `postseal`, importing only the requested command."""
     words = sys.argv[1:]
     match words:
         case ["--version"]:
@@ -36,7 +32,7 @@ def main() -> None:
 
 
 def _program(words: list[str]) -> None:
-    """Run a command of the server's half; where that is not installed, tell what there is."""
+    """Run a server command, or explain how to install it."""
     try:
         run = import_module("postseal.cli.program").program(words)
     except ModuleNotFoundError as error:
@@ -45,5 +41,5 @@ def _program(words: list[str]) -> None:
         named = list(takewhile(lambda word: not word.startswith("-"), words[:2]))
         if named in ([], ["device"]):
             import_module("postseal.cli.own_device").run(["--help"])
-        sys.exit(f"postseal: {' '.join(named)} needs the server's half: pip install 'postseal[server]'")
+        sys.exit(f"postseal: {' '.join(named)} needs the server extra: pip install 'postseal[server]'")
     run()

@@ -1,9 +1,4 @@
-"""What every command has in common: its options, its way to the database, and how it fails.
-
-@command(app, "list")
-def list_tenants(session: Session) -> None:
-    rows = session.transact(tenants.list_all)
-"""
+"""The options, database access and error handling that server commands share."""
 
 import os
 import pwd
@@ -20,6 +15,7 @@ from typer import BadParameter, Option, Typer
 from postseal import logs
 from postseal.admin.actor import Actor
 from postseal.cli.failures import one_line_errors
+from postseal.cli.output import Record, print_json, print_record
 from postseal.database.access import Access, open_access
 from postseal.database.pool import Connection, Database, Part
 from postseal.process import defer_signals, run_until_signal
@@ -30,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One command's run."""
+    """The settings and output format of one invocation."""
 
     settings: Settings
     as_json: bool
@@ -51,17 +47,21 @@ class Session:
 
     @contextmanager
     def access(self, *, migrates: bool = True) -> Generator[Access]:
-        """The way to the database, released at the end, also where a signal ends the command."""
+        """Open the database, and release it afterwards even if a signal stops the command."""
         log = structlog.get_logger()
         with defer_signals(), open_access(self.settings, log=log, migrates=migrates) as access:
             yield access
 
-    def transact(self, act: Callable[[Connection], Awaitable[T]]) -> T:
-        """The result of one administrator's act, committed for certain."""
-        return self.run(Part.ADMIN, lambda database: database.transact(act, tenant=None))
+    def print(self, document: Record) -> None:
+        """Print a record as JSON or as text."""
+        (print_json if self.as_json else print_record)(document)
+
+    def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        """Run `work` in one transaction as the admin role."""
+        return self.run(Part.ADMIN, lambda database: database.transact(work, tenant=None))
 
     def run(self, part: Part, flow: Callable[[Database], Awaitable[T]]) -> T:
-        """The result of `flow`, which works on the database as one part of the service."""
+        """Run `flow` with a pool that connects as the role `part`."""
 
         async def flow_on(conninfo: str) -> T:
             async with Database(conninfo, prepare=self.settings.prepared_statements, size=1) as database:
@@ -74,39 +74,38 @@ class Session:
 
 def open_session(
     *,
-    as_json: Annotated[bool, Option("--json", help="Print JSON on stdout, for programs.")] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
     data_dir: Annotated[
         str | None,
-        Option(metavar="FOLDER", help="Home of the embedded database; a service that runs there is joined."),
+        Option(metavar="FOLDER", help="Data directory of the embedded database."),
     ] = None,
     database_url: Annotated[
         str | None,
-        Option(metavar="URL", help="PostgreSQL to use instead. Better in POSTSEAL_DATABASE_URL if secret."),
+        Option(metavar="URL", help="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password."),
     ] = None,
     config: Annotated[Path | None, Option(metavar="FILE", help="Settings in a TOML file.")] = None,
 ) -> Session:
-    """The session of a command, from the options that every command has, the environment and the settings file."""
+    """Build a session from the common options, the environment and the settings file."""
     overrides = {"data_dir": data_dir, "database_url": database_url}
     return Session(load_settings(os.environ, config, overrides), as_json)
 
 
 def _require_text(given: Iterable[Any]) -> None:
-    """Refuse what neither the database nor a terminal can take, before anything is done."""
+    """Reject arguments that are not valid UTF-8."""
     for value in given:
         for each in cast("list[Any]", value) if isinstance(value, list) else [value]:
             try:
                 str(each).encode()
             except UnicodeEncodeError:
-                raise BadParameter("an argument is no UTF-8 text") from None
+                raise BadParameter("Arguments must be valid UTF-8.") from None
 
 
 def command(
     app: Typer, name: str, *, takes_keyid: bool = False
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add a function to `app` as the command `name`.
+    """Register a function as a command with the common options. Its first parameter receives the Session.
 
-    Its first parameter is the Session; Typer reads its options and arguments from the others. One key id in 64 begins
-    with a hyphen: where one is taken, what is no option of the command is an argument.
+    Key ids can start with a hyphen, so `takes_keyid` treats unknown options as arguments.
     """
 
     def add(function: Callable[..., None]) -> Callable[..., None]:

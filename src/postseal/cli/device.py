@@ -9,7 +9,7 @@ from typer import BadParameter, Option, Typer
 
 from postseal.cli.arguments import DeviceName, ProjectNames, TenantName
 from postseal.cli.command import Session, command
-from postseal.cli.output import print_json, print_record, record
+from postseal.cli.output import record
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.outcomes import Reason
@@ -21,7 +21,7 @@ from postseal.wire import ed25519
 from postseal.wire.identity import prove
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
-AddKey = Annotated[bool, Option("--add-key", help="Bring a further key, or further projects, to a device that exists.")]
+AddKey = Annotated[bool, Option("--add-key", help="Add a key or projects to an existing device.")]
 
 app = Typer()
 
@@ -33,16 +33,14 @@ def enroll(
     device: DeviceName,
     project: ProjectNames,
     *,
-    generate: Annotated[bool, Option("--generate", help="Make a new key; it must be asked for.")] = False,
-    key_out: Annotated[
-        Path, Option(metavar="FILE", help="Where the private key goes; never overwritten.", show_default=False)
-    ],
+    generate: Annotated[bool, Option("--generate", help="Generate the key on this machine. Required.")] = False,
+    key_out: Annotated[Path, Option(metavar="FILE", help="New file for the private key.", show_default=False)],
     account: Account = None,
     add_key: AddKey = False,
 ) -> None:
-    """Invite and enroll a device in one go. Its new key is on this machine."""
+    """Generate a key file and enrol a device with it."""
     if not generate:
-        raise BadParameter("say --generate: this command makes the key itself; else use `device invite`")
+        raise BadParameter("Add --generate to create the key on this machine, or use `device invite`.")
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
 
@@ -62,25 +60,17 @@ def enroll(
             )
 
     enrolled = record(session.run(Part.ADMIN, flow)) | {"keyFile": str(key_out)}
-    del enrolled["again"]  # the code was made for this
-    if session.as_json:
-        print_json(enrolled)
-    else:
-        print_record(enrolled)
+    del enrolled["again"]  # always false for a new code
+    session.print(enrolled)
 
 
 @contextmanager
 def _new_key_file(path: Path, seed: bytes) -> Generator[None]:
-    """Keep the private key in a new file of the owner's alone before it is used.
-
-    It is removed where the key was refused for certain. Where that is not certain the device may be enrolled with it.
-    """
+    """Write the private key before it is used. Remove it only if the enrolment definitely failed."""
     try:
         write_private(path, ed25519.seed_to_pem(seed))
     except FileExistsError:
-        raise AdminError(
-            Reason.CONFLICT, f"{path} exists already and is not overwritten: choose another file"
-        ) from None
+        raise AdminError(Reason.CONFLICT, f"{path} already exists. Choose another file.") from None
     try:
         yield
     except (Refused, AdminError):
@@ -88,6 +78,6 @@ def _new_key_file(path: Path, seed: bytes) -> Generator[None]:
         raise
     except Unavailable as error:
         raise Unavailable(
-            f"{error}; {path} is kept, since its key may be enrolled: name another file, and if the device is listed "
-            "say --add-key"
+            f"{error}; {path} is kept, since its key may be enrolled. Retry with another file, "
+            "and with --add-key if the device is listed"
         ) from None

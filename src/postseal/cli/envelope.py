@@ -1,4 +1,4 @@
-"""`postseal envelope`: seal one by hand, and open one to look at it. Needs no database."""
+"""`postseal envelope`: sign or inspect an envelope, without a database."""
 
 import json
 import secrets
@@ -10,7 +10,6 @@ from typing import Annotated, Any
 
 from typer import Argument, Option, Typer, echo
 
-from postseal.cli.arguments import ProjectName, TenantName
 from postseal.cli.failures import one_line_errors
 from postseal.cli.output import print_json, print_record
 from postseal.errors import AdminError
@@ -23,21 +22,21 @@ app = Typer()
 @app.command()
 @one_line_errors()
 def seal(
-    tenant: TenantName,
-    project: ProjectName,
+    tenant: Annotated[str, Argument(metavar="TENANT", help="The tenant.")],
+    project: Annotated[str, Argument(metavar="PROJECT", help="The project.")],
     device: Annotated[str, Argument(metavar="DEVICE", help="The device; with --delivery, the destination.")],
-    sequence: Annotated[int, Argument(min=1, metavar="SEQUENCE", help="One more than the stream's highest.")],
+    sequence: Annotated[int, Argument(min=1, metavar="SEQUENCE", help="The stream's next sequence.")],
     *,
     key: Annotated[Path, Option(metavar="FILE", help="The private key, PKCS#8 PEM.", show_default=False)],
     data: Annotated[str | None, Option(metavar="JSON", help="The event's data; by default a heartbeat.")] = None,
-    event_id: Annotated[str | None, Option(metavar="UUID", help="By default a new one.")] = None,
-    idempotency_key: Annotated[str | None, Option(metavar="KEY", help="By default a new one.")] = None,
+    event_id: Annotated[str | None, Option(metavar="UUID", help="Default: random.")] = None,
+    idempotency_key: Annotated[str | None, Option(metavar="KEY", help="Default: random.")] = None,
     delivery: Annotated[
         bool, Option("--delivery", help="Sign a delivery. The key must be one of the tenant's signing keys.")
     ] = False,
 ) -> None:
     """Sign an event or a delivery and print its envelope."""
-    seed = _seed(key)
+    seed = _read_seed(key)
     parties = {"producer": "controlplane", "audience": device} if delivery else {"producer": device}
     payload = {
         "protocol": "controlplane/v1",
@@ -47,23 +46,23 @@ def seal(
         "idempotencyKey": idempotency_key or secrets.token_hex(16),
         "sequence": sequence,
         "issuedAtMs": time.time_ns() // 1_000_000,
-        "data": _heartbeat() if data is None else _parsed(data),
+        "data": _heartbeat() if data is None else _parse_data(data),
     }
     try:
         envelope = dsse.seal(canonical.encode(payload), seed)
     except ValueError as error:
-        raise AdminError(Reason.REQUEST_INVALID, f"this cannot be sealed: {error}") from None
+        raise AdminError(Reason.REQUEST_INVALID, f"The payload cannot be signed: {error}") from None
     echo(dsse.wrap(envelope.payload, envelope.keyid, envelope.signature))
 
 
 @app.command("open")
 @one_line_errors()
 def open_envelope(
-    file: Annotated[Path | None, Argument(metavar="[FILE]", help="By default standard input.")] = None,
+    file: Annotated[Path | None, Argument(metavar="[FILE]", help="Default: standard input.")] = None,
     *,
-    as_json: Annotated[bool, Option("--json", help="Print JSON on stdout, for programs.")] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show what an envelope says. Its signature is not checked: that needs the sender's key."""
+    """Print an envelope without verifying its signature."""
     body = (sys.stdin.buffer.read() if file is None else file.read_bytes()).rstrip(b"\n")
     envelope = dsse.unwrap(body)
     shown = {
@@ -77,21 +76,21 @@ def open_envelope(
         print_record(shown)
 
 
-def _seed(key: Path) -> bytes:
+def _read_seed(key: Path) -> bytes:
     try:
         return ed25519.seed_from_pem(key.read_bytes())
     except ValueError:
-        raise AdminError(Reason.REQUEST_INVALID, f"{key} is no Ed25519 private key in PKCS#8 PEM") from None
+        raise AdminError(Reason.REQUEST_INVALID, f"{key} is not an Ed25519 private key in PKCS#8 PEM") from None
 
 
-def _parsed(data: str) -> dict[str, Any]:
+def _parse_data(data: str) -> dict[str, Any]:
     try:
         parsed = json.loads(data)
     except ValueError:
         parsed = None
     if not isinstance(parsed, dict):
         raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object")
-    return parsed  # pyright: ignore[reportUnknownVariableType] - any JSON object; sealing checks it
+    return parsed  # pyright: ignore[reportUnknownVariableType] - any JSON object; encoding validates it
 
 
 def _heartbeat() -> dict[str, Any]:

@@ -8,13 +8,12 @@ from typing import NoReturn
 
 from postseal.errors import PostsealError, Unavailable
 
-MAX_LINE_CHARACTERS = 2_000
-"""Some lines repeat what was given."""
+MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 
 
 @contextmanager
 def one_line_errors() -> Generator[None]:
-    """Turn every failure that is not a bug of ours into one line."""
+    """Report expected errors in one line and exit with 1. Bugs keep their traceback."""
     try:
         yield
     except Unavailable as error:
@@ -29,18 +28,18 @@ def one_line_errors() -> Generator[None]:
         diagnostic = getattr(error, "diag", None)
         if diagnostic is None:
             raise
-        # psycopg's. The primary message alone: the others quote rows and parameters.
+        # A psycopg error. Print only the primary message, because the details quote rows and parameters.
         fail(f"the database refused: {diagnostic.message_primary or type(error).__name__}")
 
 
 def say(line: str) -> None:
-    """Tell people something on stderr, in one line. What would play with the terminal is shown escaped."""
+    """Print one line on stderr, with control characters escaped."""
     shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in " ".join(line.split()))
     print(f"postseal: {shown[:MAX_LINE_CHARACTERS]}", file=sys.stderr, flush=True)
 
 
 def confirm(question: str) -> None:
-    """Go on only if whoever runs the command says yes."""
+    """Ask a question, and exit unless the user answers yes."""
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         fail("nothing was changed: answer y, or add --yes")
@@ -54,6 +53,6 @@ def is_confirmed(count: int, question: str) -> bool:
 
 
 def fail(line: str) -> NoReturn:
-    """End the command with one line on stderr."""
+    """Print one line on stderr and exit with 1."""
     say(line)
     raise SystemExit(1) from None

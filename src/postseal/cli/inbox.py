@@ -1,8 +1,4 @@
-"""`postseal inbox`: tail.
-
-Whoever may open the database reads as a consumer does: through each stream's contiguous cursor, in order, with what
-expired and what the replay floor closed in its place.
-"""
+"""`postseal inbox tail`: read each stream in order, up to its contiguous cursor, as a consumer does."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,23 +9,21 @@ from typing import Annotated, Any
 import msgspec
 from typer import BadParameter, Option, Typer, echo
 
-from postseal.admin.names import require_projects
 from postseal.cli.arguments import ProjectName, TenantName
 from postseal.cli.command import Session, command
 from postseal.cli.output import print_json, text
-from postseal.database.pool import Database, Part
-from postseal.errors import Unavailable
+from postseal.database.pool import Connection, Database, Part
+from postseal.errors import AdminError, Unavailable
 from postseal.ingest.notify import listen
 from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, read_page, read_stream, read_streams
+from postseal.outcomes import Reason
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.streams import Stream
 
 PAGE_STREAMS = 500
 PAGE_ENVELOPES = 500
 POLL_S = 0.5
-"""How often `--follow` looks when no hint comes."""
-GAP_S = 0.1
-"""How long it gathers what the next look will show."""
+MIN_INTERVAL_S = 0.1
 
 app = Typer()
 
@@ -48,19 +42,24 @@ def tail(
     tenant: TenantName,
     project: ProjectName,
     *,
-    producer: Annotated[str | None, Option(metavar="PRODUCER", help="Only what this device sent.")] = None,
-    after: Annotated[int, Option(metavar="SEQUENCE", min=0, help="Begin behind it; with --producer.")] = 0,
-    follow: Annotated[bool, Option("--follow", help="Go on with what arrives, until interrupted.")] = False,
+    producer: Annotated[str | None, Option(metavar="PRODUCER", help="Show only this device's events.")] = None,
+    after: Annotated[int, Option(metavar="SEQUENCE", min=0, help="Start after this. Needs --producer.")] = 0,
+    follow: Annotated[bool, Option("--follow", help="Keep printing new events until interrupted.")] = False,
 ) -> None:
-    """Show what devices have sent to a project, each stream in its order."""
+    """Print a project's events, each stream in order."""
     if after and producer is None:
-        raise BadParameter("--after counts in one stream: name it with --producer")
-    reader = VerifiedIdentity(
-        tenant, session.actor.account, None, Role.CONSUMER, session.actor.account, frozenset({project})
-    )
+        raise BadParameter("--after requires --producer.")
+    reader = VerifiedIdentity(tenant, session.account, None, Role.CONSUMER, session.account, frozenset({project}))
+
+    async def require_project(connection: Connection) -> None:
+        found = await connection.execute("SELECT FROM projects WHERE tenant = %s AND project = %s", (tenant, project))
+        if not found.rowcount:
+            raise AdminError(
+                Reason.NOT_FOUND, f"tenant {tenant!r} has no project {project!r}: see `postseal project list`"
+            )
 
     async def flow(database: Database) -> None:
-        await database.transact(lambda connection: require_projects(connection, tenant, [project]), tenant=tenant)
+        await database.transact(require_project, tenant=tenant)
         printer = _Printer(session, database, reader, project, producer, after)
         await (_follow(database, printer) if follow else printer.catch_up())
 
@@ -69,7 +68,7 @@ def tail(
 
 @dataclass(slots=True)
 class _Printer:
-    """Prints each envelope once; after a failure it goes on behind the last one."""
+    """Prints each event once, and keeps its position across failures."""
 
     session: Session
     database: Database
@@ -78,47 +77,47 @@ class _Printer:
     producer: str | None
     after: int
     positions: dict[str, int] = field(default_factory=dict[str, int])
-    told_of: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
+    reported_gaps: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
 
     async def catch_up(self) -> None:
-        """Print what is new. Raises Unavailable."""
+        """Print new events. Raises Unavailable."""
         async for stream in _streams(self.database, self.reader, self.project, self.producer):
             position = self.positions.get(stream.producer, self.after)
             async for page in _pages(self.database, self.reader, self.project, stream, position):
                 for item in page.items:
                     _print(self.session, stream.producer, item)
                 self.positions[stream.producer] = page.next_after
-            self._tell_of_hole(stream)
+            self._report_gap(stream)
 
-    def _tell_of_hole(self, stream: Stream) -> None:
-        """Say once what a stream waits for: what came behind a hole is retained and not shown yet."""
-        holes = stream.cursor.holes()
-        if holes and self.told_of.get(stream.producer) != holes[0]:
-            self.told_of[stream.producer] = holes[0]
-            first, last = holes[0]
+    def _report_gap(self, stream: Stream) -> None:
+        """Report the first gap once, because it hides the events after it."""
+        gaps = stream.cursor.holes()
+        if gaps and self.reported_gaps.get(stream.producer) != gaps[0]:
+            self.reported_gaps[stream.producer] = gaps[0]
+            first, last = gaps[0]
             missing = f"sequence {first}" if first == last else f"sequences {first}-{last}"
             echo(f"postseal: {stream.producer} is retained up to {stream.cursor.highest}, {missing} missing", err=True)
 
 
 async def _follow(database: Database, printer: _Printer) -> None:
-    """Print what is new when a hint comes, and every POLL_S without one; an outage is told of once."""
-    hinted = asyncio.Event()
-    listening = asyncio.create_task(listen(database, lambda _hint: hinted.set()))
-    told = False
+    """Print new events after each notification, or every POLL_S. Report each outage once."""
+    notified = asyncio.Event()
+    listening = asyncio.create_task(listen(database, lambda _hint: notified.set()))
+    is_reported = False
     try:
         while True:
-            hinted.clear()
+            notified.clear()
             try:
                 await printer.catch_up()
-                told = False
+                is_reported = False
             except Unavailable as error:
-                if not told:
-                    echo(f"postseal: {error}; going on once it can", err=True)
-                told = True
-            await asyncio.sleep(GAP_S)
+                if not is_reported:
+                    echo(f"postseal: {error}; retrying", err=True)
+                is_reported = True
+            await asyncio.sleep(MIN_INTERVAL_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
-                    await hinted.wait()
+                    await notified.wait()
     finally:
         listening.cancel()
         await asyncio.wait({listening})
@@ -140,7 +139,6 @@ async def _streams(
 async def _pages(
     database: Database, reader: VerifiedIdentity, project: str, stream: Stream, after: int
 ) -> AsyncIterator[Page]:
-    """What stands behind `after`, at least as far as the stream was seen; each page comes nearer to its end."""
     while after < stream.cursor.contiguous:
         page = await read_page(database, reader, project, stream.producer, after=after, limit=PAGE_ENVELOPES)
         yield page

@@ -1,4 +1,4 @@
-"""What commands print: one JSON document, or aligned text for people."""
+"""Command output as JSON or aligned text, and error messages. Devices use this module, so it needs no extras."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -8,12 +8,12 @@ from typing import Any, cast
 from uuid import UUID
 
 Record = Mapping[str, Any]
-"""Names in camelCase, as on the wire, and their values; the name of a time ends in `Ms`, as its JSON form is."""
+"""Fields with camelCase names. The name of a timestamp ends in `Ms`."""
 
 
 def record(row: object) -> dict[str, Any]:
-    """The fields of a dataclass as a record."""
-    assert is_dataclass(row)  # noqa: S101 - whatever is printed is defined as data
+    """Convert a dataclass to a record."""
+    assert is_dataclass(row)  # noqa: S101 - narrows the type
     return {
         _camel(field.name) + ("Ms" if field.type in (datetime, datetime | None) else ""): getattr(row, field.name)
         for field in fields(row)
@@ -26,7 +26,7 @@ def print_json(document: Record) -> None:
 
 
 def print_table(rows: Sequence[Record], columns: Iterable[str]) -> None:
-    """Print one line a row, below the names of the columns, which are members of each row."""
+    """Print the given columns of each row under a header."""
     names = list(columns)
     lines = [[_header(name) for name in names], *([_cell(name, row.get(name)) for name in names] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(names))]
@@ -35,14 +35,14 @@ def print_table(rows: Sequence[Record], columns: Iterable[str]) -> None:
 
 
 def print_record(document: Record) -> None:
-    """Print one line a member."""
+    """Print one line per field."""
     width = max(len(_header(name)) for name in document)
     for name, value in document.items():
         _print(f"{_header(name).ljust(width)}  {_cell(name, value)}")
 
 
 def age(seconds: int) -> str:
-    """A span of time in its greatest whole unit."""
+    """Format a duration in its largest whole unit."""
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= length:
             return f"{seconds // length}{unit}"
@@ -55,7 +55,6 @@ def at_least(count: int, most: int) -> str:
 
 
 def _print(line: str) -> None:
-    """At once, so that whoever reads a pipe has it when it is true."""
     print(line, flush=True)
 
 
@@ -71,7 +70,7 @@ def _json(value: object) -> object:
         case UUID():
             return str(value)
         case _:
-            raise TypeError(f"{type(value).__name__} has no form in JSON")
+            raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 def _cell(name: str, value: object) -> str:
@@ -84,7 +83,7 @@ def _header(name: str) -> str:
 
 
 def text(value: object) -> str:
-    """A value as people read it."""
+    """Format a value for display."""
     match value:
         case None:
             return "-"

@@ -1,4 +1,4 @@
-"""The commands of the server's half, one module a noun."""
+"""The tree of server commands."""
 
 import sys
 from collections.abc import Sequence
@@ -13,49 +13,52 @@ from postseal.cli import ON_DEVICE
 from postseal.registry import OPERATION_MODULES
 
 VERBS = {
-    "serve": "Run the service until it is stopped.",
-    "worker": "Seal and deliver until it is stopped.",
-    "sweep": "Delete expired payloads until it is stopped.",
-    "migrate": "Bring the database up to date.",
+    "serve": "Run the service.",
+    "worker": "Sign intents and send deliveries.",
+    "sweep": "Delete expired payloads.",
+    "migrate": "Apply pending database migrations.",
     "backup": "Write an archive of the database.",
-    "restore": "Make a database of an archive.",
-    "verify": "Prove the database's invariants.",
-    "recover": "After a crash or a restore: what waits, what is missing.",
+    "restore": "Restore an archive into an unused database.",
+    "verify": "Check the database's invariants.",
+    "recover": "Report gaps and release expired leases.",
     "demo": "Start everything and send real signed envelopes.",
     "echo": "Receive deliveries and check their signatures.",
 }
-MODULES = dict.fromkeys(("migrate", "backup", "restore", "verify", "recover"), "recovery")
+MODULES = {
+    **dict.fromkeys(("worker", "sweep"), "serve"),
+    **dict.fromkeys(("migrate", "backup", "restore", "verify", "recover"), "recovery"),
+}
 """The module of each command that does not have its own."""
 NOUNS = {
-    "tenant": "Tenants, which nothing crosses.",
-    "project": "The projects of a tenant.",
-    "device": "Devices, as operators see them; and this machine as one.",
-    "credential": "Credentials of consumers, senders and operators.",
-    "key": "The keys with which devices, and the control plane, sign.",
-    "retention": "How long payloads are kept.",
-    "hold": "Keep a tenant's payloads until released.",
-    "stream": "Where each device's stream stands.",
-    "audit": "What was accepted, refused and done.",
-    "inbox": "What devices have sent.",
-    "destination": "Receivers of deliveries, and their health.",
-    "delivery": "What is sent: enqueue, find, send now, cancel.",
-    "intent": "What applications left and is not sealed.",
-    "dead-letter": "Deliveries that were given up.",
-    "login": "Database logins that may insert intents.",
-    "envelope": "Seal one by hand, or look into one.",
+    "tenant": "Manage tenants.",
+    "project": "Manage a tenant's projects.",
+    "device": "Manage devices, or act as a device.",
+    "credential": "Manage consumer, sender and operator credentials.",
+    "key": "Manage device keys and signing keys.",
+    "retention": "Set how long payloads are kept.",
+    "hold": "Manage legal holds.",
+    "stream": "Inspect device streams and raise replay floors.",
+    "audit": "Read the audit log.",
+    "inbox": "Read events from devices.",
+    "destination": "Manage delivery destinations.",
+    "delivery": "Enqueue, inspect and cancel deliveries.",
+    "intent": "Inspect and cancel unsigned intents.",
+    "dead-letter": "Inspect, redrive and dismiss dead letters.",
+    "login": "Manage the database logins that may enqueue.",
+    "envelope": "Sign or inspect an envelope.",
 }
 
 
 def program(arguments: Sequence[str]) -> Typer:
-    """The program, of which only the command that `arguments` name is imported: `--help` stays quick."""
+    """Build the application. Only the command named in `arguments` is imported, to start quickly."""
     named = next((word for word in arguments if not word.startswith("-")), None)
     app = Typer(
         name="postseal",
-        help="Durable signed mail between devices and a hosted control plane, on PostgreSQL.",
+        help="Durable signed messaging between devices and a hosted control plane, on PostgreSQL.",
         no_args_is_help=True,
         add_completion=False,
         rich_markup_mode=None,
-        # Its tracebacks would show the values of variables, secrets among them.
+        # Typer's tracebacks show local variables, which may be secrets.
         pretty_exceptions_enable=False,
     )
     app.callback()(_program_options)
@@ -77,7 +80,7 @@ def program(arguments: Sequence[str]) -> Typer:
 
 
 def _device() -> Typer:
-    """The commands of operators, and by name those that a device has for itself."""
+    """Load the operator's device commands, and list the device's own commands in the help."""
     commands = _commands("device")
     for name, text in ON_DEVICE.items():
         commands.command(name, help=text)(_only_listed)
@@ -98,22 +101,22 @@ def _commands(name: str) -> Typer:
 
 
 def _import_structlog() -> None:
-    """Import it without rich, with which it would draw tracebacks: that takes a fifth of a command's start."""
-    hides = "rich" not in sys.modules
-    if hides:
-        sys.modules["rich"] = None  # pyright: ignore[reportArgumentType] - what is None is not found
-    with suppress(ModuleNotFoundError):  # the commands that need it say so
+    """Import structlog without its optional dependency rich, which is slow to import."""
+    is_hidden = "rich" not in sys.modules
+    if is_hidden:
+        sys.modules["rich"] = None  # pyright: ignore[reportArgumentType] - None makes the import fail
+    with suppress(ModuleNotFoundError):  # not every command needs it
         import_module("structlog")
-    if hides:
+    if is_hidden:
         del sys.modules["rich"]
 
 
 def _only_listed() -> None:
-    """Stand in the list of commands for one that was not named."""
+    """Stand in for a command that appears only in the help."""
 
 
 def _program_options(
     *,
     _version: Annotated[bool, Option("--version", help="Print the version and exit.")] = False,
 ) -> None:
-    """Take what stands before the noun."""
+    """Declare the top-level options."""

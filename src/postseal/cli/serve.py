@@ -1,22 +1,34 @@
-"""`postseal serve`: run the service until SIGTERM or SIGINT."""
+"""The long-running commands `serve`, `worker` and `sweep`.
 
+SIGTERM or SIGINT stops them gracefully. A second signal exits immediately, and leases recover unfinished deliveries.
+"""
+
+# ruff: noqa: PLC0415 - each command imports its own dependencies, so that the others start quickly
+
+import sys
 from contextlib import ExitStack
-from typing import Annotated
+from dataclasses import asdict
+from typing import Annotated, Any
 
 import msgspec
 import structlog
-from typer import Option, Typer, echo
+import uvloop
+from typer import BadParameter, Option, Typer, echo, progressbar
 
 from postseal import logs
 from postseal.cli.command import Session, command
-from postseal.cli.output import print_json
+from postseal.cli.failures import fail
+from postseal.cli.output import print_json, print_table, record
+from postseal.database.access import Access
 from postseal.database.embedded import home_of
+from postseal.database.pool import Database, Part
 from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.errors import StartupError
-from postseal.http.server import Supervisor, address_of, bind, run
-from postseal.service.compose import connections_a_process
-from postseal.settings import MAX_PORT, Settings
+from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
+from postseal.settings import MAX_PORT
 
+WORKER_STOP_TIMEOUT_S = 15.0  # in addition to `stop_grace_s`
+SWEEP_STOP_TIMEOUT_S = 25.0  # longer than the two transactions of a batch
 MAX_PROCESSES = 64
 SPARE_CONNECTIONS = 20
 """Database connections reserved for other commands and the superuser."""
@@ -35,6 +47,9 @@ def serve(
     no_sweep: Annotated[bool, Option("--no-sweep", help="Do not delete expired data; run `postseal sweep`.")] = False,
 ) -> None:
     """Run the service until it is stopped."""
+    from postseal.http.server import Supervisor, address_of, bind, run
+    from postseal.service.compose import connections_a_process
+
     settings = session.settings
     settings = msgspec.structs.replace(
         settings,
@@ -43,7 +58,13 @@ def serve(
         worker=settings.worker and not no_worker,
         sweep=settings.sweep and not no_sweep,
     )
-    _require_connections(settings, processes)
+    # An external database is not checked, because it may be behind a connection pooler.
+    limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
+    if settings.database_url is None and processes > limit:
+        raise StartupError(
+            f"the embedded database has connections for {limit} processes with commit_connections "
+            f"{settings.commit_connections}: lower --processes or commit_connections, or use an external database"
+        )
     logs.configure(settings.log_level)
     log = structlog.get_logger()
     folder = home_of(settings)
@@ -55,10 +76,7 @@ def serve(
         url = address_of(listener)
 
         def announce() -> None:
-            if session.as_json:
-                print_json({"url": url})
-            else:
-                echo(f"postseal listens on {url}")
+            _announce(session, {"url": url}, f"postseal listens on {url}")
 
         access = stack.enter_context(session.access())
         access.check()
@@ -69,14 +87,106 @@ def serve(
     log.info("stopped")
 
 
-def _require_connections(settings: Settings, processes: int) -> None:
-    """Raise StartupError if the processes could exceed the embedded database's connection limit.
+@command(app, "worker")
+def worker(
+    session: Session,
+    *,
+    once: Annotated[bool, Option("--once", help="Process one batch of one tenant and exit.")] = False,
+) -> None:
+    """Sign intents and send deliveries until stopped."""
+    from postseal.delivery.worker import Counts
+    from postseal.service.compose import composed_worker, running_worker, worker_files
 
-    An external database is not checked, because it may be behind a connection pooler.
-    """
-    limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
-    if settings.database_url is None and processes > limit:
-        raise StartupError(
-            f"the embedded database has connections for {limit} processes with commit_connections {settings.commit_connections}: "
-            "lower --processes or commit_connections, or use a database of your own"
-        )
+    settings = session.settings
+    logs.configure(settings.log_level)
+    log = structlog.get_logger()
+    allow_open_files(worker_files(settings))
+
+    async def run_once(access: Access) -> dict[str, Any]:
+        async with composed_worker(settings, access) as delivery:
+            report = await delivery.once()
+        if report is None:
+            return {"tenant": None, **asdict(Counts()), "seconds": 0.0}
+        return {"tenant": report.tenant, **asdict(report.counts), "seconds": round(report.seconds, 3)}
+
+    async def run(access: Access) -> None:
+        with shutdown_on_signal(settings.stop_grace_s + WORKER_STOP_TIMEOUT_S) as shutdown:
+            async with running_worker(settings, access) as delivery:
+                collect_rarely()
+                _announce(session, {"delivering": True}, "worker started")
+                await shutdown.requested.wait()
+                log.info("worker_stops", out=delivery.worker.in_flight)
+        worker = delivery.worker
+        log.info("worker_stopped", turns=worker.turns, **asdict(worker.totals))
+
+    with session.access() as access:
+        access.check()
+        if once:
+            try:
+                session.print(run_until_signal(run_once(access), uvloop.run))
+            except TimeoutError:
+                fail(f"The batch timed out after {settings.batch_timeout_s:g} s. Its deliveries will be retried.")
+            return
+        uvloop.run(run(access))
+    log.info("stopped")
+
+
+@command(app, "sweep")
+def sweep(
+    session: Session,
+    *,
+    once: Annotated[bool, Option("--once", help="Exit when nothing is left to delete.")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", help="Count expired payloads without deleting them.")] = False,
+) -> None:
+    """Delete expired payloads until stopped."""
+    from postseal.delivery.sweep import Counts, composed_sweep, running_sweep, survey
+
+    if once and dry_run:
+        raise BadParameter("Use --once or --dry-run, not both.")
+    if dry_run:
+        _print_expired(session, [record(row) for row in session.run(Part.SWEEP, survey)])
+        return
+    settings = session.settings
+    logs.configure(settings.log_level)
+    log = structlog.get_logger()
+
+    async def run_once(access: Access) -> Counts:
+        async with composed_sweep(settings, access) as sweeper:
+            if not sys.stderr.isatty():
+                return await sweeper.once()
+            async with Database(access.of(Part.SWEEP), prepare=settings.prepared_statements, size=1) as database:
+                expired = sum(row.expired for row in await survey(database) if not row.on_hold)
+            with progressbar(length=expired, label="sweeping", file=sys.stderr) as bar:
+                return await sweeper.once(bar.update)
+
+    async def run(access: Access) -> None:
+        with shutdown_on_signal(SWEEP_STOP_TIMEOUT_S) as shutdown:
+            async with running_sweep(settings, access) as sweeper:
+                _announce(session, {"sweeping": True}, "sweep started")
+                await shutdown.requested.wait()
+        log.info("sweep_stopped", **asdict(sweeper.counts))
+
+    with session.access() as access:
+        access.check()
+        if once:
+            counts = run_until_signal(run_once(access), uvloop.run)
+            session.print({"swept": counts.swept, "dated": counts.dated})
+            return
+        uvloop.run(run(access))
+    log.info("stopped")
+
+
+def _print_expired(session: Session, rows: list[dict[str, Any]]) -> None:
+    deleted = sum(row["expired"] for row in rows if not row["onHold"])
+    if session.as_json:
+        print_json({"toDelete": deleted, "tenants": rows})
+    else:
+        print_table(rows, ("tenant", "expired", "firstExpiredAtMs", "onHold"))
+        echo(f"{deleted} payloads would be deleted")
+
+
+def _announce(session: Session, document: dict[str, Any], line: str) -> None:
+    if session.as_json:
+        print_json(document)
+    else:
+        echo(line)
