@@ -680,6 +680,8 @@ def _secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
 
 
 async def _add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]) -> list[DestinationSecret]:
+    if not schemes:
+        return []  # The fingerprint is only stored with a secret.
     key = await _load_key(operator)
     # Two processes with different keys can race to store the first fingerprint.
     await operator.connection.execute(INSERT_FINGERPRINT, [key.fingerprint])
