@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 
@@ -20,9 +19,3 @@ async def database(access: Access) -> AsyncIterator[Database]:
     """The administrators' part."""
     async with Database(access.of(Part.ADMIN), prepare=True) as database:
         yield database
-
-
-@pytest.fixture
-def actor() -> Actor:
-    """Who does the acts."""
-    return Actor("os:ada")

@@ -10,7 +10,6 @@ import pytest
 from acts import counts, scalar, trail
 
 from fleet import as_owner, local_operator
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Refused
@@ -78,7 +77,7 @@ class Applicant:
 
 
 @pytest.fixture
-async def applicant(database: Database, actor: Actor) -> Applicant:
+async def applicant(database: Database) -> Applicant:
     """A device-to-be of a tenant with two projects."""
     await create_tenant(local_operator(database, None), NewTenant("acme"))
     await create_project(local_operator(database), NewProject("apollo"))

@@ -6,6 +6,7 @@ import os
 import secrets
 import stat
 from datetime import UTC, datetime, timedelta
+from functools import wraps
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -15,9 +16,9 @@ from ran import Cli
 
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant, require_whole
-from postseal.database import delivery_pages, pending
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
+from postseal.delivery import dead_letters, deliveries, pending
 from postseal.delivery.push.http import classify_response
 from postseal.registry.signer import PemFolder
 from postseal.rules.delivery import AttemptResult
@@ -273,11 +274,11 @@ def test_a_delivery_is_shown_and_cancelled(outbound: Cli, access: Access, destin
     )
     shown = outbound(*show, "--json").document
     assert (shown["state"], shown["why"]["code"], shown["sequence"]) == ("pending", "waits_for_turn", 1)
-    assert "It waits for its turn." in outbound(*show).text
-    assert outbound(*cancel, "--json").document["ended"] == "cancelled"
+    assert "Waiting for a worker." in outbound(*show).text
+    assert outbound(*cancel).text == f"delivery {made['delivery']} will not be sent\n"
     assert outbound(*show, "--json").document["state"] == "cancelled"
     assert "has no such delivery" in outbound("delivery", "show", "acme", uuid4()).why
-    assert outbound("delivery", "show", "acme", "nonsense").code == 2
+    assert outbound("delivery", "show", "acme", "nonsense").code == 1
     zeus = outbound("delivery", "cancel", "acme", "zeus", made["delivery"])
     assert "has no such delivery" in zeus.why
     enqueued(outbound, "--data", data())
@@ -334,7 +335,7 @@ def test_all_that_waits_is_sent_now(
             each.queued(sequence, WAITS)
     destination.queued(4, "code = 'connect_failed'")
     send = ("delivery", "send-now")
-    assert outbound(*send, "acme", "apollo", "--all", "--code", "connect_failed", "--json").document == {"dueNow": 1}
+    assert outbound(*send, "acme", "apollo", "--all", "--code", "connect_failed", "--json").document["dueNow"] == 1
     assert due(access) == [("acme", "apollo", 4)]
     assert outbound(*send, "acme", "apollo", "--all").text == "4 due now\n"
     assert [detail["deliveries"] for _, detail in acts(access)[-3:]] == [1, 2, 2]
@@ -354,21 +355,21 @@ def test_a_delivery_is_found(outbound: Cli, access: Access, destination: Destina
         enqueued(outbound, "--data", data(), "--idempotency-key", f"order:000{number}")
     destination.end(1, "dead", "status_5xx", attempts=2)
     found = ("delivery", "list", "acme", "apollo")
-    [one] = outbound(*found, "--idempotency-key", "order:0002", "--json").document["deliveries"]
+    [one] = outbound(*found, "--idempotency-key", "order:0002", "--json").document["items"]
     row = destination.rows()[1]
     assert (one["delivery"], one["eventIdentity"]) == (str(row.delivery), row.event_identity.hex())
     header, line = outbound(*found, "--state", "dead").text.splitlines()
-    assert header.split() == ["delivery", "destination", "sequence", "state", "attempt", "code", "dueAt"]
+    assert header.split() == ["delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAt"]
     assert line.split()[1:] == ["orders", "1", "dead", "2", "of", "100", "status_5xx", "-"]
     page = outbound(*found, "--limit", 2, "--json").document
-    assert ([each["sequence"] for each in page["deliveries"]], page["next"]) == ([1, 2], "orders:2")
-    assert outbound(*found, "--limit", 2).text.endswith("there may be more; go on with --after orders:2\n")
+    assert ([each["sequence"] for each in page["items"]], page["next"]) == ([1, 2], "orders:2")
+    assert outbound(*found, "--limit", 2).text.endswith("continue with --after orders:2\n")
     rest = outbound(*found, "--destination", "orders", "--after", "orders:2", "--json").document
-    assert ([each["sequence"] for each in rest["deliveries"]], rest["next"]) == ([3], None)
+    assert ([each["sequence"] for each in rest["items"]], rest["next"]) == ([3], None)
     assert "has no destination 'bills'" in outbound(*found, "--destination", "bills").why
     assert "has no project 'nowhere'" in outbound("delivery", "list", "acme", "nowhere").why
-    assert outbound("delivery", "list", "acme", "zeus", "--json").document["deliveries"] == []
-    assert [outbound(*found, *words).code for words in (("--state", "lost"), ("--after", "2"))] == [2, 2]
+    assert outbound("delivery", "list", "acme", "zeus", "--json").document["items"] == []
+    assert [outbound(*found, *words).code for words in (("--state", "lost"), ("--after", "2"))] == [2, 1]
 
 
 def test_a_page_is_filled_however_often_it_is_looked_for(
@@ -378,10 +379,10 @@ def test_a_page_is_filled_however_often_it_is_looked_for(
     for _ in range(5):
         enqueued(outbound, "--data", data())
     destination.end(5, "cancelled")
-    monkeypatch.setitem(delivery_pages.page.__kwdefaults__ or {}, "looks", 2)
+    monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", 2)
     for limit in (1, 2):
         found = outbound("delivery", "list", "acme", "apollo", "--state", "cancelled", "--limit", limit, "--json")
-        assert [each["sequence"] for each in found.document["deliveries"]] == [5]
+        assert [each["sequence"] for each in found.document["items"]] == [5]
 
 
 def test_intents_are_listed(outbound: Cli, access: Access, destination: Destination) -> None:
@@ -395,7 +396,7 @@ def test_intents_are_listed(outbound: Cli, access: Access, destination: Destinat
                 [identity, code, due_at],
             )
     intents = ("intent", "list", "acme", "apollo")
-    listed = outbound(*intents, "--json").document["intents"]
+    listed = outbound(*intents, "--json").document["items"]
     assert [(row["delivery"], row["code"], row["dueAtMs"] is None) for row in listed] == [
         (waiting, "destination_full", False),
         (lost, "expired", True),
@@ -404,8 +405,9 @@ def test_intents_are_listed(outbound: Cli, access: Access, destination: Destinat
     assert "no project 'nowhere'" in outbound("intent", "list", "acme", "nowhere").why
     shown = outbound("delivery", "show", "acme", lost, "--json").document
     assert (shown["state"], shown["why"]["code"]) == ("unsealed", "sealing_given_up")
-    assert outbound("delivery", "cancel", "acme", "apollo", lost, "--json").document["ended"] == "intent_cancelled"
-    assert outbound(*intents, "--code", "expired", "--json").document["intents"] == []
+    assert outbound("delivery", "cancel", "acme", "apollo", lost).code == 0
+    assert acts(access)[-1][1]["ended"] == "intent_cancelled"
+    assert outbound(*intents, "--code", "expired", "--json").document["items"] == []
 
 
 def test_intents_are_removed_at_once(outbound: Cli, access: Access, destination: Destination) -> None:
@@ -418,7 +420,7 @@ def test_intents_are_removed_at_once(outbound: Cli, access: Access, destination:
                 " VALUES ('acme', %s, 'orders', 'order:0001', '{}', %s, 'data.kind is absent', 'infinity')",
                 [project, code],
             )
-    [wrong] = outbound("intent", "list", "--code", "payload_invalid", "--json").document["intents"]
+    [wrong] = outbound("intent", "list", "--code", "payload_invalid", "--json").document["items"]
     assert (wrong["tenant"], wrong["detail"]) == ("acme", "data.kind is absent")
     why = outbound("delivery", "show", "acme", wrong["delivery"], "--json").document["why"]["sentence"]
     assert "data.kind is absent" in why
@@ -435,18 +437,20 @@ def test_dead_letters(outbound: Cli, access: Access, destination: Destination) -
         destination.end(sequence, "dead", code)
     letters, redrive = ("dead-letter", "list", "acme", "apollo"), ("dead-letter", "redrive", "acme", "apollo")
     listed = outbound(*letters, "--json").document
-    assert (listed["count"], [row["delivery"] for row in listed["deadLetters"]]) == (4, ids)
-    assert outbound(*letters, "--code", "status_5xx", "--json").document["count"] == 2
+    assert [row["delivery"] for row in listed["items"]] == ids
+    counted = ("dead-letter", "count", "acme", "apollo")
+    assert outbound(*counted).text == "4\n"
+    assert outbound(*counted, "--code", "status_5xx", "--json").document["count"] == 2
     first = outbound(*letters, "--limit", 3, "--json").document
-    [last] = outbound(*letters, "--limit", 3, "--after", first["next"], "--json").document["deadLetters"]
-    assert (first["deadLetters"], last["delivery"]) == (listed["deadLetters"][:3], ids[3])
-    assert f"4 in all; go on with --after {first['next']}\n" in outbound(*letters, "--limit", 3).text
-    assert "this is no position" in outbound(*letters, "--after", "x").err
-    settled = [datetime.fromtimestamp(row["settledAtMs"] / 1000, UTC) for row in listed["deadLetters"]]
+    [last] = outbound(*letters, "--limit", 3, "--after", first["next"], "--json").document["items"]
+    assert (first["items"], last["delivery"]) == (listed["items"][:3], ids[3])
+    assert f"continue with --after {first['next']}\n" in outbound(*letters, "--limit", 3).text
+    assert "after: " in outbound(*letters, "--after", "x").err
+    settled = [datetime.fromtimestamp(row["deadSinceMs"] / 1000, UTC) for row in listed["items"]]
     late = ("--since", (settled[-1] + timedelta(seconds=1)).isoformat())
     early = ("--until", (settled[0] - timedelta(seconds=1)).isoformat())
     for some, count in ((late, 0), (early, 0), (("--since", early[1], "--until", late[1]), 4)):
-        assert outbound(*letters, *some, "--json").document["count"] == count
+        assert outbound(*counted, *some, "--json").document["count"] == count
         assert outbound(*redrive, "--all", *late, "--yes").text == "0 redriven\n"
 
     assert outbound(*redrive).code == 2
@@ -454,16 +458,16 @@ def test_dead_letters(outbound: Cli, access: Access, destination: Destination) -
     assert outbound(*redrive, ids[0], "--budget", 3, "--json").document["redriven"] == 1
     assert "has no such dead letter: the delivery is pending" in outbound(*redrive, ids[0]).why
     for command in (letters, (*redrive, "--all", "--yes"), ("intent", "list", "acme", "apollo")):
-        assert "there is no code 'nonsense': it is one of " in outbound(*command, "--code", "nonsense").why
+        assert "code: use one of " in outbound(*command, "--code", "nonsense").why
     for command in (letters, (*redrive, "--all", "--yes")):
         assert "has no destination 'order'" in outbound(*command, "--destination", "order").why
     refused = outbound(*redrive, "--all", "--code", "status_5xx")
     assert (refused.code, refused.out) == (1, "")
     assert "Redrive 1 dead letters?" in refused.err
-    assert outbound(*letters, "--json").document["count"] == 3
+    assert outbound(*counted, "--json").document["count"] == 3
     assert outbound(*redrive, "--all", "--code", "status_5xx", "--yes").text == "1 redriven\n"
     assert outbound(*redrive, "--all", "--yes", "--json").document["redriven"] == 2
-    assert outbound(*letters, "--json").document["count"] == 0
+    assert outbound(*counted, "--json").document["count"] == 0
     with as_owner(access) as owner:
         limits = owner.execute("SELECT attempt_limit FROM queue ORDER BY sequence").fetchall()
     assert limits == [(4,), (101,), (101,), (101,)]
@@ -481,7 +485,7 @@ def test_dead_letters_are_dismissed(outbound: Cli, access: Access, destination: 
     assert "the delivery is cancelled" in outbound("dead-letter", "redrive", "acme", "apollo", ids[0]).why
     assert "Dismiss 1 dead letters?" in outbound(*dismiss, "--all", "--code", "status_5xx").err
     assert outbound(*dismiss, "--all", "--code", "status_5xx", "--yes", "--json").document["dismissed"] == 1
-    [left] = outbound("dead-letter", "list", "--json").document["deadLetters"]
+    [left] = outbound("dead-letter", "list", "--json").document["items"]
     assert (left["tenant"], left["project"], left["delivery"]) == ("acme", "apollo", ids[1])
     assert outbound("dead-letter", "dismiss", "--all", "--yes").text == "1 dismissed\n"
     assert outbound("delivery", "show", "acme", ids[3], "--json").document["state"] == "pending"
@@ -529,7 +533,7 @@ def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: De
     states = [outbound("delivery", "show", "acme", each, "--json").document["state"] for each in ids]
     assert states == ["cancelled"] * 4
     assert outbound("destination", "list", "--json").document["items"] == []
-    [left] = outbound("intent", "list", "--json").document["intents"]
+    [left] = outbound("intent", "list", "--json").document["items"]
     assert left["destination"] == "bills"
     assert outbound("intent", "cancel", "--destination", "bills", "--yes").text == "1 cancelled\n"
     enqueue = ("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
@@ -597,15 +601,22 @@ def test_logins(outbound: Cli, access: Access) -> None:
 @pytest.mark.parametrize(
     ("words", "change"),
     [
-        ("intent cancel", "deliveries.cancel_intents"),
-        ("delivery cancel --all", "deliveries.cancel_all"),
-        ("dead-letter dismiss --all", "dead_letters.dismiss_all"),
-        ("dead-letter redrive --all", "dead_letters.redrive_all"),
+        ("intent cancel", deliveries.cancel_all_intents),
+        ("delivery cancel --all", pending.cancel_all),
+        ("dead-letter dismiss --all", dead_letters.dismiss_all),
+        ("dead-letter redrive --all", dead_letters.redrive_all),
     ],
 )
-def test_no_bulk_change_runs_unasked(outbound: Cli, monkeypatch: pytest.MonkeyPatch, words: str, change: str) -> None:
+def test_no_bulk_change_runs_unasked(
+    outbound: Cli, monkeypatch: pytest.MonkeyPatch, words: str, change: object
+) -> None:
     """A count of 0 skipped the question, and the change then hit rows that had arrived meanwhile."""
-    monkeypatch.setattr(f"postseal.admin.{change}", lambda *_, **__: pytest.fail("the change ran"))
+
+    @wraps(vars(change)["function"])
+    def fail(operator: object, request: object) -> None:
+        pytest.fail("the change ran")
+
+    monkeypatch.setitem(vars(change), "function", fail)
     assert outbound(*words.split()).text.startswith("0 ")
 
 

@@ -11,13 +11,13 @@ from triggers import raising, trigger
 
 from fleet import Device
 from postseal import limits
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection
 from postseal.errors import Refused, Unavailable
 from postseal.limits import EventLoopTurn, Rate
 from postseal.outcomes import Reason
 from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
+from postseal.registry.operation import record_event
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
 from postseal.settings import Settings
@@ -294,7 +294,9 @@ def test_a_full_data_volume_is_noticed(access: Access, device: Device):
                 for _ in range(FAILURES_IN_A_ROW):
                     await service.inbox.receive(inbound)
                     with pytest.raises(Unavailable):
-                        await service.admin.transact(lambda c: Actor("a").acted(c, "test", tenant="acme"), tenant=None)
+                        await service.admin.transact(
+                            lambda c: record_event(c, tenant="acme", account="a", action="test", detail={}), tenant=None
+                        )
                 with pytest.raises(Unavailable, match="DiskFull"):
                     await service.committer.probe()
                 assert "DiskFull" in str(service.admin.failing())

@@ -6,7 +6,6 @@ import pytest
 
 from fleet import as_owner, local_operator
 from outgoing import new_destination, new_tenant
-from postseal.admin.actor import Actor
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.registry.devices import (
@@ -18,8 +17,6 @@ from postseal.wire import ed25519
 from postseal.wire.identity import prove
 
 pytestmark = pytest.mark.anyio
-
-ADA = Actor("os:ada")
 
 
 @pytest.fixture

@@ -9,13 +9,14 @@ from uuid import UUID, uuid4
 
 import psycopg
 
-from fleet import as_owner
+from fleet import as_owner, local_operator
 from postseal.database.access import Access
-from postseal.database.pool import Part, connect
+from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lane, Lease, Settlement, claim, settle
+from postseal.registry.operation import In, Operation, Out
 from postseal.rules.delivery import Code, Verdict
 
 T = TypeVar("T")
@@ -258,3 +259,13 @@ def moment(access: Access, offset_s: float = 0) -> Any:
 def login_of_application(access: Access, name: str, password: str) -> str:
     """The connection string of a login that a deployment made for an application."""
     return psycopg.conninfo.make_conninfo(access.owner, user=name, password=password, passfile="/dev/null")
+
+
+def run_operation(access: Access, operation: Operation[In, Out], request: In, tenant: str | None = "acme") -> Out:
+    """Run an operation as a local operator."""
+
+    async def run() -> Out:
+        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
+            return await operation(local_operator(database, tenant), request)
+
+    return asyncio.run(run())

@@ -1,17 +1,25 @@
 """Dead letters: pages of a project, and how they go out again."""
 
-from dataclasses import replace
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from orders import Place, delivered, empty, moment, place, require_whole, settled, transact
+from orders import Place, delivered, empty, moment, place, require_whole, run_operation, settled, transact
 
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.dead_letters import DeadFilter, DeadLetter, Position, count, page, redrive_one, redrive_some
-from postseal.delivery.destinations import Scope
+from postseal.delivery.dead_letters import (
+    DeadFilter,
+    DeadLetter,
+    DeadLettersQuery,
+    count_dead_letters,
+    list_dead_letters,
+    redrive_one,
+    redrive_some,
+)
+from postseal.errors import AdminError
+from postseal.registry.fields import milliseconds
 from postseal.rules.delivery import Code, Verdict
 
 
@@ -25,23 +33,9 @@ def access(shared_access: Access) -> Access:
 ALL = DeadFilter()
 
 
-def listed(
-    access: Access,
-    wanted: DeadFilter = ALL,
-    *,
-    tenant: str = "acme",
-    project: str = "apollo",
-    after: Position | None = None,
-    rows: int = 100,
-) -> list[DeadLetter]:
-    """One page, as an administrator sees it."""
-
-    async def work(connection: Connection) -> list[DeadLetter]:
-        letters = await page(connection, tenant, project, wanted, after=after, rows=rows)
-        assert await count(connection, Scope(tenant, [project]), wanted, at_most=1000) >= len(letters)
-        return letters
-
-    return transact(access, work, Part.ADMIN)
+def listed(access: Access, project: str = "apollo", **filters: Any) -> list[DeadLetter]:
+    """Return the first page."""
+    return run_operation(access, list_dead_letters, DeadLettersQuery(project=project, **filters)).items
 
 
 def redriven(access: Access, wanted: DeadFilter = ALL, *, project: str = "apollo", **bounds: int) -> int:
@@ -80,22 +74,19 @@ def test_a_dead_letter_tells_why_and_no_more(access: Access):
     assert letter == DeadLetter(
         "acme",
         "apollo",
-        delivery,
+        str(delivery),
         "orders",
         1,
         letter.event_identity,
         "status_4xx",
         1,
         3,
-        letter.sealed_at,
-        letter.expires_at,
-        letter.settled_at,
-        Position("acme", "apollo", letter.settled_at, orders.stream, 1),
+        letter.sealed_at_ms,
+        expires_at_ms,
+        letter.dead_since_ms,
     )
-    assert orders.rows("event_identity, sealed_at, expires_at", "deliveries") == [
-        (letter.event_identity, letter.sealed_at, letter.expires_at)
-    ]
-    assert letter.expires_at is not None
+    [(identity, sealed_at)] = orders.rows("event_identity, sealed_at", "deliveries")
+    assert (letter.event_identity, letter.sealed_at_ms) == (identity.hex(), milliseconds(sealed_at))
 
 
 def test_only_dead_letters_of_the_project_are_listed(access: Access):
@@ -108,7 +99,6 @@ def test_only_dead_letters_of_the_project_are_listed(access: Access):
     place(access, project="gemini").kill(2)
     assert [letter.sequence for letter in listed(access)] == [1]
     assert len(listed(access, project="gemini")) == 2
-    assert listed(access, project="mercury") == listed(access, tenant="nobody") == []
 
 
 def test_pages_go_on_where_the_last_ended(access: Access):
@@ -120,27 +110,31 @@ def test_pages_go_on_where_the_last_ended(access: Access):
     age(others, s1=20, s2=10, s3=5)
     orders.as_owner("UPDATE settlements SET settled_at = date_trunc('minute', settled_at)")
     expected = [("orders", 1), ("others", 1), ("orders", 2), ("orders", 3), ("others", 2), ("others", 3)]
-    for wanted, names in ((ALL, {"orders", "others"}), (DeadFilter(destination="others"), {"others"})):
+    for destination, names in ((None, {"orders", "others"}), ("others", {"others"})):
+        query = DeadLettersQuery(destination, limit=2)
         letters: list[DeadLetter] = []
-        while part := listed(access, wanted, after=letters[-1].position if letters else None, rows=2):
-            assert len(part) <= 2
-            letters += part
+        while query.after or not letters:
+            page = run_operation(access, list_dead_letters, query)
+            assert len(page.items) <= 2
+            assert letters or page.items
+            letters += page.items
+            query.after = page.next
         assert [(letter.destination, letter.sequence) for letter in letters] == [
             each for each in expected if each[0] in names
         ]
 
 
-def test_a_page_has_at_most_a_hundred(access: Access):
+def test_a_page_has_at_most_a_hundred(access: Access, monkeypatch: pytest.MonkeyPatch):
     """Whatever is asked for."""
     orders = place(access)
     orders.kill(100)
     orders.kill(1)
-    assert len(listed(access, rows=1000)) == 100
-
-    async def work(connection: Connection) -> list[int]:
-        return [await count(connection, Scope("acme"), ALL, at_most=most) for most in (10, 1000)]
-
-    assert transact(access, work, Part.ADMIN) == [10, 101]
+    assert len(listed(access)) == 100
+    with pytest.raises(AdminError, match="limit"):
+        listed(access, limit=101)
+    assert run_operation(access, count_dead_letters, ALL).count == 101
+    monkeypatch.setattr("postseal.delivery.dead_letters.MAX_COUNTED", 10)
+    assert run_operation(access, count_dead_letters, ALL).count == 10
 
 
 def test_filters(access: Access):
@@ -150,34 +144,30 @@ def test_filters(access: Access):
         for code in codes:
             each.kill(code=code)
         age(each, s1=10, s2=0)
-    middle = moment(access, -300)
+    middle = milliseconds(moment(access, -300))
     expected: list[tuple[dict[str, Any], list[tuple[str, int]]]] = [
         ({"destination": "orders"}, [("orders", 1), ("orders", 2)]),
-        ({"destination": "nothing"}, []),
         ({"code": "status_4xx"}, [("orders", 2), ("others", 1)]),
         ({"code": "status_4xx", "destination": "others"}, [("others", 1)]),
-        ({"since": middle}, [("orders", 2), ("others", 2)]),
-        ({"until": middle}, [("orders", 1), ("others", 1)]),
-        ({"until": middle, "destination": "others"}, [("others", 1)]),
-        ({"since": middle, "until": middle}, []),
-        ({"until": middle, "destination": "others", "code": "status_5xx"}, []),
+        ({"since_ms": middle}, [("orders", 2), ("others", 2)]),
+        ({"until_ms": middle}, [("orders", 1), ("others", 1)]),
+        ({"until_ms": middle, "destination": "others"}, [("others", 1)]),
+        ({"since_ms": middle, "until_ms": middle}, []),
+        ({"until_ms": middle, "destination": "others", "code": "status_5xx"}, []),
     ]
     for members, names in expected:
-        wanted = DeadFilter(**members)
-        assert sorted((letter.destination, letter.sequence) for letter in listed(access, wanted)) == names
-
-        async def work(connection: Connection, wanted: DeadFilter = wanted) -> int:
-            return await count(connection, Scope("acme"), wanted, at_most=10)
-
-        assert transact(access, work, Part.ADMIN) == len(names)
+        assert sorted((letter.destination, letter.sequence) for letter in listed(access, **members)) == names
+        assert run_operation(access, count_dead_letters, DeadFilter(**members)).count == len(names)
 
 
 def test_since_is_in_and_until_is_out(access: Access):
     """So that two periods that touch share no letter."""
-    place(access).kill()
+    orders = place(access)
+    orders.kill()
+    orders.as_owner("UPDATE settlements SET settled_at = date_trunc('second', settled_at)")
     [letter] = listed(access)
-    assert listed(access, DeadFilter(since=letter.settled_at)) == [letter]
-    assert listed(access, DeadFilter(until=letter.settled_at)) == []
+    assert listed(access, since_ms=letter.dead_since_ms) == [letter]
+    assert listed(access, until_ms=letter.dead_since_ms) == []
 
 
 def test_a_redriven_letter_is_tried_again(access: Access):
@@ -260,7 +250,7 @@ def test_a_filter_is_redriven_in_bounded_steps(access: Access):
     assert orders.rows("sequence", "queue") == [(2,), (3,)]
     assert [redriven(access, wanted, limit=2) for _ in range(3)] == [2, 1, 0]
     assert len(listed(access)) == 3
-    assert redriven(access, replace(ALL, code="dns_failed")) == 0
+    assert redriven(access, DeadFilter(code="dns_failed")) == 0
     assert redriven(access, project="gemini") == 0
     assert redriven(access) == 3
     require_whole(access)

@@ -3,25 +3,26 @@
 from typing import Any
 
 import pytest
+from msgspec import ValidationError, convert
+from msgspec.structs import replace
 from orders import Place as Destination
 from orders import empty, moment, place, settled, transact
 from test_plans_outbound import rows_read
 
 from postseal.database.access import Access
-from postseal.database.delivery_pages import (
-    MAX_LOOKED,
+from postseal.database.pool import Part
+from postseal.database.transaction import Connection
+from postseal.delivery.deliveries import (
     PAGE,
     PAGE_BY_KEY,
     PAGE_OF_QUEUE,
-    DeliveryFilter,
-    ListedDelivery,
-    Page,
-    Place,
-    _statement,
-    page,
+    DeliveriesQuery,
+    DeliveryItem,
+    DeliveryList,
+    _page_statement,
+    find_page,
 )
-from postseal.database.pool import Part
-from postseal.database.transaction import Connection
+from postseal.registry.fields import milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 
@@ -32,28 +33,27 @@ def access(shared_access: Access) -> Access:
     return shared_access
 
 
-ALL = DeliveryFilter()
+ALL = DeliveriesQuery()
 
 
 def found(
     access: Access,
-    wanted: DeliveryFilter = ALL,
+    wanted: DeliveriesQuery = ALL,
     *,
     tenant: str = "acme",
     project: str = "apollo",
-    after: Place | None = None,
+    after: str | None = None,
     rows: int = 100,
-    looks: int = MAX_LOOKED,
-) -> Page:
+) -> DeliveryList:
     """One page, as an administrator sees it."""
 
-    async def work(connection: Connection) -> Page:
-        return await page(connection, tenant, project, wanted, after=after, rows=rows, looks=looks)
+    async def work(connection: Connection) -> DeliveryList:
+        return await find_page(connection, tenant, project, replace(wanted, after=after, limit=rows))
 
     return transact(access, work, Part.ADMIN)
 
 
-def names(deliveries: list[ListedDelivery]) -> list[tuple[str, int]]:
+def names(deliveries: list[DeliveryItem]) -> list[tuple[str, int]]:
     """Destination and sequence of each."""
     return [(each.destination, each.sequence) for each in deliveries]
 
@@ -76,25 +76,28 @@ def test_a_delivery_is_told_at_a_glance(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
-    [one] = found(access).deliveries
-    assert [(one.delivery, one.idempotency_key, one.event_identity, one.sealed_at)] == orders.rows(
-        "delivery, idempotency_key, event_identity, sealed_at", "deliveries"
+    [one] = found(access).items
+    [(key, identity, sealed_at)] = orders.rows("idempotency_key, event_identity, sealed_at", "deliveries")
+    assert (one.idempotency_key, one.event_identity, one.created_at_ms) == (
+        key,
+        identity.hex(),
+        milliseconds(sealed_at),
     )
-    assert (one.delivery, one.destination, one.sequence) == (delivery, "orders", 1)
+    assert (one.delivery, one.destination, one.sequence) == (str(delivery), "orders", 1)
     assert (one.state, one.code, one.attempt, one.attempt_limit) == (State.PENDING, "status_5xx", 1, 3)
-    assert [(one.due_at,)] == orders.rows("due_at", "queue")
+    assert one.next_attempt_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
     orders.disable()
-    assert found(access).deliveries[0].due_at is None
+    assert found(access).items[0].next_attempt_at_ms is None
 
 
 def test_each_state_is_found(access: Access):
     """Alone, or all of them in the order of their sequences."""
     orders = place(access)
     states = one_of_each(orders)
-    assert [each.state for each in found(access).deliveries] == states
+    assert [each.state for each in found(access).items] == states
     for number, state in enumerate(states, start=1):
-        assert names(found(access, DeliveryFilter(state=state)).deliveries) == [("orders", number)]
-    assert found(access, DeliveryFilter(state=State.CANCELLED)) == Page([], None)
+        assert names(found(access, DeliveriesQuery(state=state.value)).items) == [("orders", number)]
+    assert found(access, DeliveriesQuery(state="cancelled")) == DeliveryList([], None)
 
 
 def test_a_key_is_found_in_each_destination(access: Access):
@@ -103,45 +106,46 @@ def test_a_key_is_found_in_each_destination(access: Access):
         destination = place(access, name)
         destination.seal(2)
         destination.seal(1, idempotency_key="order:0001")
-    wanted = DeliveryFilter(idempotency_key="order:0001")
-    assert names(found(access, wanted).deliveries) == [("bills", 3), ("orders", 3)]
-    assert names(found(access, wanted, after=Place("bills", 3)).deliveries) == [("orders", 3)]
-    assert found(access, DeliveryFilter(idempotency_key="order:0002")).deliveries == []
-    only = DeliveryFilter("orders", State.PENDING, "order:0001")
-    assert names(found(access, only).deliveries) == [("orders", 3)]
+    wanted = DeliveriesQuery(idempotency_key="order:0001")
+    assert names(found(access, wanted).items) == [("bills", 3), ("orders", 3)]
+    assert names(found(access, wanted, after="bills:3").items) == [("orders", 3)]
+    assert found(access, DeliveriesQuery(idempotency_key="order:0002")).items == []
+    only = DeliveriesQuery("orders", "pending", "order:0001")
+    assert names(found(access, only).items) == [("orders", 3)]
 
 
-@pytest.mark.parametrize("looks", [2, 3, 100])
+@pytest.mark.parametrize("max_scanned", [2, 3, 100])
 @pytest.mark.parametrize("rows", [1, 2, 100])
-def test_pages_go_on_where_the_last_ended(access: Access, rows: int, looks: int):
+def test_pages_go_on_where_the_last_ended(access: Access, rows: int, max_scanned: int, monkeypatch: pytest.MonkeyPatch):
     """By destination and sequence, each once, however few one page may look at; destinations can be empty."""
+    monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", max_scanned)
     for name, count in (("a", 0), ("b", 3), ("b.c", 0), ("b.d", 0), ("b.e", 0), ("c", 1), ("d", 0)):
         destination = place(access, name)
         if count:
             destination.seal(count)
     for wanted, expected in (
         (ALL, [("b", 1), ("b", 2), ("b", 3), ("c", 1)]),
-        (DeliveryFilter(state=State.PENDING), [("b", 1), ("b", 2), ("b", 3), ("c", 1)]),
-        (DeliveryFilter("b"), [("b", 1), ("b", 2), ("b", 3)]),
-        (DeliveryFilter(state=State.DEAD), []),
+        (DeliveriesQuery(state="pending"), [("b", 1), ("b", 2), ("b", 3), ("c", 1)]),
+        (DeliveriesQuery("b"), [("b", 1), ("b", 2), ("b", 3)]),
+        (DeliveriesQuery(state="dead"), []),
     ):
-        part = found(access, wanted, rows=rows, looks=looks)
-        all_of_them = part.deliveries
+        part = found(access, wanted, rows=rows)
+        all_of_them = part.items
         while part.next is not None:
-            part = found(access, wanted, after=part.next, rows=rows, looks=looks)
-            assert len(part.deliveries) <= rows
-            all_of_them += part.deliveries
+            part = found(access, wanted, after=part.next, rows=rows)
+            assert len(part.items) <= rows
+            all_of_them += part.items
         assert names(all_of_them) == expected
 
 
 def test_a_sequence_is_found(access: Access):
     """As the first one behind that before it."""
     place(access).seal(3)
-    [one] = found(access, DeliveryFilter("orders"), after=Place.read("orders:1"), rows=1).deliveries
+    [one] = found(access, DeliveriesQuery("orders"), after="orders:1", rows=1).items
     assert one.sequence == 2
     for nonsense in ("orders", "orders:", ":1", "Orders:1", "orders:1:2", "orders:-1"):
-        with pytest.raises(ValueError, match="no place"):
-            Place.read(nonsense)
+        with pytest.raises(ValidationError):
+            convert({"after": nonsense}, DeliveriesQuery)
 
 
 def test_nothing_of_others_is_found(access: Access):
@@ -149,18 +153,18 @@ def test_nothing_of_others_is_found(access: Access):
     for tenant, project in (("acme", "apollo"), ("acme", "gemini"), ("other", "apollo")):
         place(access, tenant=tenant, project=project).seal(1, idempotency_key="order:0001")
     mine = {
-        (tenant, project): found(access, tenant=tenant, project=project).deliveries
+        (tenant, project): found(access, tenant=tenant, project=project).items
         for tenant, project in (("acme", "apollo"), ("acme", "gemini"), ("other", "apollo"))
     }
     assert len({each.delivery for [each] in mine.values()}) == 3
     for (tenant, project), expected in mine.items():
         for wanted in (
-            DeliveryFilter("orders"),
-            DeliveryFilter(state=State.PENDING),
-            DeliveryFilter(idempotency_key="order:0001"),
+            DeliveriesQuery("orders"),
+            DeliveriesQuery(state="pending"),
+            DeliveriesQuery(idempotency_key="order:0001"),
         ):
-            assert found(access, wanted, tenant=tenant, project=project).deliveries == expected
-    assert found(access, tenant="other", project="gemini") == found(access, tenant="nobody") == Page([], None)
+            assert found(access, wanted, tenant=tenant, project=project).items == expected
+    assert found(access, tenant="other", project="gemini") == found(access, tenant="nobody") == DeliveryList([], None)
 
 
 def test_a_page_reads_what_it_shows(access: Access):
@@ -190,13 +194,13 @@ def test_a_page_reads_what_it_shows(access: Access):
         "since": "0",
         "first": "''",
         "last": "'~'",
-        "looks": "10000",
+        "max_scanned": "10000",
         "rows": "100",
     }
     for statement, key, state, most in (
         (PAGE, "NULL", "NULL", 100),
         (PAGE_OF_QUEUE, "NULL", "'pending'", 100),
-        (_statement(DeliveryFilter(state=State.DELIVERING)), "NULL", "'delivering'", 10),
+        (_page_statement(DeliveriesQuery(state="delivering")), "NULL", "'delivering'", 10),
         (PAGE_BY_KEY, "'key:15000'", "NULL", 1),
         (PAGE, "NULL", "'dead'", 10000),
     ):

@@ -1,30 +1,28 @@
 """One delivery: why it was not sent yet, and how it is taken back."""
 
 import asyncio
-from datetime import UTC, timedelta
+from datetime import UTC
 from uuid import UUID, uuid4
 
 import pytest
-from orders import Place, empty, moment, place, require_whole, seal, settled, transact, transact_in_loop
+from orders import Place, empty, moment, place, require_whole, run_operation, seal, settled, transact, transact_in_loop
 
 from fleet import as_owner
-from postseal.admin.deliveries import why
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
 from postseal.delivery.dead_letters import redrive_one
 from postseal.delivery.deliveries import (
     Cancelled,
+    DeliveryDetails,
     FailedAttempt,
-    ShownDelivery,
-    ShownIntent,
+    IntentQuery,
     cancel,
+    find_delivery,
     list_intents,
-    show,
-    show_intent,
 )
-from postseal.delivery.destinations import Scope
 from postseal.delivery.relay import drop_intents, take_intents
+from postseal.registry.fields import from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 
@@ -38,11 +36,11 @@ def access(shared_access: Access) -> Access:
 ROLES = [Part.DELIVERY, Part.ADMIN]
 
 
-def shown(orders: Place, delivery: UUID) -> ShownDelivery:
+def shown(orders: Place, delivery: UUID) -> DeliveryDetails:
     """One delivery, the same for each role that may see it."""
 
-    async def work(connection: Connection) -> ShownDelivery | None:
-        return await show(connection, orders.tenant, delivery)
+    async def work(connection: Connection) -> DeliveryDetails | None:
+        return await find_delivery(connection, orders.tenant, delivery)
 
     found = [transact(orders.access, work, part) for part in ROLES]
     assert found[0] is not None
@@ -65,19 +63,21 @@ def test_a_pending_delivery_tells_when_it_is_due(access: Access):
     [delivery] = orders.seal(1, expires_at_ms=int(moment(access, 3600).timestamp() * 1000))
     one = shown(orders, delivery)
     assert (one.delivery, one.project, one.destination, one.stream, one.sequence) == (
-        delivery,
+        str(delivery),
         "apollo",
         "orders",
         orders.stream,
         1,
     )
-    assert [(one.event_id, one.idempotency_key, one.event_identity, one.sealed_at, one.expires_at)] == orders.rows(
-        "event_id, idempotency_key, event_identity, sealed_at, expires_at", "deliveries"
+    assert [(one.event_id, one.idempotency_key, one.event_identity)] == orders.rows(
+        "event_id::text, idempotency_key, encode(event_identity, 'hex')", "deliveries"
     )
+    [times] = orders.rows("sealed_at, expires_at", "deliveries")
+    assert [one.created_at_ms, one.expires_at_ms] == list(map(milliseconds, times))
     assert (one.state, one.code, one.attempt, one.attempt_limit) == (State.PENDING, None, 0, 3)
-    assert [(one.due_at,)] == orders.rows("due_at", "queue")
-    assert (one.lease_ends, one.settled_at, one.attempts) == (None, None, [])
-    assert (one.mode, one.destination_disabled_at, one.destination_failing_since) == ("push", None, None)
+    assert one.next_attempt_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
+    assert (one.lease_ends_ms, one.settled_at_ms, one.attempts) == (None, None, [])
+    assert (one.mode, one.destination_disabled_at_ms, one.destination_failing_since_ms) == ("push", None, None)
 
 
 def test_a_delivery_that_is_out_tells_until_when(access: Access):
@@ -86,9 +86,14 @@ def test_a_delivery_that_is_out_tells_until_when(access: Access):
     [delivery] = orders.seal()
     lease = orders.lease()
     one = shown(orders, delivery)
-    assert (one.state, one.lease_ends, one.due_at, one.attempt) == (State.DELIVERING, lease.lease_ends, None, 1)
+    assert (one.state, one.lease_ends_ms, one.next_attempt_at_ms, one.attempt) == (
+        State.DELIVERING,
+        milliseconds(lease.lease_ends),
+        None,
+        1,
+    )
     orders.end_leases()
-    assert shown(orders, delivery).state is State.PENDING
+    assert shown(orders, delivery).state == State.PENDING
 
 
 def test_failed_attempts_are_told_with_their_codes(access: Access):
@@ -100,12 +105,12 @@ def test_failed_attempts_are_told_with_their_codes(access: Access):
     one = shown(orders, delivery)
     assert [(failed.attempt, failed.code) for failed in one.attempts] == [(1, "dns_failed"), (2, "tls_failed")]
     assert isinstance(one.attempts[0], FailedAttempt)
-    assert moment(access) - one.attempts[0].ended_at < timedelta(minutes=1)
+    assert milliseconds(moment(access)) - one.attempts[0].ended_at_ms < 60_000
     assert (one.code, one.destination_last_code) == ("tls_failed", "tls_failed")
-    assert one.destination_failing_since is not None
+    assert one.destination_failing_since_ms is not None
     orders.disable()
     one = shown(orders, delivery)
-    assert one.destination_disabled_at is not None
+    assert one.destination_disabled_at_ms is not None
     assert one.destination_disabled_reason == "operator"
 
 
@@ -115,14 +120,14 @@ def test_what_was_given_back_is_not_told_as_a_failure(access: Access):
     [delivery] = orders.seal()
     for verdict, code, expected in (
         (Verdict.RETRY, Code.DNS_FAILED, "Attempt 1 failed (dns_failed); "),
-        (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 could not begin (secret_unusable) and is given back; "),
+        (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 could not start (secret_unusable) and does not count; "),
         (Verdict.RETRY, Code.TLS_FAILED, "Attempt 3 failed (tls_failed); "),
     ):
         orders.make_due()
         orders.settle(settled(orders.lease(), verdict, code, delay_s=60))
-        told = why(shown(orders, delivery))
+        told = shown(orders, delivery).why
         assert told is not None
-        assert told.sentence.startswith(f"{expected}the next one is due at ")
+        assert told.sentence.startswith(f"{expected}the next attempt is due at ")
 
 
 def test_what_its_receiver_delays_tells_so(access: Access):
@@ -131,18 +136,18 @@ def test_what_its_receiver_delays_tells_so(access: Access):
     tried, new = orders.seal(2)
 
     def sentences() -> list[str]:
-        return [told.sentence for delivery in (tried, new) if (told := why(shown(orders, delivery)))]
+        return [told.sentence for delivery in (tried, new) if (told := shown(orders, delivery).why)]
 
     lease = orders.lease(fresh=1)
     orders.settle(settled(lease, Verdict.RELEASE, Code.RATE_LIMITED, delay_s=5, pause_s=600))
-    until = shown(orders, new).destination_paused_until
+    until = from_milliseconds(shown(orders, new).destination_paused_until_ms)
     assert until is not None
-    busy = "Its receiver asked for fewer requests (status_429); the next one is due at "
+    busy = "The receiver asked for fewer requests (status_429); the next attempt is due at "
     assert sentences() == [f"{busy}{until.astimezone(UTC):%Y-%m-%d %H:%M:%SZ}."] * 2
     orders.as_owner("UPDATE destination_health SET paused_until = NULL")
     orders.make_due()
     orders.settle(settled(orders.lease(fresh=1), Verdict.RETRY, Code.CONNECT_FAILED))
-    assert sentences() == ["Its destination fails (connect_failed); it is tried again by itself."] * 2
+    assert sentences() == ["The destination is failing (connect_failed); it is retried automatically."] * 2
 
 
 def test_the_last_hundred_attempts_are_told(access: Access):
@@ -171,8 +176,8 @@ def test_an_ended_delivery_tells_how_and_when(access: Access):
         (State.CANCELLED, None, 0),
         (State.EXPIRED, None, 0),
     ]
-    assert [one.settled_at is not None for one in ends] == [True, True, True, False]
-    assert [one.due_at for one in ends] == [None] * 4
+    assert [one.settled_at_ms is not None for one in ends] == [True, True, True, False]
+    assert [one.next_attempt_at_ms for one in ends] == [None] * 4
 
 
 def test_nothing_is_shown_to_another_tenant(access: Access):
@@ -181,9 +186,8 @@ def test_nothing_is_shown_to_another_tenant(access: Access):
     [delivery] = orders.seal()
 
     async def work(connection: Connection) -> None:
-        assert await show(connection, other.tenant, delivery) is None
-        assert await show(connection, orders.tenant, uuid4()) is None
-        assert await show_intent(connection, orders.tenant, delivery) is None
+        assert await find_delivery(connection, other.tenant, delivery) is None
+        assert await find_delivery(connection, orders.tenant, uuid4()) is None
 
     transact(access, work)
 
@@ -206,14 +210,21 @@ def test_an_intent_tells_why_it_waits(access: Access, part: Part):
     place(access)
     delivery = leave(access, code="destination_full")
 
-    async def work(connection: Connection) -> ShownIntent | None:
-        assert await show_intent(connection, "other", delivery) is None
-        return await show_intent(connection, "acme", delivery)
+    async def work(connection: Connection) -> DeliveryDetails | None:
+        assert await find_delivery(connection, "other", delivery) is None
+        return await find_delivery(connection, "acme", delivery)
 
     intent = transact(access, work, part)
     assert intent is not None
-    assert (intent.delivery, intent.project, intent.destination, intent.idempotency_key, intent.tries, intent.code) == (
-        delivery,
+    assert (
+        intent.delivery,
+        intent.project,
+        intent.destination,
+        intent.idempotency_key,
+        intent.attempt,
+        intent.code,
+    ) == (
+        str(delivery),
         "apollo",
         "orders",
         "key:0001",
@@ -228,18 +239,15 @@ def test_intents_are_listed(access: Access):
     first, second = leave(access), leave(access, code="expired", due_at="infinity")
     leave(access, project="gemini", code="expired")
 
-    async def work(connection: Connection) -> None:
-        found = await list_intents(connection, Scope("acme", ["apollo"]), code=None, limit=2)
-        assert [(each.delivery, each.code, each.due_at is None) for each in found] == [
-            (first, None, False),
-            (second, "expired", True),
-        ]
-        assert await list_intents(connection, Scope("acme", ["apollo"]), code="expired", limit=2) == found[1:]
-        assert await list_intents(connection, Scope("acme", ["apollo"]), code=None, limit=1) == found[:1]
-        assert await list_intents(connection, Scope("other", ["apollo"]), code=None, limit=2) == []
-        assert await show_intent(connection, "acme", second) == found[1]
-
-    transact(access, work, Part.ADMIN)
+    place(access, tenant="other")
+    found = run_operation(access, list_intents, IntentQuery("apollo")).items
+    assert [(each.delivery, each.code, each.due_at_ms is None) for each in found] == [
+        (str(first), None, False),
+        (str(second), "expired", True),
+    ]
+    assert run_operation(access, list_intents, IntentQuery("apollo", code="expired")).items == found[1:]
+    assert run_operation(access, list_intents, IntentQuery("apollo", limit=1)).items == found[:1]
+    assert run_operation(access, list_intents, IntentQuery("apollo"), "other").items == []
 
 
 @pytest.mark.parametrize("part", ROLES)
@@ -264,7 +272,7 @@ def test_what_is_out_cannot_be_cancelled(access: Access):
     lease = orders.lease()
     assert cancelled(orders, delivery) is Cancelled.DELIVERING
     assert orders.settle(settled(lease, Verdict.DELIVERED)) == set()
-    assert cancelled(orders, delivery) is Cancelled.SETTLED
+    assert cancelled(orders, delivery) is Cancelled.NOT_QUEUED
 
 
 def test_what_has_expired_is_settled_so(access: Access):
@@ -281,10 +289,10 @@ def test_nothing_else_is_cancelled(access: Access):
     orders, other = place(access), place(access, tenant="other")
     [delivery] = orders.seal()
     intent = leave(access)
-    assert cancelled(orders, uuid4()) is Cancelled.UNKNOWN
+    assert cancelled(orders, uuid4()) is Cancelled.NOT_QUEUED
     for each in (delivery, intent):
-        assert cancelled(orders, each, project="gemini") is Cancelled.UNKNOWN
-        assert cancelled(other, each) is Cancelled.UNKNOWN
+        assert cancelled(orders, each, project="gemini") is Cancelled.NOT_QUEUED
+        assert cancelled(other, each) is Cancelled.NOT_QUEUED
     assert orders.lease().delivery == delivery
 
 
@@ -295,7 +303,7 @@ def test_an_intent_is_cancelled(access: Access, part: Part, due_at: str):
     orders = place(access)
     intent = leave(access, due_at=due_at)
     assert cancelled(orders, intent, part=part) is Cancelled.INTENT_CANCELLED
-    assert cancelled(orders, intent, part=part) is Cancelled.UNKNOWN
+    assert cancelled(orders, intent, part=part) is Cancelled.NOT_QUEUED
 
 
 def test_an_intent_that_is_being_sealed_is_cancelled_as_a_delivery(access: Access):

@@ -7,17 +7,15 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from orders import Place, delivered, empty, place, settled, transact
+from orders import Place, delivered, empty, place, run_operation, settled, transact
 
 from fleet import as_owner
-from postseal.admin.actor import Actor
-from postseal.admin.dead_letters import redrive
 from postseal.database.access import Access
-from postseal.database.payloads import Expired, Swept, date_ended, delete_expired, next_expired
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.dead_letters import DeadFilter, redrive_one, redrive_some
+from postseal.delivery.dead_letters import DeadFilter, RedriveOne, redrive, redrive_one, redrive_some
 from postseal.delivery.deliveries import Cancelled, cancel
+from postseal.delivery.sweep import Expired, Swept, delete_expired, next_expired, set_expiries
 from postseal.errors import AdminError
 from postseal.rules.delivery import Code, Verdict
 
@@ -35,7 +33,7 @@ def dated(access: Access, *, most: int = 1000, default_s: int = 90 * DAY_S) -> i
     """Date some, as administrators' role."""
 
     async def work(connection: Connection) -> int:
-        return await date_ended(connection, default_retention_s=default_s, most=most)
+        return await set_expiries(connection, default_retention_s=default_s, most=most)
 
     return transact(access, work, Part.ADMIN)
 
@@ -172,12 +170,9 @@ def test_what_has_no_payload_is_not_redriven(access: Access):
     async def rest(connection: Connection) -> int:
         return await redrive_some(connection, "acme", "apollo", DeadFilter(), budget=2, limit=1)
 
-    async def named(connection: Connection) -> None:
-        await redrive(connection, Actor("os:ada"), "acme", "apollo", gone, budget=2)
-
     assert not redriven(orders, gone)
-    with pytest.raises(AdminError, match="its payload has expired and is deleted"):
-        transact(access, named, Part.ADMIN)
+    with pytest.raises(AdminError, match="the payload has expired and was deleted"):
+        run_operation(access, redrive, RedriveOne("apollo", str(gone)))
     assert transact(access, rest, Part.ADMIN) == 1
     assert orders.rows("sequence", "queue") == [(2,)]
     assert orders.rows("sequence", "settlements") == [(1,)]
@@ -217,9 +212,9 @@ def test_the_next_batch_goes_on_behind_the_last_tenant(access: Access, monkeypat
     """Whether as many shared it as may, or as many were looked at; at the end it begins anew."""
     for number in range(5):
         stock(access, f"tenant-{number}", 1)
-    monkeypatch.setattr("postseal.database.payloads.MAX_TENANTS", 2)
+    monkeypatch.setattr("postseal.delivery.sweep.MAX_TENANTS", 2)
     assert swept(access) == Swept(2, "tenant-1")
-    monkeypatch.setattr("postseal.database.payloads.MAX_WALKED", 1)
+    monkeypatch.setattr("postseal.delivery.sweep.MAX_WALKED", 1)
     assert swept(access) == Swept(0, "tenant-0")
     assert swept(access, after="tenant-1") == Swept(1, "tenant-2")
     assert swept(access, after="tenant-4") == Swept(0, "")
@@ -244,8 +239,8 @@ def test_a_locked_tenant_keeps_no_other_from_the_sweep(access: Access):
         stock(access, "acme", 1)
         stock(access, "beta", 2)
         with locked(access, "acme", strength):
-            assert swept(access) == Swept(2, "", passed_over=True)
-            assert swept(access) == Swept(0, "", passed_over=True)
+            assert swept(access) == Swept(2, "", has_skipped=True)
+            assert swept(access) == Swept(0, "", has_skipped=True)
         assert swept(access) == Swept(1, "")
 
 

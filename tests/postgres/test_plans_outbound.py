@@ -14,18 +14,17 @@ from test_plans import Plan, collect
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.delivery_pages import PAGE as FOUND
-from postseal.database.delivery_pages import PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE
-from postseal.database.payloads import DATE_ENDED, DELETE_EXPIRED, LOCK_TENANTS
-from postseal.database.pending import CANCEL as CANCEL_ALL
-from postseal.database.pending import SEND_NOW
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.delivery.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
-from postseal.delivery.deliveries import CANCEL, SHOW
+from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
+from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
+from postseal.delivery.pending import CANCEL as CANCEL_ALL
+from postseal.delivery.pending import SEND_NOW
 from postseal.delivery.queue import CLAIM, LOCK_GONE, READ_FENCES, RENEW, SETTLE, SETTLE_GONE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
+from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
 
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, {tenants}) AS n;
@@ -162,7 +161,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT]),
     (
         "date",
-        DATE_ENDED,
+        SET_EXPIRIES,
         [
             ("settlements_undated", set()),
             DESTINATION,

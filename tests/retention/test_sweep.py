@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
-from postseal.database import payloads as sql
 from postseal.database.access import Access
-from postseal.database.payloads import Swept
-from postseal.delivery.sweep import Counts, Sweeper, composed_sweep, running_sweep
+from postseal.delivery import sweep as sql
+from postseal.delivery.sweep import Counts, Sweeper, Swept, composed_sweep, running_sweep
 from postseal.errors import Unavailable
 from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal
@@ -216,7 +215,7 @@ async def test_a_reader_beside_the_sweep_sees_each_envelope(
     service: Service, device: Device, access: Access, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whole or expired, none skipped, and never whole again once it was expired."""
-    monkeypatch.setattr("postseal.delivery.sweep.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("postseal.delivery.sweep.IDLE_S", 0.01)
     order = random.Random(seed)
     bodies = b"\n".join(device.envelope(sequence) for sequence in range(1, 101))
     await service.inbox.receive_batch(device.inbound(bodies))
@@ -243,7 +242,7 @@ async def test_a_failed_step_is_tried_again_with_half(
     device: Device, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A batch that a slow disk does not finish in time is halved until it is small enough; what failed is counted."""
-    monkeypatch.setattr("postseal.delivery.sweep.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("postseal.delivery.sweep.IDLE_S", 0.01)
     stock(access, device, 700)
     async with composed_sweep(QUICK, access) as sweeper:
         whole, asked = Sweeper._delete, list[int]()
@@ -316,7 +315,7 @@ async def test_what_is_dated_late_in_a_round_gets_another(access: Access, monkey
     """A sweep that is to end does not before a whole round has neither dated nor deleted anything."""
     dated, rounds = iter([5, 0]), 0
 
-    async def date_ended(*_: object, **__: object) -> int:
+    async def set_expiries(*_: object, **__: object) -> int:
         return next(dated)
 
     async def delete_expired(*_: object, **__: object) -> Swept:
@@ -324,7 +323,7 @@ async def test_what_is_dated_late_in_a_round_gets_another(access: Access, monkey
         rounds += 1
         return Swept(0, "")
 
-    monkeypatch.setattr(sql, "date_ended", date_ended)
+    monkeypatch.setattr(sql, "set_expiries", set_expiries)
     monkeypatch.setattr(sql, "delete_expired", delete_expired)
     async with composed_sweep(QUICK, access) as sweeper:
         assert (await sweeper.once()).dated == 5

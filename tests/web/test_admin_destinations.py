@@ -560,6 +560,7 @@ def test_dead_letters_are_listed_a_page_at_a_time(mailer: Mailer, operator: str)
         after = page["next"]
     assert [(item["delivery"], item["sequence"]) for item in found] == list(zip(ids, range(1, 6), strict=True))
     assert set(found[0]) == {
+        "tenant",
         "project",
         "delivery",
         "destination",

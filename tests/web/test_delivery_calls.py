@@ -307,7 +307,7 @@ def test_what_is_shown_of_a_new_one(mailer: Mailer) -> None:
         "destination": "orders",
         "idempotencyKey": "order:0001",
         "state": "pending",
-        "why": {"code": "waits_for_turn", "sentence": "It waits for its turn."},
+        "why": {"code": "waits_for_turn", "sentence": "Waiting for a worker."},
         "code": None,
         "sequence": 1,
         "eventIdentity": made["eventIdentity"],

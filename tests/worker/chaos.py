@@ -22,10 +22,8 @@ from worker_process import DONE_WITHIN_S, Setting
 from fleet import local_operator
 from outgoing import wish
 from own_server import OwnServer
-from postseal.admin import deliveries
-from postseal.admin.actor import Actor
 from postseal.database.pool import Database
-from postseal.delivery import destinations
+from postseal.delivery import deliveries, destinations
 from postseal.delivery.deliveries import Cancelled
 from postseal.delivery.enqueue import MAX_ENQUEUED, NotEnqueued, Outbox
 from postseal.errors import AdminError, Unavailable
@@ -33,7 +31,6 @@ from postseal.rules.delivery import EnqueueCode
 
 T = TypeVar("T")
 
-OPERATOR = Actor("os:operator")
 PAUSE_S = 0.05
 
 
@@ -229,11 +226,11 @@ class Chaos:
         """Somebody takes back what may wait."""
         for delivery in self.chance.sample(sorted(self.sealed), 5):
             box = self.sealed[delivery]
-            names = (OPERATOR, box.tenant, box.project, delivery)
+            names = ("os:operator", box.tenant, box.project, delivery)
             with suppress(AdminError):  # it is out, or has ended
                 ended = await _until_done(
                     lambda names=names: self.admin.transact(
-                        lambda connection: deliveries.cancel(connection, *names), tenant=None
+                        lambda connection: deliveries.cancel_as(connection, *names), tenant=None
                     )
                 )
                 if ended is Cancelled.CANCELLED:

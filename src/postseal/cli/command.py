@@ -13,7 +13,6 @@ import structlog
 from typer import BadParameter, Option, Typer
 
 from postseal import logs
-from postseal.admin.actor import Actor
 from postseal.cli.failures import one_line_errors
 from postseal.cli.output import Record, print_json, print_record
 from postseal.database.access import Access, open_access
@@ -30,11 +29,6 @@ class Session:
 
     settings: Settings
     as_json: bool
-
-    @property
-    def actor(self) -> Actor:
-        """Whoever runs the command, as the operating system knows them."""
-        return Actor(self.account)
 
     @property
     def account(self) -> str:

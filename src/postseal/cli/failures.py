@@ -45,13 +45,6 @@ def confirm(question: str) -> None:
         fail("nothing was changed: answer y, or add --yes")
 
 
-def is_confirmed(count: int, question: str) -> bool:
-    """Ask before a bulk change of `count` rows. False for none: rows that arrive meanwhile must not change unasked."""
-    if count:
-        confirm(question)
-    return count > 0
-
-
 def fail(line: str) -> NoReturn:
     """Print one line on stderr and exit with 1."""
     say(line)

@@ -49,11 +49,6 @@ def age(seconds: int) -> str:
     return f"{seconds}s"
 
 
-def at_least(count: int, most: int) -> str:
-    """A number that was counted up to `most`."""
-    return f"{count} or more" if count == most else str(count)
-
-
 def _print(line: str) -> None:
     print(line, flush=True)
 

@@ -1,80 +1,73 @@
-"""Dead letters: listed, counted, sent again and dismissed (role admin)."""
+"""Dead letters: deliveries that failed permanently. Operators list, redrive and dismiss them.
 
-import re
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from typing import Any, LiteralString, Self
+Only a failure code is stored, never the receiver's response. See `queue` for the lock order and the BETWEEN joins.
+"""
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from functools import partial
+from typing import Annotated, Any, LiteralString
 from uuid import UUID
 
-from msgspec import Struct
-from psycopg.rows import TupleRow
+from msgspec import Meta
 
-from postseal.database.payloads import keep_sweep_away
-from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.destinations import IN_SCOPE, Scope
+from postseal.database.transaction import Connection
+from postseal.delivery.deliveries import MAX_PAGE_ROWS, OneDelivery, PageLimit, find_delivery, narrow, project_table
+from postseal.delivery.pending import (
+    IN_SCOPE,
+    MAX_COUNTED,
+    CodeFilter,
+    DestinationFilter,
+    MatchCount,
+    Scope,
+    admin_paths,
+    confirm_count,
+    execute_indexed,
+    format_count,
+)
+from postseal.delivery.sweep import block_sweep
+from postseal.errors import AdminError
+from postseal.outcomes import Reason
+from postseal.registry.fields import EPOCH, ProjectFilter, Request, Result, Time, doc, from_milliseconds
+from postseal.registry.operation import Operator, decode_rows, operation
+from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.schema import ID
 
-MAX_PAGE_ROWS = 100
-MAX_CHANGED = 1000
-LONG_AGO = datetime(1970, 1, 1, tzinfo=UTC)
-MICROSECOND = timedelta(microseconds=1)
-POSITION_PATTERN = f"{ID.pattern}:{ID.pattern}:[0-9]{{1,16}}:[0-9]{{1,18}}:[0-9]{{1,16}}"
-MAX_POSITION_CHARACTERS = 180
+MAX_CHANGED = 1_000
+"""Dead letters that one transaction redrives or dismisses."""
+
+Cursor = Annotated[
+    str, Meta(pattern=rf"^{ID.pattern}:{ID.pattern}:[0-9]{{1,16}}:[0-9]{{1,18}}:[0-9]{{1,16}}\Z", max_length=180)
+]
+"""Tenant, project, time of settlement in microseconds, stream and sequence."""
+Budget = Annotated[
+    Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)] | None,
+    doc("Additional attempts. Default: as many as a new delivery has."),
+]
 
 
-class Position(Struct, frozen=True, gc=False):
-    """The position of a dead letter in a list; as text its members with colons between them."""
+class DeadFilter(Request):
+    """Filters for dead letters."""
 
-    tenant: str
-    project: str
-    settled_at: datetime
-    stream: int
-    sequence: int
+    destination: DestinationFilter = None
+    code: CodeFilter = None
+    since_ms: Annotated[Time | None, doc("Only deliveries dead-lettered at or after this time.")] = None
+    until_ms: Annotated[Time | None, doc("Only deliveries dead-lettered before this time.")] = None
+    project: ProjectFilter = None
 
-    def __str__(self) -> str:
-        microseconds = (self.settled_at - LONG_AGO) // MICROSECOND
-        return f"{self.tenant}:{self.project}:{microseconds}:{self.stream}:{self.sequence}"
-
-    @classmethod
-    def read(cls, text: str) -> Self:
-        """The one that `str` told. Raises ValueError."""
-        if not re.fullmatch(POSITION_PATTERN, text, re.ASCII):
-            raise ValueError("this is no position: use the `next` of the page before")
-        tenant, project, *numbers = text.split(":")
-        microseconds, stream, sequence = map(int, numbers)
-        return cls(tenant, project, LONG_AGO + microseconds * MICROSECOND, stream, sequence)
+    def parameters(self, **others: Any) -> dict[str, Any]:
+        """Return the statement parameters that start at the first match, updated with `others`."""
+        times = {"since": from_milliseconds(self.since_ms), "until": from_milliseconds(self.until_ms)}
+        start = {"settled_at": EPOCH, "stream": 0, "sequence": 0}
+        return {"destination": self.destination, "code": self.code} | times | start | others
 
 
-@dataclass(frozen=True, slots=True)
-class DeadLetter:
-    """A delivery that was given up: its code, how many attempts it had and may have."""
-
-    tenant: str
-    project: str
-    delivery: UUID
-    destination: str
-    sequence: int
-    event_identity: bytes
-    code: str
-    attempt: int
-    attempt_limit: int
-    sealed_at: datetime
-    expires_at: datetime | None
-    settled_at: datetime
-    position: Position
+async def _fetch_count(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> int:
+    [[count]] = await (await execute_indexed(connection, statement, parameters)).fetchall()
+    return count
 
 
-@dataclass(frozen=True, slots=True)
-class DeadFilter:
-    """Which dead letters of a project are wanted; None lets all pass. `since` <= settled_at < `until`."""
-
-    destination: str | None = None
-    code: str | None = None
-    since: datetime | None = None
-    until: datetime | None = None
-
-
-# Each destination is one probe of an index, however many dead letters others have.
+# Each destination costs one index probe, however many dead letters other destinations have.
 _IN_SCOPE: LiteralString = """
 FROM destinations d
 CROSS JOIN LATERAL (
@@ -92,29 +85,75 @@ SELECT DISTINCT d.tenant, d.project {in_scope}
 AND (d.tenant, d.project) >= (%(after_tenant)s, %(after_project)s)
 ORDER BY d.tenant, d.project
 """.replace("{in_scope}", _IN_SCOPE)
-
-
-async def projects_with_any(
-    connection: Connection, scope: Scope, wanted: DeadFilter, *, after: Position | None = None
-) -> list[tuple[str, str]]:
-    """Tenant and project of all that have such dead letters, by name, from the project of `after` on."""
-    place = {"after_tenant": after.tenant if after else "", "after_project": after.project if after else ""}
-    parameters = _parameters_of_scope(scope, wanted, most=1) | place
-    return [(tenant, project) for tenant, project in await _run(connection, PROJECTS, parameters)]
-
-
 COUNT: LiteralString = "SELECT count(*) FROM (SELECT {in_scope} LIMIT %(most)s) AS counted".replace(
     "{in_scope}", _IN_SCOPE
 )
 
 
-async def count(connection: Connection, scope: Scope, wanted: DeadFilter, *, at_most: int) -> int:
-    """How many such dead letters `scope` has, counted up to `at_most`."""
-    [[counted]] = await _run(connection, COUNT, _parameters_of_scope(scope, wanted, most=at_most))
-    return counted
+async def _find_projects(
+    operator: Operator, filters: DeadFilter, start: tuple[str, str] = ("", "")
+) -> list[tuple[str, str]]:
+    """Return the tenants and projects that have matching dead letters, in order, from `start` on."""
+    scope = Scope.of(operator, filters.project, filters.destination)
+    await scope.require_destination(operator.connection)
+    parameters = filters.parameters(**scope.parameters(), most=1, after_tenant=start[0], after_project=start[1])
+    return await (await execute_indexed(operator.connection, PROJECTS, parameters)).fetchall()
 
 
-# In the order of one index, which begins with the project or, where there is one destination alone, with its stream.
+async def _count(operator: Operator, filters: DeadFilter, scope: Scope) -> int:
+    return await _fetch_count(operator.connection, COUNT, filters.parameters(**scope.parameters(), most=MAX_COUNTED))
+
+
+@operation(
+    "GET",
+    *admin_paths("dead-letters/count"),
+    checks_projects=True,
+    command="dead-letter count [TENANT] [PROJECT]",
+    show=format_count,
+)
+async def count_dead_letters(operator: Operator, request: DeadFilter) -> MatchCount:
+    """Count dead letters."""
+    scope = Scope.of(operator, request.project, request.destination)
+    await scope.require_destination(operator.connection)
+    return MatchCount(await _count(operator, request, scope))
+
+
+class DeadLettersQuery(DeadFilter):
+    """A page of dead letters."""
+
+    after: Annotated[Cursor | None, doc("The `next` of the previous page.", metavar="NEXT")] = None
+    limit: PageLimit = MAX_PAGE_ROWS
+
+
+class DeadLetter(Result):
+    """A delivery that failed permanently. `code` says why."""
+
+    tenant: str
+    project: str
+    delivery: str
+    destination: str
+    sequence: int
+    event_identity: str
+    code: str
+    attempt: int
+    attempt_limit: int
+    sealed_at_ms: int
+    expires_at_ms: int | None
+    dead_since_ms: int
+
+
+class _ListedDeadLetter(DeadLetter):
+    cursor: str
+
+
+class DeadLetterList(Result):
+    """Dead letters by project, oldest first. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[DeadLetter]
+    next: str | None
+
+
+# Rows come in index order. One index starts with the project, the other with the destination's stream.
 _FILTER: LiteralString = """
 FROM settlements s
 WHERE s.tenant = %(tenant)s AND {scope} AND s.state = 'dead'
@@ -135,13 +174,15 @@ _OF_DESTINATION: LiteralString = _FILTER.replace(
 
 
 def _filtered(template: LiteralString) -> dict[bool, LiteralString]:
-    """The statement, by whether one destination alone is wanted."""
+    """Return both variants of a statement, keyed by whether the filter names a destination."""
     return {False: template.replace("{filter}", _OF_PROJECT), True: template.replace("{filter}", _OF_DESTINATION)}
 
 
 PAGE = _filtered("""
-SELECT s.tenant, s.project, v.delivery, d.destination, s.sequence, v.event_identity, s.code, s.attempt,
-       s.attempt_limit, v.sealed_at, v.expires_at, s.settled_at, s.stream
+SELECT s.tenant, s.project, v.delivery, d.destination, s.sequence, encode(v.event_identity, 'hex') AS event_identity,
+       s.code, s.attempt, s.attempt_limit, v.sealed_at, v.expires_at, s.settled_at AS dead_since,
+       concat_ws(':', s.tenant, s.project, (extract(epoch FROM s.settled_at) * 1000000)::bigint, s.stream, s.sequence)
+           AS cursor
 FROM (SELECT s.* {filter} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s) AS s
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v
@@ -156,25 +197,38 @@ ORDER BY s.settled_at, s.stream, s.sequence
 """)
 
 
-async def page(
-    connection: Connection, tenant: str, project: str, wanted: DeadFilter, *, after: Position | None, rows: int
-) -> list[DeadLetter]:
-    """At most `rows` (and never more than 100) dead letters of a project, the earliest given up first.
+@operation(
+    "GET",
+    *admin_paths("dead-letters"),
+    checks_projects=True,
+    command="dead-letter list [TENANT] [PROJECT]",
+    paged=True,
+    show=project_table("delivery", "destination", "sequence", "code", "attempt", "sealedAtMs", "deadSinceMs"),
+)
+async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> DeadLetterList:
+    """List dead letters by project, oldest first."""
+    first_tenant, first_project, *numbers = (request.after or "::0:0:0").split(":")
+    microseconds, stream, sequence = map(int, numbers)
+    position = {"settled_at": EPOCH + timedelta(microseconds=microseconds), "stream": stream, "sequence": sequence}
 
-    They begin behind `after`, which is a position in this project.
-    """
-    parameters = _parameters(tenant, project, wanted, after) | {"rows": min(rows, MAX_PAGE_ROWS)}
-    found = await _run(connection, PAGE[wanted.destination is not None], parameters)
-    return [DeadLetter(*row[:-1], position=Position(tenant, project, row[11], row[12], row[4])) for row in found]
+    rows: list[_ListedDeadLetter] = []
+    for tenant, project in await _find_projects(operator, request, (first_tenant, first_project)):
+        parameters = request.parameters(tenant=tenant, project=project, rows=request.limit - len(rows))
+        if (tenant, project) == (first_tenant, first_project):
+            parameters |= position
+        cursor = await execute_indexed(operator.connection, PAGE[request.destination is not None], parameters)
+        rows += await decode_rows(cursor, _ListedDeadLetter)
+        if len(rows) == request.limit:
+            break
+    items = [narrow(row, DeadLetter) for row in rows]
+    return DeadLetterList(items, rows[-1].cursor if len(rows) == request.limit else None)
 
 
-# The locks in the order that `deliveries` tells, the sweep's before all. What was found is still dead, or gone: a
-# settlement changes only when its payload gets a time. That is taken away whatever the snapshot says of it, since it
-# may have come meanwhile.
+# The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
 _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
-), places AS MATERIALIZED (
+), targets AS MATERIALIZED (
     SELECT d.tenant, d.stream, d.mode AS lane
     FROM (SELECT DISTINCT tenant, stream FROM found ORDER BY stream) AS f
     CROSS JOIN LATERAL (
@@ -182,37 +236,37 @@ WITH found AS MATERIALIZED (
         ORDER BY d.stream LIMIT 1 FOR SHARE
     ) AS d
 ), ordered AS MATERIALIZED (
-    SELECT f.tenant, f.stream, f.sequence, p.lane FROM places p JOIN found f ON f.stream = p.stream
+    SELECT f.tenant, f.stream, f.sequence, p.lane FROM targets p JOIN found f ON f.stream = p.stream
     ORDER BY f.stream, f.sequence
-), raised AS (
+), revived AS (
     DELETE FROM settlements s USING ordered o
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (o.tenant, o.stream, o.sequence) AND (o.tenant, o.stream, o.sequence)
     RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.lane
 ), needed AS (
     UPDATE payloads p SET expires_at = NULL
-    FROM raised r
+    FROM revived r
     WHERE (p.tenant, p.stream, p.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
     SELECT v.tenant, v.stream, v.sequence, r.lane, 'retry', least(clock_timestamp(), v.expires_at), r.attempt,
            r.attempt + %(budget)s, v.expires_at, r.code, r.attempt
-    FROM raised r
+    FROM revived r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
         WHERE v.tenant = r.tenant AND v.stream = r.stream AND v.sequence BETWEEN r.sequence AND r.sequence
         ORDER BY v.sequence LIMIT 1
     ) AS v
-), fared AS MATERIALIZED (
+), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
-    FROM (SELECT tenant, stream, count(*) AS number FROM raised GROUP BY tenant, stream) AS r
+    FROM (SELECT tenant, stream, count(*) AS number FROM revived GROUP BY tenant, stream) AS r
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (r.tenant, r.stream) AND (r.tenant, r.stream)
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL
-    FROM fared f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT count(*) FROM raised
+SELECT count(*) FROM revived
 """
 _NAMED: LiteralString = """
     SELECT s.tenant, s.stream, s.sequence
@@ -235,53 +289,89 @@ _HAS_PAYLOAD: LiteralString = """
       )
 """
 REDRIVE_ONE: LiteralString = _REDRIVE.replace("{found}", _NAMED + _HAS_PAYLOAD)
+_MATCHING: LiteralString = "SELECT s.tenant, s.stream, s.sequence {filter}"
+_OLDEST: LiteralString = "ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s"
+REDRIVE_SOME = _filtered(_REDRIVE.replace("{found}", _MATCHING + _HAS_PAYLOAD + _OLDEST))
 
 
 async def redrive_one(connection: Connection, tenant: str, project: str, delivery: UUID, *, budget: int) -> bool:
-    """Let a dead letter be tried `budget` times more, from now on; False if it is not dead, or not of the project.
+    """Queue a dead letter for `budget` more attempts. Call this before taking any lock.
 
-    False too if its payload is deleted. Attempts go on counting and their history stays. One whose expiry
-    has passed is settled `expired` when claimed. To be called first in its transaction.
+    Returns False if the project has no such dead letter or its payload was deleted. The delivery keeps its attempt
+    history and its expiry.
     """
+    await block_sweep(connection, tenant)
     parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
-    await keep_sweep_away(connection, tenant)
-    async with connection.pipeline():
-        await connection.execute(f"SELECT {SET_PLANS}")
-        cursor = await connection.execute(REDRIVE_ONE, parameters)
-    return await cursor.fetchone() == (1,)
-
-
-REDRIVE_SOME = _filtered(
-    _REDRIVE.replace(
-        "{found}",
-        """
-    SELECT s.tenant, s.stream, s.sequence {filter} {has_payload}
-    ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s
-""",
-    ).replace("{has_payload}", _HAS_PAYLOAD)
-)
+    return await _fetch_count(connection, REDRIVE_ONE, parameters) == 1
 
 
 async def redrive_some(
-    connection: Connection, tenant: str, project: str, wanted: DeadFilter, *, budget: int, limit: int = MAX_CHANGED
+    connection: Connection, tenant: str, project: str, filters: DeadFilter, *, budget: int, limit: int = MAX_CHANGED
 ) -> int:
-    """Redrive at most `limit` (and never more than 1,000), the earliest given up first; returns how many.
-
-    Those whose payload is deleted are left dead. To be called first in its transaction.
-    Whoever calls this until it returns 0 sets `until`, or else meets the same ones again that died again meanwhile.
-    """
-    parameters = _parameters(tenant, project, wanted) | {"budget": budget, "rows": min(limit, MAX_CHANGED)}
-    await keep_sweep_away(connection, tenant)
-    [[redriven]] = await _run(connection, REDRIVE_SOME[wanted.destination is not None], parameters)
-    return redriven
+    """Like `redrive_one`, for the oldest matches that still have a payload. Returns their number."""
+    await block_sweep(connection, tenant)
+    parameters = filters.parameters(tenant=tenant, project=project, budget=budget, rows=min(limit, MAX_CHANGED))
+    return await _fetch_count(connection, REDRIVE_SOME[filters.destination is not None], parameters)
 
 
-# A dismissed dead letter counts as cancelled. Its payload keeps its time of expiry. The state is compared so that no
-# index of dead letters serves the join.
+class RedriveOne(OneDelivery):
+    """A dead letter to send again."""
+
+    budget: Budget = None
+
+
+class RedriveAll(DeadFilter):
+    """The dead letters to send again."""
+
+    budget: Budget = None
+
+
+class Redriven(Result):
+    """The number of dead letters that were queued again."""
+
+    redriven: int
+
+
+@operation(
+    "POST",
+    "/v1/admin/projects/{project}/dead-letters/{delivery}/redrive",
+    errors=[Reason.CONFLICT],
+    command="dead-letter redrive TENANT PROJECT DELIVERY",
+    show="{redriven} redriven",
+)
+async def redrive(operator: Operator, request: RedriveOne) -> Redriven:
+    """Send a dead letter again."""
+    budget = request.budget or operator.settings.attempt_limit
+    delivery = UUID(request.delivery)
+    if not await redrive_one(operator.connection, operator.tenant, request.project, delivery, budget=budget):
+        raise await _explain_failure(operator, request)
+    await operator.audit("dead-letter.redrive", request.project, delivery=request.delivery, budget=budget)
+    return Redriven(1)
+
+
+@operation(
+    "POST",
+    *admin_paths("dead-letters/redrive"),
+    checks_projects=True,
+    atomic=False,
+    command="dead-letter redrive [TENANT] [PROJECT] --all",
+    preview=count_dead_letters,
+    confirm=confirm_count("Redrive", "dead letters"),
+    show="{redriven} redriven",
+)
+async def redrive_all(operator: Operator, request: RedriveAll) -> Redriven:
+    """Send all matching dead letters again, up to 100,000 per project."""
+    budget = request.budget or operator.settings.attempt_limit
+    change = partial(redrive_some, budget=budget)
+    return Redriven(await _change_all(operator, request, change, "dead-letter.redrive", "redriven", budget=budget))
+
+
+# A dismissed dead letter counts as cancelled, and its payload keeps its expiry. `coalesce` keeps the planner from using
+# a dead-letter index for the join.
 _DISMISS: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
-), mine AS MATERIALIZED (
+), locked AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence
     FROM found f
     JOIN settlements s ON (s.tenant, s.stream, s.sequence)
@@ -290,63 +380,98 @@ WITH found AS MATERIALIZED (
     ORDER BY s.stream, s.sequence FOR NO KEY UPDATE OF s
 ), dismissed AS (
     UPDATE settlements s SET state = 'cancelled', code = NULL, project = NULL
-    FROM mine m
+    FROM locked m
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
 )
-SELECT count(*) FROM mine
+SELECT count(*) FROM locked
 """
 DISMISS_ONE: LiteralString = _DISMISS.replace("{found}", _NAMED)
-
-
-async def dismiss_one(connection: Connection, tenant: str, project: str, delivery: UUID) -> bool:
-    """Cancel a dead letter, so that it is never sent again; False if it is not dead, or not of the project."""
-    parameters = {"tenant": tenant, "project": project, "delivery": delivery}
-    async with connection.pipeline():
-        await connection.execute(f"SELECT {SET_PLANS}")
-        cursor = await connection.execute(DISMISS_ONE, parameters)
-    return await cursor.fetchone() == (1,)
-
-
-DISMISS_SOME = _filtered(
-    _DISMISS.replace(
-        "{found}",
-        """
-    SELECT s.tenant, s.stream, s.sequence {filter}
-    ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s
-""",
-    )
-)
+DISMISS_SOME = _filtered(_DISMISS.replace("{found}", _MATCHING + _OLDEST))
 
 
 async def dismiss_some(
-    connection: Connection, tenant: str, project: str, wanted: DeadFilter, *, limit: int = MAX_CHANGED
+    connection: Connection, tenant: str, project: str, filters: DeadFilter, *, limit: int = MAX_CHANGED
 ) -> int:
-    """Cancel at most `limit` (and never more than 1,000), the earliest given up first; returns how many."""
-    parameters = _parameters(tenant, project, wanted) | {"rows": min(limit, MAX_CHANGED)}
-    [[dismissed]] = await _run(connection, DISMISS_SOME[wanted.destination is not None], parameters)
-    return dismissed
+    """Cancel the oldest matching dead letters and return their number."""
+    parameters = filters.parameters(tenant=tenant, project=project, rows=min(limit, MAX_CHANGED))
+    return await _fetch_count(connection, DISMISS_SOME[filters.destination is not None], parameters)
 
 
-def _parameters(tenant: str, project: str, wanted: DeadFilter, after: Position | None = None) -> dict[str, Any]:
-    return {
-        "tenant": tenant,
-        "project": project,
-        "destination": wanted.destination,
-        "code": wanted.code,
-        "since": wanted.since,
-        "until": wanted.until,
-        "settled_at": after.settled_at if after else LONG_AGO,
-        "stream": after.stream if after else 0,
-        "sequence": after.sequence if after else 0,
-    }
+@operation(
+    "POST",
+    "/v1/admin/projects/{project}/dead-letters/{delivery}/dismiss",
+    command="dead-letter dismiss TENANT PROJECT DELIVERY",
+    show="1 dismissed",
+)
+async def dismiss(operator: Operator, request: OneDelivery) -> None:
+    """Cancel a dead letter, so that it is never sent."""
+    parameters = {"tenant": operator.tenant, "project": request.project, "delivery": UUID(request.delivery)}
+    if not await _fetch_count(operator.connection, DISMISS_ONE, parameters):
+        raise await _explain_failure(operator, request)
+    await operator.audit("dead-letter.dismiss", request.project, delivery=request.delivery)
 
 
-def _parameters_of_scope(scope: Scope, wanted: DeadFilter, *, most: int) -> dict[str, Any]:
-    return _parameters("", "", wanted) | scope.parameters() | {"destination": wanted.destination, "most": most}
+class Dismissed(Result):
+    """The number of dead letters that were cancelled."""
+
+    dismissed: int
 
 
-async def _run(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> list[TupleRow]:
-    async with connection.pipeline():
-        await connection.execute(f"SELECT {SET_PLANS}")
-        cursor = await connection.execute(statement, parameters)
-    return await cursor.fetchall()
+@operation(
+    "POST",
+    *admin_paths("dead-letters/dismiss"),
+    checks_projects=True,
+    atomic=False,
+    command="dead-letter dismiss [TENANT] [PROJECT] --all",
+    preview=count_dead_letters,
+    confirm=confirm_count("Dismiss", "dead letters"),
+    show="{dismissed} dismissed",
+)
+async def dismiss_all(operator: Operator, request: DeadFilter) -> Dismissed:
+    """Cancel all matching dead letters, up to 100,000 per project."""
+    return Dismissed(await _change_all(operator, request, dismiss_some, "dead-letter.dismiss", "dismissed"))
+
+
+async def _change_all(
+    operator: Operator,
+    filters: DeadFilter,
+    change: Callable[..., Awaitable[int]],
+    action: str,
+    count_name: str,
+    **detail: Any,
+) -> int:
+    """Apply `change` in audited batches and return the total. After a failure, earlier batches stay committed."""
+    detail |= {"destination": filters.destination, "code": filters.code}
+    for name, time in (("since", from_milliseconds(filters.since_ms)), ("until", from_milliseconds(filters.until_ms))):
+        detail[name] = time.isoformat() if time else None
+
+    async def run_batch(operator: Operator, project: str, limit: int) -> int:
+        changed = await change(operator.connection, operator.tenant, project, filters, limit=limit)
+        if changed:
+            await operator.audit(action, project, **detail, **{count_name: changed})
+        return changed
+
+    total = 0
+    for tenant, project in await operator.transact(_find_projects, filters):
+        in_tenant = operator.for_tenant(tenant)
+        # The count ends the loop even if redriven deliveries keep failing.
+        left = await in_tenant.transact(_count, filters, Scope(tenant, [project], filters.destination))
+        while left and (changed := await in_tenant.transact(run_batch, project, left)):
+            total += changed
+            left -= changed
+    return total
+
+
+async def _explain_failure(operator: Operator, request: OneDelivery) -> AdminError:
+    found = await find_delivery(operator.connection, operator.tenant, UUID(request.delivery))
+    if found is None or found.project != request.project:
+        advice = "see `postseal dead-letter list`"
+    elif found.state == "dead":
+        return AdminError(
+            Reason.CONFLICT, "the payload has expired and was deleted: enqueue a new delivery, and dismiss this one"
+        )
+    elif found.state == "pending":
+        advice = "the delivery is pending: use `postseal delivery send-now`"
+    else:
+        advice = f"the delivery is {found.state}"
+    return AdminError(Reason.NOT_FOUND, f"project {request.project!r} has no such dead letter: {advice}")

@@ -5,7 +5,7 @@ fingerprint, so that a process with the wrong key file notices.
 """
 
 from collections import Counter
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +19,9 @@ from psycopg import sql
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection
+from postseal.delivery import dead_letters, deliveries, pending
 from postseal.delivery.enqueue import new_id
+from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push import PROBE, Mail, Scheme
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import http_sender
@@ -72,36 +74,7 @@ _log = structlog.get_logger("postseal.destinations")
 # Finding destinations
 
 
-@dataclass(frozen=True, slots=True)
-class Scope:
-    """The destinations that a list or a bulk operation covers. None means all."""
-
-    tenant: str | None = None
-    projects: Collection[str] | None = None
-    destination: str | None = None
-
-    def parameters(self) -> dict[str, Any]:
-        """Return the parameters of IN_SCOPE."""
-        return {
-            "first_tenant": self.tenant or "",
-            "last_tenant": self.tenant or "~",  # Sorts after every id.
-            "projects": None if self.projects is None else sorted(self.projects),
-            "destination": self.destination,
-        }
-
-
-def scope_of(tenant: str | None, project: str | None, destination: str | None = None) -> Scope:
-    """Return the scope of one project, or of all."""
-    return Scope(tenant, None if project is None else [project], destination)
-
-
 # Conditions on `destinations d` and `destination_health h`.
-IN_SCOPE: LiteralString = """
-    d.disabled_reason IS DISTINCT FROM 'deleted'
-    AND d.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
-    AND (%(projects)s::text[] IS NULL OR d.project = ANY (%(projects)s))
-    AND (%(destination)s::text IS NULL OR d.destination = %(destination)s)
-"""
 FAILING: LiteralString = """(
     h.failing_since IS NOT NULL
     AND (
@@ -111,12 +84,6 @@ FAILING: LiteralString = """(
 )"""
 # The extra minute covers the time between two pauses, in which the worker tries the receiver again.
 PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
-
-
-async def any_in(connection: Connection, scope: Scope) -> bool:
-    """Whether `scope` contains a destination."""
-    found = await connection.execute(f"SELECT FROM destinations d WHERE {IN_SCOPE} LIMIT 1", scope.parameters())
-    return found.rowcount == 1
 
 
 class DestinationName(Request):
@@ -258,11 +225,8 @@ def _list_view(page: Document) -> View:
 )
 async def list_destinations(operator: Operator, request: DestinationsQuery) -> DestinationList:
     """List destinations with their health."""
-    scope = Scope(
-        operator.tenant_filter, [request.project] if request.project else operator.projects, request.destination
-    )
-    if request.destination and not await any_in(operator.connection, scope):
-        raise _not_found(request.project, request.destination)
+    scope = Scope.of(operator, request.project, request.destination)
+    await scope.require_destination(operator.connection)
 
     # The cursor is `tenant:project:destination`, without the parts that the request fixes.
     tenant, project, name = f"::{request.after}".split(":")[-3:]
@@ -434,8 +398,6 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 )
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
     """Change a destination's URL or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
-    from postseal.database import pending  # noqa: PLC0415 - it imports this module
-
     if request.url:
         _check_url(operator, request.url)
     row = await _find(operator, request, lock=True, push_only=bool(request.url))
@@ -472,15 +434,6 @@ ENABLE: LiteralString = """
 UPDATE destinations SET disabled_at = NULL, disabled_reason = NULL
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NOT NULL
 """
-RESUME: LiteralString = """
-UPDATE destination_health SET paused_until = NULL
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
-"""
-
-
-async def resume(connection: Connection, tenant: str, stream: int) -> bool:
-    """End a destination's pause, and return whether it had one. Lock no other destination's rows afterwards."""
-    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
 
 
 async def enable(connection: Connection, tenant: str, stream: int) -> bool:
@@ -544,9 +497,6 @@ async def delete_destination(operator: Operator, request: DestinationName) -> No
 
 async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     """Cancel one batch of each kind. If nothing is left, delete the destination and return True."""
-    from postseal.database import pending  # noqa: PLC0415 - it imports this module
-    from postseal.delivery import dead_letters, deliveries  # noqa: PLC0415 - they import this module
-
     connection, tenant = operator.connection, operator.tenant
     # The relay locks intents before their destination. The same order here prevents a deadlock.
     scope = Scope(tenant, [name.project], name.destination)

@@ -1,195 +1,312 @@
-"""Retention: payloads of ended deliveries get their time, and what has expired is deleted (protocol section 9).
+"""The retention sweep, which deletes expired payloads (protocol section 9).
 
-In steps of two transactions of at most 1,000 payloads each, with a pause behind each step:
+Only `payloads.expires_at` decides when a payload is deleted. An event has an expiry from the start, and a delivery gets
+one after it is settled. Each step of a sweep has two transactions: the admin role sets expiries, then the sweep role
+deletes. Any number of sweeps can run, and a sweep can be killed at any time.
 
-1. date: what has ended gets the time of its end plus its retention (role admin)
-2. delete: of the tenants that come next, what has expired and is not on hold; each gets the same share (role sweep)
-
-Any number of sweeps may run, in `serve` and beside it: one at a time has a batch of a tenant.
-Nothing is known to a sweep that it could lose: killed at any moment, it leaves a batch done or not begun.
+A batch locks its tenants' rows and skips tenants that are locked. Legal holds and redrives take a share lock on the
+same row, so they never overlap with a batch of their tenant. An advisory lock would not do, because any database login
+could take it. A settlement is locked before its payload.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from enum import Enum, auto
+from functools import partial
+from typing import LiteralString
 
 import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database import payloads
 from postseal.database.access import Access
-from postseal.database.payloads import MAX_BATCH, Expired
-from postseal.database.pool import Connection, Database, Part
+from postseal.database.pool import Database, Part
+from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
 from postseal.settings import Settings
 
 SWEEP_CONNECTIONS = 2  # one per database role
-LOOK_EVERY_S = 10.0
-"""How long a sweep waits when nothing has expired, when another one is at it, or after a failure."""
 MIN_BATCH = 10
+MAX_BATCH = 1_000
+MAX_TENANTS = 100
+"""Tenants that share one batch."""
+MAX_WALKED = 500
+"""Tenants that one batch checks for expired payloads."""
+MAX_COUNTED = 1_000_000
+IDLE_S = 10.0
+"""The wait after a failure, or after a round that changed nothing."""
 SLOW_STEP_S = 0.5
-"""After a step that takes longer, or fails, the next batches are half as large, down to MIN_BATCH: whoever places a
-hold or redrives waits for a batch, for 2 s at most."""
+"""A slower or failed step halves the batch size, because legal holds and redrives wait at most 2 s for a batch."""
+
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.sweep")
+
+
+async def block_sweep(connection: Connection, tenant: str) -> None:
+    """Wait for the tenant's current batch and block new ones until commit. Call this before taking any other lock."""
+    await connection.execute("SELECT FROM tenants WHERE tenant = %s FOR SHARE", [tenant])
+
+
+# The lock on the settlement keeps out a concurrent redrive, which would need the payload for longer.
+SET_EXPIRIES: LiteralString = """
+WITH ended AS MATERIALIZED (
+    SELECT s.tenant, s.stream, s.sequence, s.settled_at
+    FROM settlements s
+    WHERE NOT s.dated
+    ORDER BY s.settled_at LIMIT %(most)s
+    FOR NO KEY UPDATE SKIP LOCKED
+), kept AS MATERIALIZED (
+    SELECT e.tenant, e.stream, e.sequence, e.settled_at
+           + coalesce(p.payload_retention, t.payload_retention, make_interval(secs => %(default_s)s)) AS expires_at
+    FROM ended e
+    CROSS JOIN LATERAL (
+        SELECT d.project FROM destinations d WHERE d.tenant = e.tenant AND d.stream BETWEEN e.stream AND e.stream
+        ORDER BY d.stream LIMIT 1
+    ) AS d
+    JOIN projects p ON (p.tenant, p.project) BETWEEN (e.tenant, d.project) AND (e.tenant, d.project)
+    JOIN tenants t ON t.tenant BETWEEN e.tenant AND e.tenant
+), timed AS (
+    UPDATE payloads p SET expires_at = k.expires_at
+    FROM kept k
+    WHERE (p.tenant, p.stream, p.sequence) BETWEEN (k.tenant, k.stream, k.sequence) AND (k.tenant, k.stream, k.sequence)
+)
+UPDATE settlements s SET dated = true
+FROM ended e
+WHERE (s.tenant, s.stream, s.sequence) BETWEEN (e.tenant, e.stream, e.sequence) AND (e.tenant, e.stream, e.sequence)
+"""
+
+
+async def set_expiries(connection: Connection, *, default_retention_s: int, most: int = MAX_BATCH) -> int:
+    """Set the payload expiry of the oldest settled deliveries that have none, and return their number."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    parameters = {"most": min(most, MAX_BATCH), "default_s": default_retention_s}
+    return (await connection.execute(SET_EXPIRIES, parameters)).rowcount
+
+
+@dataclass(frozen=True, slots=True)
+class Swept:
+    """The result of one batch of deletions."""
+
+    payloads: int
+    through: str
+    """The tenant after which the next batch starts. Empty at the end of a round."""
+    has_skipped: bool = False
+    """Whether a tenant with expired payloads was locked."""
+
+
+# Locking is a separate statement, so that the deletion sees every legal hold committed before the locks were granted.
+LOCK_TENANTS: LiteralString = """
+WITH walked AS MATERIALIZED (
+    SELECT t.tenant FROM tenants t WHERE t.tenant > %(after)s ORDER BY t.tenant LIMIT %(walked)s
+), sharing AS MATERIALIZED (
+    SELECT w.tenant
+    FROM walked w
+    CROSS JOIN LATERAL (
+        SELECT FROM payloads p WHERE p.tenant = w.tenant AND p.expires_at <= statement_timestamp()
+        ORDER BY p.expires_at LIMIT 1
+    ) AS has_expired
+    WHERE (SELECT true FROM holds h WHERE h.tenant = w.tenant ORDER BY h.hold LIMIT 1) IS NULL
+    ORDER BY w.tenant LIMIT %(tenants)s
+), locked AS MATERIALIZED (
+    SELECT t.tenant FROM sharing s JOIN tenants t ON t.tenant BETWEEN s.tenant AND s.tenant
+    FOR NO KEY UPDATE OF t SKIP LOCKED
+)
+SELECT ARRAY(SELECT tenant FROM locked), (SELECT count(*) FROM sharing),
+       CASE WHEN (SELECT count(*) FROM sharing) = %(tenants)s THEN (SELECT max(tenant) FROM sharing)
+            WHEN (SELECT count(*) FROM walked) = %(walked)s THEN (SELECT max(tenant) FROM walked)
+            ELSE '' END
+"""
+
+# Each tenant gets an equal share. The expiry is checked again under the row lock. `coalesce` hides that check from the
+# expiry index, or on a table without statistics the planner would scan all expired payloads for each row.
+DELETE_EXPIRED: LiteralString = """
+WITH expired AS MATERIALIZED (
+    SELECT p.tenant, p.stream, p.sequence
+    FROM unnest(%(tenants)s::text[]) AS s (tenant)
+    CROSS JOIN LATERAL (
+        SELECT p.tenant, p.stream, p.sequence FROM payloads p
+        WHERE p.tenant = s.tenant AND p.expires_at <= statement_timestamp()
+        ORDER BY p.expires_at LIMIT greatest(%(most)s / cardinality(%(tenants)s::text[]), 1)
+    ) AS p
+    WHERE (SELECT true FROM holds h WHERE h.tenant = s.tenant ORDER BY h.hold LIMIT 1) IS NULL
+)
+DELETE FROM payloads p USING expired e
+WHERE (p.tenant, p.stream, p.sequence) BETWEEN (e.tenant, e.stream, e.sequence) AND (e.tenant, e.stream, e.sequence)
+  AND coalesce(p.expires_at <= statement_timestamp(), false)
+"""
+
+
+async def delete_expired(connection: Connection, *, after: str, most: int = MAX_BATCH) -> Swept:
+    """Delete expired payloads of the tenants after `after`, except tenants that are locked or have a legal hold."""
+    most = min(most, MAX_BATCH)
+    await connection.execute(f"SELECT {SET_PLANS}")
+    bounds = {"after": after, "tenants": min(most, MAX_TENANTS), "walked": MAX_WALKED}
+    [[locked, candidates, through]] = await (await connection.execute(LOCK_TENANTS, bounds)).fetchall()
+    deleted = (await connection.execute(DELETE_EXPIRED, {"tenants": locked, "most": most})).rowcount if locked else 0
+    return Swept(deleted, through, has_skipped=len(locked) < candidates)
+
+
+@dataclass(frozen=True, slots=True)
+class Expired:
+    """A tenant's expired payloads, counted up to MAX_COUNTED."""
+
+    tenant: str
+    expired: int
+    first_expired_at: datetime
+    on_hold: bool
+
+
+COUNT_EXPIRED: LiteralString = """
+SELECT n.tenant, c.expired, c.first_expired_at, EXISTS (SELECT FROM holds h WHERE h.tenant = n.tenant)
+FROM (
+    SELECT t.tenant
+    FROM tenants t
+    CROSS JOIN LATERAL (
+        SELECT FROM payloads p WHERE p.tenant = t.tenant AND p.expires_at <= statement_timestamp()
+        ORDER BY p.expires_at LIMIT 1
+    ) AS has_expired
+    WHERE t.tenant > %(after)s
+    ORDER BY t.tenant LIMIT 1
+) AS n
+CROSS JOIN LATERAL (
+    SELECT count(*) AS expired, min(expires_at) AS first_expired_at
+    FROM (
+        SELECT p.expires_at FROM payloads p
+        WHERE p.tenant = n.tenant AND p.expires_at <= statement_timestamp()
+        ORDER BY p.expires_at LIMIT %(most)s
+    ) AS counted
+) AS c
+"""
+
+
+async def next_expired(connection: Connection, *, after: str) -> Expired | None:
+    """Count the expired payloads of the next tenant that has any."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    row = await (await connection.execute(COUNT_EXPIRED, {"after": after, "most": MAX_COUNTED})).fetchone()
+    return Expired(*row) if row else None
+
+
+async def survey(database: Database) -> list[Expired]:
+    """Count expired payloads by tenant. Payloads whose expiry is not set yet are left out. Raises Unavailable."""
+    found: list[Expired] = []
+
+    async def count_next(connection: Connection) -> Expired | None:
+        return await next_expired(connection, after=found[-1].tenant if found else "")
+
+    while row := await database.transact(count_next, tenant=None):
+        found.append(row)
+    return found
 
 
 @dataclass(slots=True)
 class Counts:
-    """What a sweep did since it began."""
+    """A sweep's totals: expiries set, payloads deleted and failed steps."""
 
     dated: int = 0
-    """Payloads of ended deliveries that got their time."""
     swept: int = 0
-    """Payloads deleted."""
     failed: int = 0
-    """Steps that were cut off by a failure."""
 
 
-class Next(Enum):
-    """What is to be done behind a step."""
-
-    GO_ON = auto()
-    """There may be more."""
-    REST = auto()
-    """A whole round over the tenants found nothing."""
-    BUSY = auto()
-    """The same, but some tenants were locked by another sweep, a hold or a redrive."""
+class _Progress(Enum):
+    MORE = auto()
+    DONE = auto()
+    """A whole round over the tenants changed nothing."""
+    BLOCKED = auto()
+    """Like DONE, but the round skipped locked tenants."""
 
 
 class Sweeper:
-    """Dates and deletes, a step at a time; where it stands among the tenants is all that it remembers."""
+    """Sets expiries and deletes payloads, in rounds over all tenants."""
 
-    def __init__(self, dating: Database, deleting: Database, *, default_retention_s: int, pause_s: float) -> None:
-        self._dating = dating
-        self._deleting = deleting
+    def __init__(self, admin: Database, sweep: Database, *, default_retention_s: int, pause_s: float) -> None:
+        self._admin = admin
+        self._sweep = sweep
         self._default_retention_s = default_retention_s
         self._pause_s = pause_s
         self._after = ""
-        self._found_in_round = 0
-        self._passed_over = False
+        self._changed_in_round = 0
+        self._has_skipped = False
         self._batch = MAX_BATCH
         self.counts = Counts()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Sweep until `stop` is set; what fails is logged and tried again."""
+        """Sweep until `stop` is set. Failures are logged and retried."""
         while not stop.is_set():
             try:
-                what = await self._step()
+                wait_s = self._pause_s if await self._step() is _Progress.MORE else IDLE_S
             except (Unavailable, psycopg.Error) as error:
                 _log.warning("sweep_failed", error=type(error).__name__, next_batch=self._batch)
-                what = Next.REST
-            await _until(stop, self._pause_s if what is Next.GO_ON else LOOK_EVERY_S)
+                wait_s = IDLE_S
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await stop.wait()
 
-    async def once(self, told: Callable[[int], None] = lambda _swept: None) -> Counts:
-        """Sweep until nothing is left to delete; `told` hears of each step how many payloads it deleted.
-
-        Raises Unavailable: what was deleted until then stays so.
-        """
+    async def once(self, on_step: Callable[[int], None] = lambda _deleted: None) -> Counts:
+        """Sweep until nothing is left, passing each step's number of deletions to `on_step`. Raises Unavailable."""
         while True:
             before = self.counts.swept
-            what = await self._step()
-            told(self.counts.swept - before)
-            if what is Next.REST:
+            progress = await self._step()
+            on_step(self.counts.swept - before)
+            if progress is _Progress.DONE:
                 return self.counts
             await asyncio.sleep(self._pause_s)
 
-    async def _step(self) -> Next:
+    async def _step(self) -> _Progress:
         clock, batch = asyncio.get_running_loop().time, self._batch
-        began_s = clock()
+        started_s = clock()
         self._batch = max(batch // 2, MIN_BATCH)
+
+        async def expire(connection: Connection) -> int:
+            return await set_expiries(connection, default_retention_s=self._default_retention_s, most=batch)
+
+        async def delete(connection: Connection) -> Swept:
+            return await delete_expired(connection, after=self._after, most=batch)
+
         try:
-            dated = await self._date(batch)
-            swept = await self._delete(batch)
+            expiries = await self._admin.transact(expire, tenant=None)
+            self.counts.dated += expiries
+            self._changed_in_round += expiries  # They can belong to tenants that this round has already passed.
+            swept = await self._sweep.transact(delete, tenant=None)
         except (Unavailable, psycopg.Error):
             self.counts.failed += 1
             raise
-        if clock() - began_s <= SLOW_STEP_S:
+        if clock() - started_s <= SLOW_STEP_S:
             self._batch = min(batch * 2, MAX_BATCH)
-        return Next.GO_ON if swept is Next.REST and dated == batch else swept
 
-    async def _date(self, most: int) -> int:
-        dated = await self._dating.transact(
-            lambda connection: payloads.date_ended(
-                connection, default_retention_s=self._default_retention_s, most=most
-            ),
-            tenant=None,
-        )
-        self.counts.dated += dated
-        self._found_in_round += dated  # of a tenant, perhaps, that the round has passed
-        return dated
-
-    async def _delete(self, most: int) -> Next:
-        swept = await self._deleting.transact(
-            lambda connection: payloads.delete_expired(connection, after=self._after, most=most), tenant=None
-        )
         self.counts.swept += swept.payloads
+        self._changed_in_round += swept.payloads
+        self._has_skipped |= swept.has_skipped
         self._after = swept.through
-        self._found_in_round += swept.payloads
-        self._passed_over |= swept.passed_over
         if self._after:
-            return Next.GO_ON
-        found, self._found_in_round = self._found_in_round, 0
-        passed_over, self._passed_over = self._passed_over, False
-        if found:
-            return Next.GO_ON
-        return Next.BUSY if passed_over else Next.REST
+            return _Progress.MORE
+        changed, has_skipped = self._changed_in_round, self._has_skipped
+        self._changed_in_round, self._has_skipped = 0, False
+        if changed:
+            return _Progress.MORE
+        return _Progress.BLOCKED if has_skipped else _Progress.DONE
 
 
 @asynccontextmanager
 async def composed_sweep(settings: Settings, access: Access) -> AsyncGenerator[Sweeper]:
-    """A sweep, ready and idle, until the block ends."""
-    async with AsyncExitStack() as held:
-        dating, deleting = [
-            await held.enter_async_context(
-                Database(access.of(part), prepare=settings.prepared_statements, size=SWEEP_CONNECTIONS // 2)
-            )
-            for part in (Part.ADMIN, Part.SWEEP)
-        ]
-        yield Sweeper(
-            dating,
-            deleting,
-            default_retention_s=settings.payload_retention_s,
-            pause_s=settings.sweep_pause_s,
-        )
+    """Open a sweeper's connections without starting it."""
+    pool = partial(Database, prepare=settings.prepared_statements, size=SWEEP_CONNECTIONS // 2)
+    async with pool(access.of(Part.ADMIN)) as admin, pool(access.of(Part.SWEEP)) as sweep:
+        yield Sweeper(admin, sweep, default_retention_s=settings.payload_retention_s, pause_s=settings.sweep_pause_s)
 
 
 @asynccontextmanager
 async def running_sweep(settings: Settings, access: Access) -> AsyncGenerator[Sweeper]:
-    """The same, sweeping until the block ends; a batch that is under way comes to its end."""
+    """Sweep in the background. On exit, the current step finishes unless the caller is cancelled."""
     stop = asyncio.Event()
     async with composed_sweep(settings, access) as sweeper:
-        sweeping = asyncio.create_task(sweeper.run(stop))
+        task = asyncio.create_task(sweeper.run(stop))
         try:
             yield sweeper
         finally:
             stop.set()
             try:
-                await asyncio.wait({sweeping})
+                await asyncio.wait({task})
             finally:
-                sweeping.cancel()  # if whoever stops has no time
-
-
-async def survey(deleting: Database) -> list[Expired]:
-    """What has expired and is still there, by tenant, those on hold among them; changes nothing.
-
-    Payloads of ended deliveries that have no time yet are not among it. Raises Unavailable.
-    """
-    found: list[Expired] = []
-
-    async def behind(connection: Connection) -> Expired | None:
-        return await payloads.next_expired(connection, after=found[-1].tenant if found else "")
-
-    while row := await deleting.transact(behind, tenant=None):
-        found.append(row)
-    return found
-
-
-async def _until(stop: asyncio.Event, seconds: float) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await stop.wait()
-    except TimeoutError:
-        return
+                task.cancel()

@@ -21,10 +21,10 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.pending import expire, find_expired
 from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destinations import read_fingerprint, read_targets
+from postseal.delivery.pending import expire, find_expired
 from postseal.delivery.push import Mail, Secret, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement

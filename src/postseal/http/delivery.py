@@ -5,16 +5,15 @@ A delivery is sealed before it is answered: what was answered with 200 or 201 is
 
 import re
 from collections.abc import Callable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from postseal.admin import deliveries
-from postseal.admin.actor import Actor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database, Shares
-from postseal.delivery.deliveries import ShownDelivery, ShownIntent
+from postseal.delivery import deliveries
+from postseal.delivery.deliveries import DeliveriesQuery, Delivery, DeliveryList
 from postseal.delivery.enqueue import (
     MAX_ENQUEUED,
     DeliveryRequest,
@@ -26,7 +25,7 @@ from postseal.delivery.enqueue import (
 )
 from postseal.errors import Refused, Unavailable
 from postseal.http import responses
-from postseal.http.documents import SCHEMAS, Nothing, TimeMs, milliseconds
+from postseal.http.documents import SCHEMAS, Nothing, TimeMs
 from postseal.http.query import Id, IdempotencyKey, read_headers, uuid_in
 from postseal.http.responses import Refusals
 from postseal.http.routing import Asked, Call, Content, Router, decode_body
@@ -117,44 +116,6 @@ class DeliveryResults(Struct, frozen=True):
     ]
 
 
-class Why(Struct, frozen=True):
-    """Why a delivery was not sent yet: a stable word, and a sentence."""
-
-    code: deliveries.Wait
-    sentence: str
-
-
-class FailedAttempt(Struct, frozen=True, rename="camel"):
-    """One attempt that failed."""
-
-    attempt: int
-    ended_at_ms: int
-    code: str
-
-
-class Delivery(Struct, frozen=True, kw_only=True, rename="camel"):
-    """How a delivery stands. `unsealed` is what an application left as an intent; what it has not yet is null.
-
-    `code` says why it is dead, why its last attempt failed, or why it cannot be sealed.
-    """
-
-    delivery: str
-    destination: str
-    idempotency_key: str
-    state: Literal["unsealed", "pending", "delivering", "delivered", "dead", "expired", "cancelled"]
-    why: Why | None
-    code: str | None
-    sequence: int | None
-    event_identity: str | None
-    attempt: int
-    attempt_limit: int | None
-    next_attempt_at_ms: int | None
-    created_at_ms: int
-    expires_at_ms: int | None
-    settled_at_ms: int | None
-    attempts: list[FailedAttempt]
-
-
 class DeliveryCalls:
     """Deliveries for one process. `database` is the administrators' part."""
 
@@ -215,6 +176,7 @@ class DeliveryCalls:
                 ),
             ),
             reception.read(NEXT_SEQUENCE, self.next_sequence, roles=SENDERS, query=Nothing, answer=NextSequence),
+            reception.read(DELIVERIES, self.list_page, roles=SENDERS, query=DeliveriesQuery, answer=DeliveryList),
             reception.read(one, self.show, roles=SENDERS, query=Nothing, answer=Delivery),
             reception.order(f"{one}/cancel", self.cancel, roles=SENDERS, reasons=(Reason.CONFLICT,)),
         ]
@@ -268,16 +230,22 @@ class DeliveryCalls:
     async def show(self, asked: Asked[Nothing, Nothing]) -> Delivery:
         """How a delivery stands: its attempts, and why it was not sent yet."""
         project, delivery, tenant = own_project(asked), uuid_in(asked.path, "delivery"), asked.caller.tenant
-        found = await self._database.transact(
+        return await self._database.transact(
             lambda connection: deliveries.show_in(connection, tenant, project, delivery), tenant=tenant
         )
-        return shown(found)
+
+    async def list_page(self, asked: Asked[DeliveriesQuery, Nothing]) -> DeliveryList:
+        """List deliveries by destination, oldest first."""
+        project, tenant = own_project(asked), asked.caller.tenant
+        return await self._database.transact(
+            lambda connection: deliveries.find_page(connection, tenant, project, asked.query), tenant=tenant
+        )
 
     async def cancel(self, asked: Asked[Nothing, Nothing]) -> None:
         """Never send a delivery that waits (any more)."""
         project, delivery, caller = own_project(asked), uuid_in(asked.path, "delivery"), asked.caller
         await self._database.transact(
-            lambda connection: deliveries.cancel(connection, Actor(caller.account), caller.tenant, project, delivery),
+            lambda connection: deliveries.cancel_as(connection, caller.account, caller.tenant, project, delivery),
             tenant=caller.tenant,
         )
 
@@ -363,46 +331,4 @@ def _sealed(sealed: Enqueued, status: int | UnsetType = UNSET) -> SealedDelivery
         sequence=sealed.sequence,
         event_identity=sealed.event_identity.hex(),
         state=sealed.state,
-    )
-
-
-def shown(found: ShownDelivery | ShownIntent) -> Delivery:
-    """A delivery, or the intent of one, as it is shown."""
-    reason = deliveries.why(found)
-    why = None if reason is None else Why(reason.code, reason.sentence)
-    expires_at_ms = None if found.expires_at is None else milliseconds(found.expires_at)
-    if isinstance(found, ShownIntent):
-        return Delivery(
-            delivery=str(found.delivery),
-            destination=found.destination,
-            idempotency_key=found.idempotency_key,
-            state="unsealed",
-            why=why,
-            code=found.code,
-            sequence=None,
-            event_identity=None,
-            attempt=0,
-            attempt_limit=None,
-            next_attempt_at_ms=None,
-            created_at_ms=milliseconds(found.created_at),
-            expires_at_ms=expires_at_ms,
-            settled_at_ms=None,
-            attempts=[],
-        )
-    return Delivery(
-        delivery=str(found.delivery),
-        destination=found.destination,
-        idempotency_key=found.idempotency_key,
-        state=found.state.value,
-        why=why,
-        code=found.code,
-        sequence=found.sequence,
-        event_identity=found.event_identity.hex(),
-        attempt=found.attempt,
-        attempt_limit=found.attempt_limit,
-        next_attempt_at_ms=None if found.due_at is None else milliseconds(found.due_at),
-        created_at_ms=milliseconds(found.sealed_at),
-        expires_at_ms=expires_at_ms,
-        settled_at_ms=None if found.settled_at is None else milliseconds(found.settled_at),
-        attempts=[FailedAttempt(each.attempt, milliseconds(each.ended_at), each.code) for each in found.attempts],
     )

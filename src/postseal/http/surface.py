@@ -2,10 +2,7 @@
 
 import time
 
-from postseal.http import admin
-from postseal.http.admin.office import Office
 from postseal.http.delivery import DeliveryCalls
-from postseal.http.delivery_pages import DeliveryPageCalls
 from postseal.http.device import RenewalCalls
 from postseal.http.enrolments import EnrolmentCalls
 from postseal.http.health import HealthCalls, MetricsCalls
@@ -52,8 +49,6 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
     renewals = RenewalCalls(
         service.admin, credential_lifetime_s=credential_lifetime_s, overlap_s=settings.rotation_overlap_s
     )
-    lifetimes_s = (settings.invitation_lifetime_s, credential_lifetime_s, settings.key_window_s)
-    office = Office(reception, service.admin, *lifetimes_s)
     health = HealthCalls(service.readiness)
     published = PublishedCalls(service.kinds)
     calls = [
@@ -61,12 +56,10 @@ def all_calls(service: Service, *, proxies: TrustedProxies, refusals: Refusals) 
         *envelopes.calls(),
         *streams.calls(reception),
         *deliveries.calls(reception),
-        *DeliveryPageCalls(service.admin).calls(reception),
         *pulls.calls(reception),
         *renewals.calls(reception),
         *KeyCalls(service.delivery, Keysets(service.delivery, service.outbox.keys)).calls(reception),
         *operation_calls(service, reception),
-        *admin.calls(office, settings.attempt_limit),
         *health.calls(),
         *MetricsCalls(service.metrics, service.sampler).calls(),
         *published.calls(),

@@ -11,5 +11,8 @@ OPERATION_MODULES = {
     "postseal.registry.logins": ("login",),
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),
+    "postseal.delivery.deliveries": ("delivery", "intent"),
+    "postseal.delivery.pending": ("delivery",),
+    "postseal.delivery.dead_letters": ("dead-letter",),
 }
 """The modules that define operations, with their command groups. A command imports only the modules of its group."""

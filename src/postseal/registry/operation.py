@@ -22,6 +22,7 @@ from uuid import UUID
 
 import msgspec
 from msgspec import Struct
+from psycopg import AsyncCursor
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
@@ -159,10 +160,7 @@ class Operator:
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
     ) -> list[Row]:
         """Run a query like `execute` and decode its rows by column name. A timestamp `x` fills the field `x_ms`."""
-        cursor = await self.connection.execute(query, self._parameters(request, values))
-        columns = [column.name for column in cursor.description or ()]
-        names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
-        return [row_type(**dict(zip(names, map(_from_sql, row), strict=True))) for row in await cursor.fetchall()]
+        return await decode_rows(await self.connection.execute(query, self._parameters(request, values)), row_type)
 
     def _parameters(self, request: Request | None, values: dict[str, Any]) -> dict[str, Any]:
         fields = {} if request is None else msgspec.structs.asdict(request)
@@ -360,6 +358,13 @@ def load_operations(group: str | None = None) -> list[Operation[Any, Any]]:
 def path_parameters(path: str) -> list[str]:
     """Return the names in braces."""
     return re.findall(r"\{(\w+)\}", path)
+
+
+async def decode_rows(cursor: AsyncCursor, row_type: type[Row]) -> list[Row]:
+    """Fetch all rows and decode them like `Operator.fetch`."""
+    columns = [column.name for column in cursor.description or ()]
+    names = [name if name in row_type.__struct_fields__ else f"{name}_ms" for name in columns]
+    return [row_type(**dict(zip(names, map(_from_sql, row), strict=True))) for row in await cursor.fetchall()]
 
 
 def _from_sql(value: object) -> object:

@@ -1,0 +1,356 @@
+"""Bulk changes to queued deliveries: send now, cancel and expire.
+
+A bulk operation handles each destination in batches of at most 1,000 deliveries, one transaction each. No lock is held
+for long, and an interrupted operation can be repeated. See `queue` for the lock order and the BETWEEN joins.
+"""
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Any, LiteralString
+
+from msgspec import Meta, Struct
+from psycopg import AsyncCursor
+
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.errors import AdminError
+from postseal.outcomes import Reason
+from postseal.registry.fields import Id, ProjectFilter, Request, Result, doc
+from postseal.registry.operation import Document, Operator, operation
+from postseal.rules.delivery import Code
+
+MAX_STEP_ROWS = 1_000
+MAX_COUNTED = 100_000
+LAST_ID = "~"
+"""Sorts after every id."""
+
+
+def check_code(codes: type[StrEnum]) -> Callable[[str], None]:
+    """Build a field check that rejects unknown codes, which would silently match nothing."""
+
+    def check(code: str) -> None:
+        if code not in list(codes):
+            raise ValueError(f"use one of {', '.join(codes)}")
+
+    return check
+
+
+CodeName = Annotated[str, Meta(pattern=r"^[a-z0-9_]+\Z", min_length=1, max_length=40)]
+DestinationFilter = Annotated[Id | None, doc("Only this destination.")]
+CodeFilter = Annotated[CodeName | None, doc("Only deliveries that last failed with this code.", check=check_code(Code))]
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The destinations that a list or a bulk operation covers. None means all."""
+
+    tenant: str | None = None
+    projects: Collection[str] | None = None
+    destination: str | None = None
+
+    @classmethod
+    def of(cls, operator: Operator, project: str | None, destination: str | None = None) -> "Scope":
+        """Cover the project of an authorised request, or else all projects of the operator."""
+        return cls(operator.tenant_filter, [project] if project else operator.projects, destination)
+
+    def parameters(self) -> dict[str, Any]:
+        """Return the parameters of IN_SCOPE."""
+        return {
+            "first_tenant": self.tenant or "",
+            "last_tenant": self.tenant or LAST_ID,
+            "projects": None if self.projects is None else sorted(self.projects),
+            "destination": self.destination,
+        }
+
+    async def require_destination(self, connection: Connection) -> None:
+        """Raise `not_found` if the scope names a destination that does not exist."""
+        query = f"SELECT FROM destinations d WHERE {IN_SCOPE} LIMIT 1"
+        if self.destination is not None and not (await connection.execute(query, self.parameters())).rowcount:
+            projects = list(self.projects or ())
+            subject = f"project {projects[0]!r} has" if len(projects) == 1 else "there is"
+            raise AdminError(
+                Reason.NOT_FOUND, f"{subject} no destination {self.destination!r}: see `postseal destination list`"
+            )
+
+
+IN_SCOPE: LiteralString = """
+    d.disabled_reason IS DISTINCT FROM 'deleted'
+    AND d.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
+    AND (%(projects)s::text[] IS NULL OR d.project = ANY (%(projects)s))
+    AND (%(destination)s::text IS NULL OR d.destination = %(destination)s)
+"""
+
+
+async def execute_indexed(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> AsyncCursor:
+    """Run a statement with the planner settings that keep it on its indexes."""
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        return await connection.execute(statement, parameters)
+
+
+def admin_paths(path: str) -> tuple[str, str]:
+    """Return the admin API's paths for all projects and for one."""
+    return f"/v1/admin/{path}", f"/v1/admin/projects/{{project}}/{path}"
+
+
+class PendingDeliveries(Request):
+    """Filters for queued deliveries."""
+
+    project: ProjectFilter = None
+    destination: DestinationFilter = None
+    code: CodeFilter = None
+
+
+class MatchCount(Result):
+    """The number of matches. Counting stops at 100,000."""
+
+    count: int
+
+
+def format_count(result: Document) -> str:
+    """Format a `MatchCount` for people."""
+    return f"{MAX_COUNTED} or more" if result["count"] == MAX_COUNTED else str(result["count"])
+
+
+COUNT: LiteralString = """
+SELECT count(*) FROM (
+    SELECT FROM destinations d
+    JOIN queue q ON q.tenant = d.tenant AND q.stream = d.stream
+    WHERE {scope} AND (%(code)s::text IS NULL OR q.code = %(code)s)
+    LIMIT %(most)s
+) AS counted
+""".replace("{scope}", IN_SCOPE)
+
+
+@operation("GET", *admin_paths("deliveries/count"), checks_projects=True)
+async def count_pending(operator: Operator, request: PendingDeliveries) -> MatchCount:
+    """Count deliveries that are pending or in flight."""
+    scope = Scope.of(operator, request.project, request.destination)
+    await scope.require_destination(operator.connection)
+    [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED)
+    return count
+
+
+@dataclass(slots=True)
+class Step:
+    """The result of one batch."""
+
+    changed: int
+    last: int | None
+    """The last sequence that changed, or None if nothing was left to change."""
+    in_flight: int
+    has_resumed: bool = False
+    """Whether the batch ended a pause of the destination."""
+
+
+async def _step(connection: Connection, statement: LiteralString, **parameters: Any) -> Step:
+    [row] = await (await execute_indexed(connection, statement, parameters | {"rows": MAX_STEP_ROWS})).fetchall()
+    return Step(*row)
+
+
+class _Backlog(Struct):
+    tenant: str
+    project: str
+    destination: str
+    stream: int
+    highest: int
+
+
+FIND: LiteralString = """
+SELECT d.tenant, d.project, d.destination, d.stream, d.highest
+FROM destinations d
+JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
+WHERE {scope} AND d.highest > h.settled AND (%(disabled)s OR d.disabled_at IS NULL)
+ORDER BY d.tenant, d.project, d.destination
+""".replace("{scope}", IN_SCOPE)
+
+
+async def _change_all(
+    operator: Operator,
+    request: PendingDeliveries,
+    action: str,
+    change: Callable[..., Awaitable[Step]],
+    *,
+    include_disabled: bool,
+) -> list[Step]:
+    """Apply `change` in audited batches. Deliveries that are enqueued meanwhile are not changed."""
+
+    async def find(operator: Operator) -> list[_Backlog]:
+        scope = Scope.of(operator, request.project, request.destination)
+        await scope.require_destination(operator.connection)
+        return await operator.fetch(_Backlog, FIND, **scope.parameters(), disabled=include_disabled)
+
+    async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> Step:
+        step = await change(
+            operator.connection, backlog.tenant, backlog.stream, after=after, through=backlog.highest, code=request.code
+        )
+        if step.changed or step.has_resumed:
+            await operator.audit(
+                action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
+            )
+        return step
+
+    steps: list[Step] = []
+    for backlog in await operator.transact(find):
+        after = 0
+        while after is not None:
+            steps.append(await operator.for_tenant(backlog.tenant).transact(run_batch, backlog, after))
+            after = steps[-1].last
+    return steps
+
+
+# `delayed` leaves out deliveries that are leased or already due.
+_FOUND: LiteralString = """
+WITH place AS (
+    SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
+), found AS MATERIALIZED (
+    SELECT q.* FROM place p CROSS JOIN LATERAL (
+        SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
+        WHERE q.tenant = p.tenant AND q.stream = p.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
+          AND (NOT %(delayed)s::boolean OR (q.stage <> 'leased' AND q.due_at > clock_timestamp()))
+          AND (%(code)s::text IS NULL OR q.code = %(code)s)
+        ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
+    ) AS q
+)"""
+SEND_NOW: LiteralString = """{found}, changed AS (
+    UPDATE queue q SET due_at = clock_timestamp(), schedule_attempt = f.attempt
+    FROM found f
+    WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+)
+SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
+""".replace("{found}", _FOUND)
+RESUME: LiteralString = """
+UPDATE destination_health SET paused_until = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
+"""
+
+
+async def resume(connection: Connection, tenant: str, stream: int) -> bool:
+    """End a destination's pause and return whether it had one. Do not lock another destination's rows afterwards."""
+    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
+
+
+async def send_now(
+    connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
+) -> Step:
+    """Make a batch of delayed deliveries due, restart their retry schedule and end the destination's pause."""
+    step = await _step(
+        connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code, delayed=True
+    )
+    if step.changed or code is None:  # A delivery that is already due can still be waiting for the pause to end.
+        step.has_resumed = await resume(connection, tenant, stream)
+    return step
+
+
+class DueNow(Result):
+    """The number of delayed deliveries that are now due."""
+
+    due_now: int
+
+
+@operation(
+    "POST",
+    *admin_paths("deliveries/send-now"),
+    checks_projects=True,
+    atomic=False,
+    command="delivery send-now [TENANT] [PROJECT] --all",
+    show="{dueNow} due now",
+)
+async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
+    """Retry all matching deliveries now, except to disabled destinations."""
+    steps = await _change_all(operator, request, "delivery.send-now", send_now, include_disabled=False)
+    return DueNow(sum(step.changed for step in steps))
+
+
+_END: LiteralString = """{found}, ended AS (
+    DELETE FROM queue q USING found f
+    WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+), settled AS (
+    INSERT INTO settlements (tenant, stream, sequence, state, attempt, attempt_limit)
+    SELECT tenant, stream, sequence, CASE WHEN expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END,
+           attempt, attempt_limit
+    FROM found
+), counted AS (
+    UPDATE destination_health h SET settled = h.settled + f.number
+    FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
+    WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+)
+SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
+"""
+CANCEL: LiteralString = _END.replace("{found}", _FOUND)
+
+
+async def cancel(
+    connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
+) -> Step:
+    """Cancel a batch of deliveries. An attempt in flight may still arrive, but it is fenced and never retried."""
+    return await _step(
+        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, delayed=False
+    )
+
+
+class CancelledDeliveries(Result):
+    """The number of cancelled deliveries. `inFlight` of them were being sent and may still arrive."""
+
+    cancelled: int
+    in_flight: int
+
+
+def _format_cancelled(result: Document) -> str:
+    warning = f", including {result['inFlight']} in flight that may still arrive but will not be retried"
+    return f"{result['cancelled']} cancelled{warning if result['inFlight'] else ''}"
+
+
+def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
+    """Build the question for an operation whose preview is a `MatchCount`."""
+    return lambda preview: f"{verb} {format_count(preview)} {noun}?"
+
+
+@operation(
+    "POST",
+    *admin_paths("deliveries/cancel"),
+    checks_projects=True,
+    atomic=False,
+    command="delivery cancel [TENANT] [PROJECT] --all",
+    preview=count_pending,
+    confirm=confirm_count("Cancel", "deliveries"),
+    show=_format_cancelled,
+)
+async def cancel_all(operator: Operator, request: PendingDeliveries) -> CancelledDeliveries:
+    """Cancel all matching deliveries. An attempt in flight may still arrive, but is not retried."""
+    steps = await _change_all(operator, request, "delivery.cancel", cancel, include_disabled=True)
+    return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
+
+
+FIND_EXPIRED: LiteralString = """
+SELECT tenant, stream, array_agg(sequence)
+FROM (
+    SELECT tenant, stream, sequence FROM queue
+    WHERE expires_at <= statement_timestamp() AND (stage <> 'leased' OR due_at <= statement_timestamp())
+    ORDER BY expires_at LIMIT %(rows)s
+) AS expired
+GROUP BY tenant, stream
+"""
+
+
+async def find_expired(connection: Connection) -> list[tuple[str, int, list[int]]]:
+    """Return tenant, stream and sequences of the oldest expired deliveries that are not in flight."""
+    return await (await execute_indexed(connection, FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
+
+
+# The lease is checked again under the row lock, because its holder may have renewed it.
+_EXPIRED: LiteralString = """
+WITH found AS MATERIALIZED (
+    SELECT q.* FROM unnest(%(sequences)s::bigint[]) AS e (sequence) CROSS JOIN LATERAL (
+        SELECT q.* FROM queue q
+        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.sequence = e.sequence
+          AND q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())
+        FOR UPDATE SKIP LOCKED
+    ) AS q
+)"""
+EXPIRE: LiteralString = _END.replace("{found}", _EXPIRED)
+
+
+async def expire(connection: Connection, tenant: str, stream: int, sequences: list[int]) -> Step:
+    """Settle deliveries that `find_expired` returned. Locked rows are left for the next call."""
+    return await _step(connection, EXPIRE, tenant=tenant, stream=stream, sequences=sequences)
