@@ -18,7 +18,7 @@ from independent import is_event, is_version_1, read_json, rfc8785
 from securesystemslib.dsse import Envelope as DsseEnvelope
 
 from postseal.errors import Refused, StartupError
-from postseal.http import enrolments
+from postseal.http.device import Enrolment, decode_base64url
 from postseal.http.request import UNKNOWN_PEER, TrustedProxies, read_head
 from postseal.http.routing import decode_body
 from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
@@ -202,12 +202,11 @@ def _fields(raw: bytes) -> list[tuple[bytes, bytes]] | None:
 
 def enrol(raw: bytes) -> None:
     """A request to enrol holds a code, a key of 32 bytes and a proof of 64 in their one spelling, or is invalid."""
-    wanted = attempt(lambda: decode_body(raw, enrolments.Enrolment), Reason.REQUEST_INVALID)
+    wanted = attempt(lambda: decode_body(raw, Enrolment), Reason.REQUEST_INVALID)
     if wanted is None:
         return
-    read = enrolments._from_base64url  # pyright: ignore[reportPrivateUsage]  # the call around it needs a database
-    public = attempt(lambda: read(wanted.public_key), Reason.REQUEST_INVALID)
-    proof = attempt(lambda: read(wanted.proof), Reason.REQUEST_INVALID)
+    public = attempt(lambda: decode_base64url(wanted.public_key, "publicKey"), Reason.REQUEST_INVALID)
+    proof = attempt(lambda: decode_base64url(wanted.proof, "proof"), Reason.REQUEST_INVALID)
     digest = code_hash(wanted.code)
     assert digest is None or len(wanted.code) == len("pse_") + 43
     if public is None or proof is None:

@@ -15,7 +15,7 @@ INSTRUMENTED = [
     "postseal.ingest.receive",
     "postseal.registry.devices",
     "postseal.http.routing",
-    "postseal.http.enrolments",
+    "postseal.http.device",
     "postseal.http.request",
 ]
 

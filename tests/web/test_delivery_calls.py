@@ -202,18 +202,22 @@ def test_many(mailer: Mailer) -> None:
     assert len(require_whole(mailer.destination, mailer.public_key)) == 3
 
 
-def test_a_refused_batch_names_the_delivery(mailer: Mailer) -> None:
-    """By its place, whichever member is wrong."""
+def test_malformed_batch_is_refused_with_the_index_of_the_item(mailer: Mailer) -> None:
     good = delivery() | {"idempotencyKey": "order:0001"}
-    for wrong, place in (
-        ({"data": [1]}, "data: expected an object"),
-        ({"data": {"kind": "other"}}, "data.kind"),
-        ({"destination": "X"}, "destination"),
-    ):
-        answer = mailer.post(DELIVERIES, {"deliveries": [good, good | wrong]})
-        assert refusal(answer) == (400, "request_invalid")
-        assert f"deliveries[1].{place}" in answer.document["detail"]
+    answer = mailer.post(DELIVERIES, {"deliveries": [good, good | {"destination": "X"}]})
+    assert refusal(answer) == (400, "request_invalid")
+    assert "deliveries[1].destination" in answer.document["detail"]
     assert mailer.destination.highest() == 0
+
+
+@pytest.mark.parametrize(("data", "detail"), [([1], "data: expected an object"), ({"kind": "other"}, "data.kind")])
+def test_invalid_data_refuses_only_its_item_of_a_batch(mailer: Mailer, data: object, detail: str) -> None:
+    batch = [delivery() | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
+    batch[1]["data"] = data
+    items = mailer.post(DELIVERIES, {"deliveries": batch}).document["items"]
+    assert [item["status"] for item in items] == [201, 400, 201]
+    assert detail in items[1]["detail"]
+    assert mailer.destination.highest() == 2
 
 
 def test_a_hundred_large_ones(site: Site, folder: Path) -> None:

@@ -235,7 +235,7 @@ def test_a_revoked_credential_ends_a_wait(
 ) -> None:
     """Within the seconds for which a credential is remembered, and nothing that comes later is shown."""
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
-    monkeypatch.setattr(streams, "IDENTIFY_EVERY_S", 0.1)
+    monkeypatch.setattr(streams, "AUTHENTICATE_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)
         wait_for_look(looks, site.device)

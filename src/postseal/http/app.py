@@ -9,18 +9,24 @@ from contextlib import suppress
 from http import HTTPStatus
 
 import structlog
+from starlette import routing
 from starlette.exceptions import HTTPException
-from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from postseal import correlation
 from postseal.correlation import new_correlation_id
 from postseal.errors import AdminError, Refused, Unavailable
 from postseal.http import responses
-from postseal.http.request import CALLER, DISCONNECTED, ClientGone, TrustedProxies, read_head
+from postseal.http.delivery import PullEndpoints, SenderEndpoints
+from postseal.http.device import DeviceEndpoints
+from postseal.http.health import HealthEndpoints, MetricsEndpoints
+from postseal.http.ingest import EnvelopeEndpoints
+from postseal.http.openapi import reference_routes
+from postseal.http.operations import operation_routes
+from postseal.http.request import CALLER, DISCONNECTED, BodyBudget, ClientGone, TrustedProxies, read_head
 from postseal.http.responses import Refusals
-from postseal.http.routing import Call
-from postseal.http.surface import all_calls
+from postseal.http.routing import Route, Router
+from postseal.http.streams import StreamEndpoints
 from postseal.logs import where
 from postseal.outcomes import Reason, Refusal
 from postseal.registry.authentication import RateLimited
@@ -35,18 +41,47 @@ LIMITED_DELAY_S = 0.1
 _log = structlog.get_logger("postseal.http")
 
 
+def _build_routes(service: Service, proxies: TrustedProxies, refusals: Refusals) -> list[Route]:
+    """Return all routes, in the order of the API reference."""
+    settings, authenticator = service.settings, service.door
+    anonymous_budget = BodyBudget(settings.max_pending_body_bytes)
+    authenticated_budget = BodyBudget(settings.max_pending_body_bytes)
+    router = Router(authenticator, service.ingest, proxies, authenticated_budget)
+    envelopes = EnvelopeEndpoints(
+        inbox=service.inbox,
+        authenticator=authenticator,
+        proxies=proxies,
+        max_envelope_bytes=settings.max_envelope_bytes,
+        anonymous_budget=anonymous_budget,
+        authenticated_budget=authenticated_budget,
+        refusals=refusals,
+    )
+    health = HealthEndpoints(service.readiness)
+    routes = [
+        *DeviceEndpoints(service, proxies, anonymous_budget).routes(router),
+        *envelopes.routes(),
+        *StreamEndpoints(service).routes(router),
+        *SenderEndpoints(service, refusals).routes(router),
+        *PullEndpoints(service).routes(router),
+        *operation_routes(service, router),
+        *health.routes(),
+        *MetricsEndpoints(service.metrics, service.sampler).routes(),
+    ]
+    return routes + reference_routes(routes, service.kinds)
+
+
 class App:
     """The HTTP API of one process. Raises StartupError for an invalid setting."""
 
     def __init__(self, service: Service) -> None:
         self.refusals = Refusals(service.metrics, service.inbox.refusals)
-        self._door = service.door
+        self._authenticator = service.door
         self._proxies = TrustedProxies(service.settings.trusted_proxies)
-        self.calls = all_calls(service, proxies=self._proxies, refusals=self.refusals)
-        paths = {call.path: _Methods(other for other in self.calls if other.path == call.path) for call in self.calls}
+        routes = _build_routes(service, self._proxies, self.refusals)
+        paths = {route.path: _Methods(other for other in routes if other.path == route.path) for route in routes}
         self._exact = {path.encode(): methods for path, methods in paths.items() if "{" not in path}
-        routes = [Route(path, methods) for path, methods in paths.items() if "{" in path]
-        self._router = Router(routes, redirect_slashes=False)
+        patterns = [routing.Route(path, methods) for path, methods in paths.items() if "{" in path]
+        self._router = routing.Router(patterns, redirect_slashes=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request. Submitted envelopes are committed even if the client disconnects."""
@@ -59,7 +94,7 @@ class App:
             if not state.get(DISCONNECTED):
                 raise
             if caller := state.get(CALLER):
-                self._door.charge_caller(caller, DISCONNECT_PERMITS)
+                self._authenticator.charge_caller(caller, DISCONNECT_PERMITS)
         except Exception as error:  # noqa: BLE001 - every error gets a response
             response = self._problem(scope, error)
             # Break the reference cycle that would keep the request body in memory.
@@ -113,7 +148,7 @@ class App:
     def record_refusal(self, scope: Scope, refusal: Refusal, *, is_audited: bool = False) -> None:
         """Count and log a refusal. Audit it if the caller is authenticated, unless it `is_audited` already."""
         head = read_head(scope, self._proxies)
-        caller = scope["state"].get(CALLER) or self._door.peek(head.credential)
+        caller = scope["state"].get(CALLER) or self._authenticator.peek(head.credential)
         if is_audited:
             self.refusals.note(refusal, caller, head.peer)
         else:
@@ -123,8 +158,8 @@ class App:
 class _Methods:
     """Dispatches the requests for one path by method. HEAD uses the GET handler."""
 
-    def __init__(self, calls: Iterable[Call]) -> None:
-        self._handlers: dict[str, ASGIApp] = {call.method: call.handle for call in calls}
+    def __init__(self, routes: Iterable[Route]) -> None:
+        self._handlers: dict[str, ASGIApp] = {route.method: route.handle for route in routes}
         if "GET" in self._handlers:
             self._handlers["HEAD"] = self._handlers["GET"]
         self._allow = ", ".join(self._handlers)

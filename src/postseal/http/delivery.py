@@ -1,87 +1,116 @@
-"""What senders do: `POST /v1/projects/{project}/deliveries`, one or many, and what became of one.
+"""Endpoints for deliveries: senders enqueue and track them, and devices claim and settle them.
 
-A delivery is sealed before it is answered: what was answered with 200 or 201 is sent, however often the service dies.
+A delivery is signed and committed before the response, so a 200 or 201 survives a crash of the service.
 """
 
 import re
-from collections.abc import Callable
 from typing import Annotated, Any
+from uuid import UUID
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
+from starlette.responses import Response
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Database, Shares
+from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
 from postseal.delivery import deliveries
 from postseal.delivery.deliveries import DeliveriesQuery, Delivery, DeliveryList
-from postseal.delivery.enqueue import (
-    MAX_ENQUEUED,
-    DeliveryRequest,
-    DestinationFull,
-    Enqueued,
-    NotEnqueued,
-    Outbox,
-    new_id,
-)
+from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued
+from postseal.delivery.pull import PullSettlement, PullVerdict
+from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Refused, Unavailable
 from postseal.http import responses
-from postseal.http.documents import SCHEMAS, Nothing, TimeMs
-from postseal.http.query import Id, IdempotencyKey, read_headers, uuid_in
 from postseal.http.responses import Refusals
-from postseal.http.routing import Asked, Call, Content, Router, decode_body
+from postseal.http.routing import (
+    ENVELOPE_SCHEMA,
+    JSON,
+    ApiRequest,
+    Body,
+    Content,
+    Nothing,
+    RawEnvelope,
+    Route,
+    Router,
+    WaitSeconds,
+    any_of,
+    decode_body,
+    json_body,
+    json_response,
+    read_headers,
+)
 from postseal.limits import EventLoopTurn
 from postseal.outcomes import Reason, Refusal
-from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
+from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.fields import Id, Uuid, milliseconds
 from postseal.rules.delivery import EnqueueCode, State
+from postseal.service.compose import Service
 from postseal.settings import MAX_ATTEMPTS
+from postseal.wire import dsse
+from postseal.wire.canonical import MAX_INTEGER
 from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES
+from postseal.wire.schema import IDEMPOTENCY_KEY
 
-DELIVERIES = "/v1/projects/{project}/deliveries"
-NEXT_SEQUENCE = "/v1/projects/{project}/destinations/{destination}/next-sequence"
-SENDERS = (Role.SENDER,)
-MAX_KIND_CHARACTERS = 63
-MAX_DELIVERIES_BYTES = 1024 * 1024
 MAX_DATA_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""The data of one delivery as it was sent: escapes and white space make it longer than the payload that it becomes."""
+"""Limit for `data` as sent. Escapes and white space can make it longer than the canonical payload."""
 MAX_DELIVERY_BYTES = 2 * MAX_DATA_BYTES
-"""The body of one delivery."""
+MAX_BATCH_BYTES = 1024 * 1024
+MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
+ENQUEUE_REASONS = (
+    Reason.IDEMPOTENCY_KEY_MISSING,
+    Reason.PAYLOAD_INVALID,
+    Reason.IDEMPOTENCY_CONFLICT,
+    Reason.DESTINATION_FULL,
+    Reason.SIGNING_UNAVAILABLE,
+    # Only for a signed envelope:
+    Reason.ENVELOPE_MALFORMED,
+    Reason.ROUTE_MISMATCH,
+    Reason.IDENTITY_OUT_OF_BOUNDS,
+    Reason.KEY_UNKNOWN,
+    Reason.SIGNATURE_INVALID,
+    Reason.SCHEMA_VERSION_UNSUPPORTED,
+    Reason.EVENT_CONFLICT,
+    Reason.SEQUENCE_CONFLICT,
+)
 
-_BEGINS_MANY = re.compile(rb'\s*\{\s*"deliveries"')
+_BATCH_START = re.compile(rb'\s*\{\s*"deliveries"')
 
 AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
+Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
+TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 
 
 class NewDelivery(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
-    """What is to be sent, to which destination; `data` are the members of that kind beside `kind` itself."""
+    """A delivery to enqueue. `data` has the members that its kind defines."""
 
     destination: Id
-    kind: Annotated[str, Meta(min_length=1, max_length=MAX_KIND_CHARACTERS)]
+    kind: Annotated[str, Meta(min_length=1, max_length=63)]
     data: Annotated[msgspec.Raw, Meta(extra_json_schema={"type": "object"})]
     attempt_limit: AttemptLimit | UnsetType = UNSET
     expires_at_ms: TimeMs | UnsetType = UNSET
 
 
 class KeyedDelivery(NewDelivery, frozen=True, kw_only=True, rename="camel"):
-    """One of many, with its own idempotency key."""
+    """A delivery in a batch, with its own idempotency key."""
 
     idempotency_key: IdempotencyKey
 
 
 class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
-    """Many at once, for any destinations of the project; one result each."""
+    """A batch of deliveries to any destinations of the project."""
 
     deliveries: Annotated[list[KeyedDelivery], Meta(min_length=1, max_length=MAX_ENQUEUED)]
 
 
-class KeyOfOne(Struct, frozen=True):
-    """What makes one delivery one; with many, each has its own."""
+class EnqueueHeaders(Struct, frozen=True):
+    """A single JSON delivery requires an idempotency key."""
 
     idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
 
 
 class EnvelopeOptions(Struct, frozen=True, rename="camel"):
-    """Query parameters for a signed envelope, whose body has no place for options."""
+    """Query parameters for a signed envelope, whose body cannot hold options."""
 
     attempt_limit: Annotated[AttemptLimit, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
     expires_at_ms: Annotated[TimeMs, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
@@ -94,8 +123,8 @@ class NextSequence(Struct, frozen=True, rename="camel"):
     next_sequence: int
 
 
-class SealedDelivery(Struct, frozen=True, kw_only=True, rename="camel"):
-    """A delivery that is sealed, in the state in which it is; `status` is there in the results of many only."""
+class EnqueuedDelivery(Struct, frozen=True, kw_only=True, rename="camel"):
+    """A signed and stored delivery with its current state. `status` appears only in the results of a batch."""
 
     status: int | UnsetType = UNSET
     delivery: str
@@ -106,229 +135,332 @@ class SealedDelivery(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class DeliveryResults(Struct, frozen=True):
-    """For each delivery, in order, what it would have been answered alone, with its `status`."""
+    """One result per delivery, in request order, each with its own HTTP `status`."""
 
-    items: list[
-        Annotated[
-            Any,
-            Meta(extra_json_schema={"anyOf": [{"$ref": f"{SCHEMAS}SealedDelivery"}, {"$ref": f"{SCHEMAS}Problem"}]}),
-        ]
-    ]
+    items: list[Annotated[Any, any_of(EnqueuedDelivery, responses.Problem)]]
 
 
-class DeliveryCalls:
-    """Deliveries for one process. `database` is the administrators' part."""
+EnqueueRequest = ApiRequest[EnvelopeOptions, NewDelivery | NewDeliveries | bytes]
 
-    def __init__(
-        self,
-        outbox: Outbox,
-        database: Database,
-        door: Authenticator,
-        *,
-        accepting: Callable[[], bool],
-        refusals: Refusals,
-    ) -> None:
-        self._outbox = outbox
-        self._database = database
-        self._door = door
-        self._accepting = accepting
+
+class SenderEndpoints:
+    """The API for senders."""
+
+    def __init__(self, service: Service, refusals: Refusals) -> None:
+        self._service = service
+        self._outbox = service.outbox
         self._refusals = refusals
         # Decoded data can take thirty times the memory of its JSON, so a batch waits before it is decoded.
         self._batches = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
 
-    def calls(self, reception: Router) -> list[Call]:
-        """All of them."""
-        one = DELIVERIES + "/{delivery}"
-        enqueue = reception.answer(
-            DELIVERIES,
-            self.enqueue,
-            roles=SENDERS,
-            query=EnvelopeOptions,
-            headers=KeyOfOne,
-            takes=(NewDelivery, NewDeliveries),
-            decode=_decode,
-            cap_bytes=MAX_DELIVERIES_BYTES,
-            answers={200: (SealedDelivery, DeliveryResults), 201: (SealedDelivery,)},
-            reasons=(
-                Reason.IDEMPOTENCY_KEY_MISSING,
-                Reason.PAYLOAD_INVALID,
-                Reason.IDEMPOTENCY_CONFLICT,
-                Reason.DESTINATION_FULL,
-                Reason.SIGNING_UNAVAILABLE,
-            ),
-        )
+    def routes(self, router: Router) -> list[Route]:
+        """Return the routes."""
+        path, senders = "/v1/projects/{project}/deliveries", (Role.SENDER,)
+        next_sequence = "/v1/projects/{project}/destinations/{destination}/next-sequence"
+        bodies: list[Body[Any]] = [
+            Body(Content(JSON, (NewDelivery, NewDeliveries)), _decode_deliveries, MAX_BATCH_BYTES),
+            Body(Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA), bytes, MAX_ENVELOPE_BYTES),
+        ]
         return [
-            reception.with_alternative(
-                enqueue,
-                Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"}),
-                self.enqueue_signed,
+            router.route(
+                "POST",
+                path,
+                self.enqueue,
+                senders,
+                {200: (EnqueuedDelivery, DeliveryResults), 201: EnqueuedDelivery},
                 query=EnvelopeOptions,
-                cap_bytes=MAX_ENVELOPE_BYTES,
-                reasons=(
-                    Reason.ENVELOPE_MALFORMED,
-                    Reason.ROUTE_MISMATCH,
-                    Reason.IDENTITY_OUT_OF_BOUNDS,
-                    Reason.KEY_UNKNOWN,
-                    Reason.SIGNATURE_INVALID,
-                    Reason.SCHEMA_VERSION_UNSUPPORTED,
-                    Reason.EVENT_CONFLICT,
-                    Reason.SEQUENCE_CONFLICT,
-                ),
+                headers=EnqueueHeaders,
+                bodies=bodies,
+                reasons=ENQUEUE_REASONS,
             ),
-            reception.read(NEXT_SEQUENCE, self.next_sequence, roles=SENDERS, query=Nothing, answer=NextSequence),
-            reception.read(DELIVERIES, self.list_page, roles=SENDERS, query=DeliveriesQuery, answer=DeliveryList),
-            reception.read(one, self.show, roles=SENDERS, query=Nothing, answer=Delivery),
-            reception.order(f"{one}/cancel", self.cancel, roles=SENDERS, reasons=(Reason.CONFLICT,)),
+            router.route("GET", next_sequence, self.next_sequence, senders, {200: NextSequence}),
+            router.route("GET", path, self.list_page, senders, {200: DeliveryList}, query=DeliveriesQuery),
+            router.route("GET", path + "/{delivery}", self.show, senders, {200: Delivery}),
+            router.route(
+                "POST", path + "/{delivery}/cancel", self.cancel, senders, {204: None}, reasons=(Reason.CONFLICT,)
+            ),
         ]
 
-    async def enqueue(self, asked: Asked[EnvelopeOptions, NewDelivery | NewDeliveries]) -> tuple[int, Struct]:
+    async def enqueue(self, request: EnqueueRequest) -> Response:
         """Enqueue one delivery, up to 100 deliveries, or one envelope that the sender has signed."""
-        project = own_project(asked)
-        if asked.query != EnvelopeOptions():
+        project, body = _require_project(request), request.body
+        if isinstance(body, bytes):
+            result = await self._enqueue_signed(request, project, body)
+        elif request.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
-        if isinstance(asked.body, NewDeliveries):
-            async with self._batches.place(asked.caller.tenant):
-                wishes: list[DeliveryRequest | NotEnqueued] = []
-                turn = EventLoopTurn(asked.caller.tenant)
-                await turn.begin()
-                for number, wanted in enumerate(asked.body.deliveries):
-                    self._door.charge_caller(asked.caller, _cost(wanted))
-                    wishes.append(_wish(wanted, wanted.idempotency_key, place=f"deliveries[{number}].data"))
-                    await turn.pass_on_if_over()
-                results = await self._seal(asked.caller, project, wishes)
-            return 200, DeliveryResults([self._item(asked, result) for result in results])
-        key = read_headers(asked.request, KeyOfOne).idempotency_key
-        if key is UNSET:
-            raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "one delivery needs the header Idempotency-Key")
-        self._door.charge_caller(asked.caller, _cost(asked.body))
-        [result] = await self._seal(asked.caller, project, [_wish(asked.body, key)])
-        if isinstance(result, NotEnqueued):
-            raise _refused(result)
-        return _status(result), _sealed(result)
+        elif isinstance(body, NewDeliveries):
+            return json_response(await self._enqueue_batch(request, project, body.deliveries))
+        else:
+            result = await self._enqueue_single(request, project, body)
+        return json_response(_describe_enqueued(result), 201 if result.new else 200)
 
-    async def enqueue_signed(self, asked: Asked[EnvelopeOptions, bytes]) -> tuple[int, Struct]:
-        """Enqueue an envelope that the sender has signed with one of the tenant's signing keys."""
-        project, caller, options = own_project(asked), asked.caller, asked.query
-        self._door.charge_caller(caller, 1)
-        if not self._accepting():
-            raise Unavailable("the database has no room for more")
-        result = await self._outbox.enqueue_signed(
-            caller.tenant,
-            project,
-            asked.body,
-            caller.account,
-            attempt_limit=None if options.attempt_limit is UNSET else options.attempt_limit,
-            expires_at_ms=None if options.expires_at_ms is UNSET else options.expires_at_ms,
-        )
-        return _status(result), _sealed(result)
-
-    async def next_sequence(self, asked: Asked[Nothing, Nothing]) -> NextSequence:
+    async def next_sequence(self, request: ApiRequest[Nothing, Nothing]) -> NextSequence:
         """Get the sequence for the next envelope that the sender signs itself."""
-        project, destination = own_project(asked), asked.path["destination"]
-        return NextSequence(destination, await self._outbox.next_sequence(asked.caller.tenant, project, destination))
+        project, destination = _require_project(request), request.path["destination"]
+        return NextSequence(destination, await self._outbox.next_sequence(request.caller.tenant, project, destination))
 
-    async def show(self, asked: Asked[Nothing, Nothing]) -> Delivery:
-        """How a delivery stands: its attempts, and why it was not sent yet."""
-        project, delivery, tenant = own_project(asked), uuid_in(asked.path, "delivery"), asked.caller.tenant
-        return await self._database.transact(
+    async def list_page(self, request: ApiRequest[DeliveriesQuery, Nothing]) -> DeliveryList:
+        """List deliveries by destination, oldest first."""
+        tenant, project = request.caller.tenant, _require_project(request)
+        return await self._service.admin.transact(
+            lambda connection: deliveries.find_page(connection, tenant, project, request.query), tenant=tenant
+        )
+
+    async def show(self, request: ApiRequest[Nothing, Nothing]) -> Delivery:
+        """Get a delivery's state, its failed attempts, and the reason why it is still waiting."""
+        tenant, project, delivery = request.caller.tenant, _require_project(request), UUID(request.path["delivery"])
+        return await self._service.admin.transact(
             lambda connection: deliveries.show_in(connection, tenant, project, delivery), tenant=tenant
         )
 
-    async def list_page(self, asked: Asked[DeliveriesQuery, Nothing]) -> DeliveryList:
-        """List deliveries by destination, oldest first."""
-        project, tenant = own_project(asked), asked.caller.tenant
-        return await self._database.transact(
-            lambda connection: deliveries.find_page(connection, tenant, project, asked.query), tenant=tenant
-        )
-
-    async def cancel(self, asked: Asked[Nothing, Nothing]) -> None:
-        """Never send a delivery that waits (any more)."""
-        project, delivery, caller = own_project(asked), uuid_in(asked.path, "delivery"), asked.caller
-        await self._database.transact(
+    async def cancel(self, request: ApiRequest[Nothing, Nothing]) -> None:
+        """Cancel a pending delivery."""
+        caller, project, delivery = request.caller, _require_project(request), UUID(request.path["delivery"])
+        await self._service.admin.transact(
             lambda connection: deliveries.cancel_as(connection, caller.account, caller.tenant, project, delivery),
             tenant=caller.tenant,
         )
 
-    async def _seal(
-        self, caller: VerifiedIdentity, project: str, wishes: list[DeliveryRequest | NotEnqueued]
-    ) -> list[Enqueued | NotEnqueued]:
-        """One result each, in order; what is refused already stays so."""
-        if not self._accepting():
-            raise Unavailable("the database has no room for more")
-        valid = [wish for wish in wishes if isinstance(wish, DeliveryRequest)]
-        results = iter(await self._outbox.enqueue(caller.tenant, project, valid, caller.account) if valid else [])
-        return [next(results) if isinstance(wish, DeliveryRequest) else wish for wish in wishes]
+    async def _enqueue_signed(self, request: EnqueueRequest, project: str, envelope: bytes) -> Enqueued:
+        caller, options = request.caller, request.query
+        self._service.door.charge_caller(caller, 1)
+        self._require_space()
+        return await self._outbox.enqueue_signed(
+            caller.tenant,
+            project,
+            envelope,
+            caller.account,
+            attempt_limit=_or_none(options.attempt_limit),
+            expires_at_ms=_or_none(options.expires_at_ms),
+        )
 
-    def _item(self, asked: Asked[Any, Any], result: Enqueued | NotEnqueued) -> Struct:
+    async def _enqueue_single(self, request: EnqueueRequest, project: str, item: NewDelivery) -> Enqueued:
+        caller, key = request.caller, read_headers(request.headers, EnqueueHeaders).idempotency_key
+        if key is UNSET:
+            raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "a single delivery requires the Idempotency-Key header")
+        parsed = self._parse(caller, item, key)
+        self._require_space()
+        [result] = await self._outbox.enqueue(caller.tenant, project, [parsed], caller.account)
         if isinstance(result, Enqueued):
-            return _sealed(result, _status(result))
-        refusal = Refusal(result.reason, new_correlation_id(), result.detail)
-        self._refusals.audit(refusal, asked.caller, asked.peer, asked.path["project"])
-        return responses.problem(refusal)
+            return result
+        if result.code is EnqueueCode.DESTINATION_FULL and result.max_pending is not None:
+            raise DestinationFull(result.detail, result.max_pending)
+        raise Refused(result.reason, result.detail)
+
+    async def _enqueue_batch(
+        self, request: EnqueueRequest, project: str, items: list[KeyedDelivery]
+    ) -> DeliveryResults:
+        caller = request.caller
+        valid: dict[int, DeliveryRequest] = {}
+        refusals: dict[int, Refusal] = {}
+        async with self._batches.place(caller.tenant):
+            turn = EventLoopTurn(caller.tenant)
+            await turn.begin()
+            for index, item in enumerate(items):
+                try:
+                    valid[index] = self._parse(caller, item, item.idempotency_key)
+                except Refused as error:
+                    refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
+                await turn.pass_on_if_over()
+            self._require_space()
+            parsed = list(valid.values())
+            results = await self._outbox.enqueue(caller.tenant, project, parsed, caller.account) if parsed else []
+        documents: dict[int, Struct] = {}
+        for index, result in zip(valid, results, strict=True):
+            if isinstance(result, Enqueued):
+                documents[index] = _describe_enqueued(result, 201 if result.new else 200)
+            else:
+                refusals[index] = Refusal(result.reason, new_correlation_id(), result.detail)
+        for index, refusal in refusals.items():
+            self._refusals.audit(refusal, caller, request.peer, project)
+            documents[index] = responses.problem(refusal)
+        return DeliveryResults([documents[index] for index in range(len(items))])
+
+    def _parse(self, caller: VerifiedIdentity, item: NewDelivery, idempotency_key: str) -> DeliveryRequest:
+        """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
+        raw = bytes(item.data)
+        values = sum(raw.count(character, 0, MAX_DATA_BYTES) for character in b",[{")
+        self._service.door.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
+        # Check the size first: a megabyte of small members takes more than a second to validate.
+        if len(raw) > MAX_DATA_BYTES:
+            raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {MAX_DATA_BYTES} bytes")
+        data = decode_body(raw, dict[str, Any], name="data")
+        if len(msgspec.json.encode(data)) > MAX_PAYLOAD_BYTES:
+            detail = f"data has more than {MAX_PAYLOAD_BYTES} bytes without white space and escapes"
+            raise Refused(Reason.PAYLOAD_INVALID, detail)
+        if data.setdefault("kind", item.kind) != item.kind:
+            raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
+        return DeliveryRequest(
+            destination=item.destination,
+            data=data,
+            idempotency_key=idempotency_key,
+            attempt_limit=_or_none(item.attempt_limit),
+            expires_at_ms=_or_none(item.expires_at_ms),
+        )
+
+    def _require_space(self) -> None:
+        if not self._service.accepting():
+            raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
 
-def _decode(raw: bytes) -> NewDelivery | NewDeliveries:
-    """Whichever of both it is, told by the first member, so that no large body is parsed to find out."""
-    if _BEGINS_MANY.match(raw):
+def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:
+    """Recognise a batch by its first member, so that a large body is not parsed twice."""
+    if _BATCH_START.match(raw):
         return decode_body(raw, NewDeliveries)
     if len(raw) > MAX_DELIVERY_BYTES:
-        raise Refused(Reason.BODY_TOO_LARGE, f"one delivery has at most {MAX_DELIVERY_BYTES} bytes")
+        raise Refused(Reason.BODY_TOO_LARGE, f"a single delivery is limited to {MAX_DELIVERY_BYTES} bytes")
     return decode_body(raw, NewDelivery)
 
 
-def own_project(asked: Asked[Any, Any]) -> str:
-    """The project in the path. Refused `not_found` where it is none of the caller's."""
-    project = asked.path["project"]
-    if project not in asked.caller.projects:
+def _require_project(request: ApiRequest[Any, Any]) -> str:
+    project = request.path["project"]
+    if project not in request.caller.projects:
         raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
     return project
 
 
-def _cost(wanted: NewDelivery) -> int:
-    """Permits for one delivery. The time to check its data grows with the number of JSON values, estimated here."""
-    data = bytes(wanted.data)[:MAX_DATA_BYTES]
-    return 1 + sum(data.count(mark) for mark in b",[{") // VALUES_PER_PERMIT
+def _or_none(value: int | UnsetType) -> int | None:
+    return None if value is UNSET else value
 
 
-def _wish(wanted: NewDelivery, idempotency_key: str, *, place: str = "data") -> DeliveryRequest | NotEnqueued:
-    # The size comes first: a megabyte of small members takes more than a second to check.
-    if len(wanted.data) > MAX_DATA_BYTES:
-        return _too_large(f"data has more than {MAX_DATA_BYTES} bytes")
-    data: dict[str, Any] = decode_body(bytes(wanted.data), dict[str, Any], place=place)
-    if len(msgspec.json.encode(data)) > MAX_PAYLOAD_BYTES:
-        return _too_large(f"data has more than {MAX_PAYLOAD_BYTES} bytes without white space and escapes")
-    kind = data.get("kind", wanted.kind)
-    if kind != wanted.kind:
-        raise Refused(Reason.REQUEST_INVALID, f"{place}.kind is not the kind of the delivery: leave it out")
-    return DeliveryRequest(
-        destination=wanted.destination,
-        data=data | {"kind": kind},
-        idempotency_key=idempotency_key,
-        attempt_limit=None if wanted.attempt_limit is UNSET else wanted.attempt_limit,
-        expires_at_ms=None if wanted.expires_at_ms is UNSET else wanted.expires_at_ms,
+def _describe_enqueued(enqueued: Enqueued, status: int | UnsetType = UNSET) -> EnqueuedDelivery:
+    return EnqueuedDelivery(
+        status=status,
+        delivery=str(enqueued.delivery),
+        destination=enqueued.destination,
+        sequence=enqueued.sequence,
+        event_identity=enqueued.event_identity.hex(),
+        state=enqueued.state,
     )
 
 
-def _too_large(detail: str) -> NotEnqueued:
-    return NotEnqueued(new_id(), EnqueueCode.PAYLOAD_INVALID, detail)
+class Claim(Struct, frozen=True, forbid_unknown_fields=True):
+    """A request for deliveries. To prevent replays, `number` must be higher than in the device's earlier claims."""
+
+    number: Sequence
+    limit: Annotated[int, Meta(ge=1, le=MAX_CLAIMED)] = MAX_CLAIMED
+    wait: WaitSeconds = 0
 
 
-def _refused(unsealed: NotEnqueued) -> Refused:
-    if unsealed.code is EnqueueCode.DESTINATION_FULL and unsealed.max_pending is not None:
-        return DestinationFull(unsealed.detail, unsealed.max_pending)
-    return Refused(unsealed.reason, unsealed.detail)
+class ClaimedDelivery(Struct, frozen=True, rename="camel"):
+    """A delivery that is leased to the device until `leaseEndsMs`."""
+
+    delivery: str
+    project: str
+    sequence: int
+    attempt: int
+    attempt_limit: int
+    token: str
+    lease_ends_ms: int
+    event_identity: str
+    envelope: RawEnvelope
 
 
-def _status(sealed: Enqueued) -> int:
-    return 201 if sealed.new else 200
+class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
+    """The leased deliveries. `items` is empty if none was due."""
+
+    items: list[ClaimedDelivery]
+    lease_s: Annotated[float, Meta(description="Lease duration in seconds, for devices whose clock is wrong.")]
+    disabled: Annotated[list[str], Meta(description="Projects in which the device's destination is disabled.")]
 
 
-def _sealed(sealed: Enqueued, status: int | UnsetType = UNSET) -> SealedDelivery:
-    return SealedDelivery(
-        status=status,
-        delivery=str(sealed.delivery),
-        destination=sealed.destination,
-        sequence=sealed.sequence,
-        event_identity=sealed.event_identity.hex(),
-        state=sealed.state,
+class Settlement(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """The verdict on a delivery. `project`, `sequence`, `attempt` and `token` come from the claim."""
+
+    project: Id
+    sequence: Sequence
+    attempt: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    token: Uuid
+    verdict: PullVerdict
+    retry_after_s: Annotated[int, Meta(ge=0, le=86_400)] | UnsetType = UNSET
+
+
+class Settlements(Struct, frozen=True, forbid_unknown_fields=True):
+    """Up to 100 settlements."""
+
+    items: Annotated[list[Settlement], Meta(min_length=1, max_length=MAX_CLAIMED)]
+
+
+class Settled(Struct, frozen=True):
+    """The result of a settlement. If `fenced` is true, the device no longer held the lease and nothing changed."""
+
+    project: str
+    sequence: int
+    fenced: bool
+
+
+class SettledDeliveries(Struct, frozen=True):
+    """One result per settlement, in request order."""
+
+    items: list[Settled]
+
+
+class PullEndpoints:
+    """The API for devices that pull their deliveries."""
+
+    def __init__(self, service: Service) -> None:
+        self._queue = service.pulling
+        self._lease_s = service.settings.lease_s
+
+    def routes(self, router: Router) -> list[Route]:
+        """Return the routes."""
+        return [
+            router.route(
+                "POST",
+                "/v1/deliveries/claim",
+                self.claim,
+                (Role.DEVICE,),
+                {200: ClaimedDeliveries},
+                bodies=[json_body(Claim)],
+                reasons=(Reason.CLAIM_REPEATED,),
+                is_signed=True,
+            ),
+            router.route(
+                "POST",
+                "/v1/deliveries/settle",
+                self.settle,
+                (Role.DEVICE,),
+                {200: SettledDeliveries},
+                bodies=[json_body(Settlements, MAX_SETTLE_BYTES)],
+                is_signed=True,
+            ),
+        ]
+
+    async def claim(self, request: ApiRequest[Nothing, Claim]) -> ClaimedDeliveries:
+        """Lease the device's due deliveries. Set `wait` to long-poll."""
+        caller, claim = request.caller, request.body
+        await self._queue.record_claim_number(caller, request.signer, claim.number)
+        destinations = await self._queue.find_destinations(caller)
+        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait)
+        if leases and claim.wait:
+            try:
+                await request.authenticate()  # The credential or the key may have been revoked during the wait.
+            except (Refused, Unavailable):
+                await self._queue.release(caller.tenant, leases)
+                raise
+        return ClaimedDeliveries([_describe_lease(lease) for lease in leases], self._lease_s, destinations.disabled)
+
+    async def settle(self, request: ApiRequest[Nothing, Settlements]) -> SettledDeliveries:
+        """Report the results of claimed deliveries."""
+        items = [
+            PullSettlement(
+                item.project, item.sequence, item.attempt, UUID(item.token), item.verdict, _or_none(item.retry_after_s)
+            )
+            for item in request.body.items
+        ]
+        results = zip(items, await self._queue.settle(request.caller, items), strict=True)
+        return SettledDeliveries([Settled(item.project, item.sequence, not is_settled) for item, is_settled in results])
+
+
+def _describe_lease(lease: Lease) -> ClaimedDelivery:
+    return ClaimedDelivery(
+        str(lease.delivery),
+        lease.project,
+        lease.sequence,
+        lease.attempt,
+        lease.attempt_limit,
+        str(lease.token),
+        milliseconds(lease.lease_ends),
+        lease.event_identity.hex(),
+        msgspec.Raw(dsse.wrap(lease.payload, lease.keyid, lease.signature)),
     )

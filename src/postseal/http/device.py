@@ -1,47 +1,75 @@
-"""What a device renews by itself: its key and its credential. It signs both requests.
-
-Each call costs a permit of the device's, of which there are few: every key and credential is a row that stays.
-"""
+"""Endpoints for keys and credentials: enrolment, a device's own renewals, and the tenant's public signing keys."""
 
 import time
-from collections.abc import Callable
-from typing import Annotated
+from dataclasses import replace
+from typing import Annotated, Literal
 from uuid import UUID
 
 from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import Database
-from postseal.errors import Refused
-from postseal.http.documents import Nothing, milliseconds
-from postseal.http.routing import Asked, Call, Router
+from postseal.errors import Refused, Unavailable
+from postseal.http.request import BodyBudget, TrustedProxies, read_head, receive_body
+from postseal.http.routing import (
+    JSON,
+    ApiRequest,
+    Content,
+    Nothing,
+    Route,
+    Router,
+    decode_body,
+    json_body,
+    json_response,
+    public_route,
+)
 from postseal.limits import Rate, RateLimiter
 from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
-from postseal.registry.enrolment import add_key, renew_credential
+from postseal.registry.enrolment import add_key, enrol, renew_credential
+from postseal.registry.fields import milliseconds
+from postseal.registry.signing_keys import Keysets, list_verifying
+from postseal.service.compose import Service
 from postseal.wire import base64url
+from postseal.wire.keyset import SignedKeyset
 
-DEVICES = (Role.DEVICE,)
+MAX_ENROLMENT_BYTES = 4096
 RATE = Rate(per_s=0.1, burst=60)
-"""Of one device."""
-OF_ALL = (Reason.ENROLMENT_REFUSED,)
+"""Renewals per device. The rate is low because each renewal adds a permanent row."""
+
+PublicKey = Annotated[str, Meta(min_length=43, max_length=43, description="An Ed25519 public key in base64url.")]
+Proof = Annotated[str, Meta(min_length=86, max_length=86, description="Proof of possession of the key, in base64url.")]
 
 
-class FurtherKey(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A new Ed25519 public key and its proof, both in base64url.
+class Enrolment(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A one-time code and the device's new key."""
 
-    The proof is that of an enrolment, with the id of the key that signs the request as its code.
-    """
+    code: Annotated[str, Meta(min_length=1, max_length=200)]
+    public_key: PublicKey
+    proof: Proof
 
-    public_key: Annotated[str, Meta(min_length=43, max_length=43)]
-    proof: Annotated[str, Meta(min_length=86, max_length=86)]
+
+class EnrolledDevice(Struct, frozen=True, rename="camel"):
+    """The identity of an enrolled device. The credential is shown only once."""
+
+    tenant: str
+    device: str
+    projects: list[str]
+    keyid: str
+    credential: str
+    expires_at_ms: int
+
+
+class NextDeviceKey(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A device's new key. The proof is made as for an enrolment, with the id of the current key as the code."""
+
+    public_key: PublicKey
+    proof: Proof
 
 
 class DeviceKeys(Struct, frozen=True, rename="camel"):
-    """The key that is active now, and the one that signed the request.
-
-    That one brings something new until `acceptUntilMs`; null once that is over, or where it does not retire.
-    """
+    """The new key and the key it replaces. `acceptUntilMs` ends their overlap, and is null if none remains."""
 
     keyid: str
     replaces: str
@@ -49,92 +77,165 @@ class DeviceKeys(Struct, frozen=True, rename="camel"):
 
 
 class NextCredential(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """The public id of a credential that the device has made, and the SHA-256 of its secret in base64url."""
+    """The id of a credential that the device has generated, and the SHA-256 of its secret in base64url."""
 
     credential_id: UUID
     secret_hash: Annotated[str, Meta(min_length=43, max_length=43)]
 
 
 class RenewedCredential(Struct, frozen=True, rename="camel"):
-    """When the device's next credential expires, which is valid from now on."""
+    """The expiry of the new credential, which is valid immediately."""
 
     expires_at_ms: int
 
 
-class RenewalCalls:
-    """A device's own renewals over HTTP. `database` is the administrators' part."""
+class SigningKey(Struct, frozen=True):
+    """A public key as a JWK (RFC 8037). `kid` matches the `keyid` of the envelopes that it signed."""
 
-    def __init__(
-        self,
-        database: Database,
-        *,
-        credential_lifetime_s: int,
-        overlap_s: int,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._database = database
-        self._credential_lifetime_s = credential_lifetime_s
-        self._overlap_s = overlap_s
-        self._limiter = RateLimiter(RATE, clock)
+    kid: str
+    x: str
+    state: str
+    kty: Literal["OKP"] = "OKP"
+    crv: Literal["Ed25519"] = "Ed25519"
+    alg: Literal["EdDSA"] = "EdDSA"
+    use: Literal["sig"] = "sig"
 
-    def calls(self, reception: Router) -> list[Call]:
-        """All of them."""
+
+class SigningKeySet(Struct, frozen=True):
+    """A JWK Set (RFC 7517), oldest key first. The active key signs new envelopes."""
+
+    keys: list[SigningKey]
+
+
+class DeviceEndpoints:
+    """Enrolment, renewal and key discovery. `budget` limits the memory for unauthenticated request bodies."""
+
+    def __init__(self, service: Service, proxies: TrustedProxies, budget: BodyBudget) -> None:
+        self._service = service
+        self._proxies = proxies
+        self._budget = budget
+        self._limiter = RateLimiter(RATE, time.monotonic)
+        self._keysets = Keysets(service.delivery, service.outbox.keys)
+
+    def routes(self, router: Router) -> list[Route]:
+        """Return the routes."""
+        readers = (Role.DEVICE, Role.CONSUMER, Role.SENDER)
         return [
-            reception.change(
+            replace(
+                public_route("POST", "/v1/enrolments", self.enrol, Content(JSON, EnrolledDevice)),
+                accepts=(Content(JSON, Enrolment),),
+                reasons=(Reason.PEER_RATE_LIMITED, Reason.ENROLMENT_REFUSED),
+            ),
+            router.route(
+                "POST",
                 "/v1/device/keys",
-                self.add,
-                roles=DEVICES,
-                body=FurtherKey,
-                answer=DeviceKeys,
-                reasons=(*OF_ALL, Reason.CONFLICT),
+                self.rotate_key,
+                (Role.DEVICE,),
+                {200: DeviceKeys},
+                bodies=[json_body(NextDeviceKey)],
+                reasons=(Reason.ENROLMENT_REFUSED, Reason.CONFLICT),
                 is_signed=True,
             ),
-            reception.change(
+            router.route(
+                "POST",
                 "/v1/device/credential",
-                self.renew,
-                roles=DEVICES,
-                body=NextCredential,
-                answer=RenewedCredential,
-                reasons=(*OF_ALL, Reason.NOT_FOUND, Reason.CONFLICT),
+                self.renew_credential,
+                (Role.DEVICE,),
+                {200: RenewedCredential},
+                bodies=[json_body(NextCredential)],
+                reasons=(Reason.ENROLMENT_REFUSED, Reason.NOT_FOUND, Reason.CONFLICT),
                 is_signed=True,
+            ),
+            router.route("GET", "/v1/keys", self.list_signing_keys, readers, {200: SigningKeySet}),
+            router.route(
+                "GET",
+                "/v1/keyset",
+                self.get_keyset,
+                readers,
+                {200: SignedKeyset},
+                reasons=(Reason.SIGNING_UNAVAILABLE,),
             ),
         ]
 
-    async def add(self, asked: Asked[Nothing, FurtherKey]) -> DeviceKeys:
-        """Rotate the device's key; the same key again brings the same answer."""
-        self._take_permit(asked.caller)
+    async def enrol(self, request: Request) -> Response:
+        """Enrol a device with a one-time code."""
+        authenticator, settings = self._service.door, self._service.settings
+        head = read_head(request.scope, self._proxies)
+        # A wrong code costs a signature check, and a reused code also writes rows. So every attempt is charged to
+        # the client address first, and refunded only after an outage or the first use of a code.
+        charged = await authenticator.charge(head.peer)
+        budget = self._budget.of(charged)
+        raw = await receive_body(
+            request.scope, request.receive, head, media_type=JSON.encode(), cap_bytes=MAX_ENROLMENT_BYTES, held=budget
+        )
         try:
-            public_key, proof = base64url.decode(asked.body.public_key), base64url.decode(asked.body.proof)
-        except ValueError:
-            raise Refused(Reason.REQUEST_INVALID, "publicKey and proof must be in base64url without padding") from None
+            body = decode_body(raw, Enrolment)
+            enrolled = await enrol(
+                self._service.admin,
+                code=body.code,
+                public_key=decode_base64url(body.public_key, "publicKey"),
+                proof=decode_base64url(body.proof, "proof"),
+                credential_lifetime_s=settings.credential_lifetime_s,
+                max_pending=settings.max_pending,
+            )
+        except Unavailable:
+            authenticator.give_back(charged)
+            raise
+        finally:
+            budget.release(len(raw))
+        if not enrolled.again:
+            authenticator.give_back(charged)
+        expires_at_ms = milliseconds(enrolled.expires_at)
+        device = EnrolledDevice(
+            enrolled.tenant, enrolled.device, enrolled.projects, enrolled.keyid, enrolled.credential, expires_at_ms
+        )
+        return json_response(device)
+
+    async def rotate_key(self, request: ApiRequest[Nothing, NextDeviceKey]) -> DeviceKeys:
+        """Rotate the device's key. The request is idempotent."""
+        self._take_permit(request.caller)
         added = await add_key(
-            self._database,
-            asked.caller,
-            signer=asked.signer,
-            public_key=public_key,
-            proof=proof,
-            overlap_s=self._overlap_s,
+            self._service.admin,
+            request.caller,
+            signer=request.signer,
+            public_key=decode_base64url(request.body.public_key, "publicKey"),
+            proof=decode_base64url(request.body.proof, "proof"),
+            overlap_s=self._service.settings.rotation_overlap_s,
         )
         until = added.accept_until
         return DeviceKeys(added.keyid, added.replaces, None if until is None else milliseconds(until))
 
-    async def renew(self, asked: Asked[Nothing, NextCredential]) -> RenewedCredential:
-        """Accept the device's next credential; the one of the call stays valid. The same request changes nothing."""
-        self._take_permit(asked.caller)
-        try:
-            secret_hash = base64url.decode(asked.body.secret_hash)
-        except ValueError:
-            raise Refused(Reason.REQUEST_INVALID, "secretHash must be in base64url without padding") from None
+    async def renew_credential(self, request: ApiRequest[Nothing, NextCredential]) -> RenewedCredential:
+        """Register the device's next credential. The current one stays valid. The request is idempotent."""
+        self._take_permit(request.caller)
         expires_at = await renew_credential(
-            self._database,
-            asked.caller,
-            new_id=asked.body.credential_id,
-            secret_hash=secret_hash,
-            lifetime_s=self._credential_lifetime_s,
+            self._service.admin,
+            request.caller,
+            new_id=request.body.credential_id,
+            secret_hash=decode_base64url(request.body.secret_hash, "secretHash"),
+            lifetime_s=self._service.settings.credential_lifetime_s,
         )
         return RenewedCredential(milliseconds(expires_at))
+
+    async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
+        """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""
+        database, tenant = self._service.delivery, request.caller.tenant
+        keys = await database.transact(lambda connection: list_verifying(connection, tenant), tenant=tenant)
+        return SigningKeySet([SigningKey(key.keyid, base64url.encode(key.public_key), key.state) for key in keys])
+
+    async def get_keyset(self, request: ApiRequest[Nothing, Nothing]) -> SignedKeyset:
+        """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
+        return await self._keysets.of(request.caller.tenant)
 
     def _take_permit(self, caller: VerifiedIdentity) -> None:
         quota = self._limiter.take(f"{caller.tenant}/{caller.device}")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
+
+
+def decode_base64url(text: str, name: str) -> bytes:
+    """Decode the member `name` of a request body. Raises Refused."""
+    try:
+        return base64url.decode(text)
+    except ValueError:
+        raise Refused(Reason.REQUEST_INVALID, f"{name} must be in base64url without padding") from None

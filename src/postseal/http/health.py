@@ -7,15 +7,15 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
+from msgspec import Struct
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 from starlette.requests import Request
 from starlette.responses import Response
 
-from postseal.http.documents import Health, json_response
-from postseal.http.routing import JSON, Call, Content, responding, said
+from postseal.http.routing import JSON, Content, Route, json_response, public_route
 from postseal.metrics import Metrics
 from postseal.service.status import Readiness, Sampler
 
@@ -32,18 +32,24 @@ class _Format:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-class HealthCalls:
+class Health(Struct, frozen=True):
+    """The result of a successful probe."""
+
+    status: Literal["ok", "ready"]
+
+
+class HealthEndpoints:
     """The liveness and readiness probes."""
 
     def __init__(self, readiness: Readiness) -> None:
         self._readiness = readiness
 
-    def calls(self) -> list[Call]:
+    def routes(self) -> list[Route]:
         """Return the routes."""
-        answers = {200: (Content(JSON, Health),)}
+        health = Content(JSON, Health)
         return [
-            Call("GET", "/healthz", said(self.healthz), responding(self.healthz), answers=answers),
-            Call("GET", "/readyz", said(self.readyz), responding(self.readyz), answers=answers),
+            public_route("GET", "/healthz", self.healthz, health),
+            public_route("GET", "/readyz", self.readyz, health),
         ]
 
     async def healthz(self, _request: Request) -> Response:
@@ -56,7 +62,7 @@ class HealthCalls:
         return json_response(Health("ready"))
 
 
-class MetricsCalls:
+class MetricsEndpoints:
     """Serves the metrics of all processes, cached for CACHE_S."""
 
     def __init__(self, metrics: Metrics, sampler: Sampler) -> None:
@@ -65,11 +71,10 @@ class MetricsCalls:
         self._prometheus = _Format(*choose_encoder("text/plain"))
         self._openmetrics = _Format(*choose_encoder(OPENMETRICS))
 
-    def calls(self) -> list[Call]:
+    def routes(self) -> list[Route]:
         """Return the routes."""
         text: dict[str, Any] = {"type": "string"}
-        answers = {200: (Content("text/plain", text), Content(OPENMETRICS, text))}
-        return [Call("GET", "/metrics", said(self.get), responding(self.get), answers=answers)]
+        return [public_route("GET", "/metrics", self.get, Content("text/plain", text), Content(OPENMETRICS, text))]
 
     async def get(self, request: Request) -> Response:
         """Get metrics in the Prometheus text format, or as OpenMetrics if the Accept header asks for it."""

@@ -12,17 +12,16 @@ from starlette.types import Receive, Scope, Send
 from postseal.correlation import new_correlation_id
 from postseal.errors import Refused, Unavailable
 from postseal.http import responses
-from postseal.http.documents import SCHEMAS
 from postseal.http.request import CALLER, BodyBudget, BodyRefused, Head, TrustedProxies, read_head, receive_body
 from postseal.http.responses import Refusals
-from postseal.http.routing import JSON, Call, Content, said
+from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route, summary_of
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound, Inbox
 from postseal.limits import EventLoopTurn, peer_key
 from postseal.outcomes import REASONS_OF_ENVELOPES, Reason, Refusal
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
 from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
 
-ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, {"$ref": f"{SCHEMAS}Envelope"})
+ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA)
 LINES = Content(
     "application/x-ndjson", {"type": "string", "description": "1 to 100 envelopes, one per line, at most 1 MiB"}
 )
@@ -41,51 +40,51 @@ class _Endpoint:
     """Takes the request and the client address."""
 
 
-class EnvelopeCalls:
+class EnvelopeEndpoints:
     """The ingest endpoints."""
 
     def __init__(
         self,
         *,
         inbox: Inbox,
-        door: Authenticator,
+        authenticator: Authenticator,
         proxies: TrustedProxies,
         max_envelope_bytes: int,
-        held_for_strangers: BodyBudget,
-        held_for_known: BodyBudget,
+        anonymous_budget: BodyBudget,
+        authenticated_budget: BodyBudget,
         refusals: Refusals,
     ) -> None:
         self._inbox = inbox
-        self._door = door
+        self._authenticator = authenticator
         self._proxies = proxies
-        self._held_for_strangers = held_for_strangers
-        self._held_for_known = held_for_known
+        self._anonymous_budget = anonymous_budget
+        self._authenticated_budget = authenticated_budget
         self._refusals = refusals
         self._single = _Endpoint(ENVELOPE.media_type.encode(), max_envelope_bytes, self._receive_single)
         self._batch = _Endpoint(LINES.media_type.encode(), MAX_BATCH_BYTES, self._receive_batch)
 
-    def calls(self) -> list[Call]:
+    def routes(self) -> list[Route]:
         """Return the routes."""
         acknowledged = (Content(JSON, responses.Acknowledgement),)
         return [
-            Call(
+            Route(
                 "POST",
                 "/v1/envelopes",
-                said(self.post_single),
+                summary_of(self.post_single),
                 self.post_single,
                 (Role.DEVICE,),
-                takes=ENVELOPE,
-                answers={200: acknowledged, 201: acknowledged},
+                accepts=(ENVELOPE,),
+                responses={200: acknowledged, 201: acknowledged},
                 reasons=REASONS_OF_ENVELOPES,
             ),
-            Call(
+            Route(
                 "POST",
                 "/v1/envelopes/batch",
-                said(self.post_batch),
+                summary_of(self.post_batch),
                 self.post_batch,
                 (Role.DEVICE,),
-                takes=LINES,
-                answers={200: (BATCH_RESULTS,)},
+                accepts=(LINES,),
+                responses={200: (BATCH_RESULTS,)},
                 reasons=WHOLE_BATCH_REASONS,
             ),
         ]
@@ -105,9 +104,9 @@ class EnvelopeCalls:
         # Separate budgets keep anonymous clients and other tenants from blocking this caller.
         if isinstance(caller, VerifiedIdentity):
             scope["state"][CALLER] = caller
-            held = self._held_for_known.of_caller(caller)
+            held = self._authenticated_budget.of_caller(caller)
         else:
-            held = self._held_for_strangers.of(peer_key(head.peer))
+            held = self._anonymous_budget.of(peer_key(head.peer))
         try:
             body = await receive_body(
                 scope, receive, head, media_type=endpoint.media_type, cap_bytes=endpoint.cap_bytes, held=held
@@ -119,7 +118,9 @@ class EnvelopeCalls:
             if not isinstance(caller, VerifiedIdentity):
                 raise caller
             # The credential may have been revoked while the body was arriving.
-            caller = self._door.peek(head.credential) or await self._door.identify(head.peer, head.credential)
+            caller = self._authenticator.peek(head.credential) or await self._authenticator.identify(
+                head.peer, head.credential
+            )
             response = await endpoint.receive(Inbound(caller, body), head.peer)
         finally:
             held.release(len(body))
@@ -128,7 +129,7 @@ class EnvelopeCalls:
     async def _identify(self, head: Head) -> VerifiedIdentity | Refused | Unavailable:
         """Return the caller, or the error to raise once the body has been read."""
         try:
-            return await self._door.identify(head.peer, head.credential)
+            return await self._authenticator.identify(head.peer, head.credential)
         except (Refused, Unavailable) as error:
             return error
 

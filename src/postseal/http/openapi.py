@@ -1,54 +1,101 @@
-"""`/openapi.json`: the calls described as OpenAPI 3.1, from the very values that their routes are made of.
+"""The API reference: /openapi.json generated from the routes, /docs generated from that, and the JSON Schemas."""
 
-Nothing is said here that a Call, a type or a docstring does not say already.
-"""
-
+import base64
+import hashlib
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from html import escape
+from http import HTTPStatus
 from importlib import metadata
-from operator import itemgetter
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
 
-from postseal.http.documents import ITEM_TYPES, SCHEMAS
-from postseal.http.query import IN_PATHS
 from postseal.http.responses import Problem, status_of
-from postseal.http.routing import Call, Content
+from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
+from postseal.http.streams import ITEM_TYPES
 from postseal.outcomes import Reason
+from postseal.wire.schema import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]
 
-BEARER: Final = "credential"
-HEAD_TOO_LARGE: Final = 431
-OF_ANY_CALL: Final = (Reason.REQUEST_TIMEOUT, Reason.REQUEST_INVALID, Reason.UNAVAILABLE)
-OF_A_CREDENTIAL: Final = (
-    Reason.PEER_RATE_LIMITED,
-    Reason.UNAUTHENTICATED,
-    Reason.SYNC_RATE_LIMITED,
-    Reason.ROLE_FORBIDDEN,
-)
-OF_A_BODY: Final = (Reason.BODY_TOO_LARGE, Reason.UNSUPPORTED_MEDIA_TYPE)
-OF_A_PATH: Final = (Reason.NOT_FOUND,)
+SCHEMA_MEDIA_TYPE: Final = "application/schema+json"
+RETRY_AFTER: Final = {"Retry-After": "Seconds to wait before a retry."}
+ERROR_HEADERS: Final = {
+    401: {"WWW-Authenticate": "Always `Bearer`."},
+    429: RETRY_AFTER | dict.fromkeys(["RateLimit", "RateLimit-Policy"], "See draft-ietf-httpapi-ratelimit-headers-10."),
+    503: RETRY_AFTER,
+}
 
-HEADERS_OF_STATUS: Final[dict[int, dict[str, str]]] = {
-    401: {"WWW-Authenticate": "Bearer"},
-    429: {
-        "Retry-After": "Seconds until it is worth trying again",
-        "RateLimit": "As in draft-ietf-httpapi-ratelimit-headers-10",
-        "RateLimit-Policy": "As in draft-ietf-httpapi-ratelimit-headers-10",
-    },
-    503: {"Retry-After": "Seconds until it is worth trying again"},
+STYLE: Final = (
+    "body{font:16px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem}"
+    "body{color:#222;background:#fff}"
+    "section{border-top:1px solid #ccc;margin-top:1.5rem}"
+    "code,pre{font-family:ui-monospace,monospace;font-size:.875rem}"
+    "pre{background:#f5f5f5;padding:.75rem;overflow-x:auto}"
+    "table{border-collapse:collapse}"
+    "td,th{text-align:left;vertical-align:top;padding:.125rem 1rem .125rem 0}"
+)
+_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode("ascii")
+
+# The policy allows no scripts and no external resources, only the inline style.
+PAGE_HEADERS: Final = {
+    "content-security-policy": f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; base-uri 'none'; "
+    "form-action 'none'; frame-ancestors 'none'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
 }
 
 
-def describe(calls: Sequence[Call], envelope_schema: Json) -> Json:
-    """The OpenAPI document of `calls`; the schema of envelopes stands in it as the component Envelope."""
+def reference_routes(api: Sequence[Route], kinds: Kinds) -> list[Route]:
+    """Return public routes that describe `api` and themselves."""
+
+    async def get_envelope_schema(_request: Request) -> Response:
+        """Get the JSON Schema of an envelope."""
+        return Response(envelope, media_type=SCHEMA_MEDIA_TYPE)
+
+    async def get_payload_schema(_request: Request) -> Response:
+        """Get the JSON Schema of a payload, including this deployment's own kinds."""
+        return Response(payload, media_type=SCHEMA_MEDIA_TYPE)
+
+    async def get_openapi(_request: Request) -> Response:
+        """Get the API reference as OpenAPI 3.1."""
+        return Response(openapi, media_type=JSON)
+
+    async def get_page(_request: Request) -> Response:
+        """Get the API reference as HTML."""
+        return Response(page, headers=PAGE_HEADERS, media_type="text/html")
+
+    schema = Content(SCHEMA_MEDIA_TYPE, {"type": "object"})
+    routes = [
+        public_route("GET", "/schemas/envelope.v1.schema.json", get_envelope_schema, schema),
+        public_route("GET", "/schemas/payload.v1.schema.json", get_payload_schema, schema),
+        public_route("GET", "/openapi.json", get_openapi, Content(JSON, {"type": "object"})),
+        public_route("GET", "/docs", get_page, Content("text/html", {"type": "string"})),
+    ]
+    envelope, payload = envelope_schema(), payload_schema(kinds)
+    document = _describe([*api, *routes], json.loads(envelope))
+    openapi = json.dumps(document, ensure_ascii=False).encode()
+    page = "\n".join(_render_page(document)).encode()
+    return routes
+
+
+def _describe(routes: Sequence[Route], envelope: Json) -> Json:
     paths: dict[str, Json] = {}
-    for call in calls:
-        paths.setdefault(call.path, {})[call.method.lower()] = _operation(call)
+    types: list[type[Struct]] = [Problem, *ITEM_TYPES]
+    for route in routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
+        for content in chain(route.accepts, *route.responses.values()):
+            if not isinstance(content.schema, dict):
+                types += content.schema if isinstance(content.schema, tuple) else [content.schema]
+    _, schemas = msgspec.json.schema_components(types, ref_template=SCHEMAS + "{name}")
+    schemas["Envelope"] = {keyword: value for keyword, value in envelope.items() if keyword not in ("$schema", "$id")}
+    bearer = {"type": "http", "scheme": "bearer", "description": "An opaque credential that has one role."}
     document = {
         "openapi": "3.1.0",
         "info": {
@@ -59,85 +106,62 @@ def describe(calls: Sequence[Call], envelope_schema: Json) -> Json:
         },
         "jsonSchemaDialect": "https://json-schema.org/draft/2020-12/schema",
         "paths": paths,
-        "components": {
-            "schemas": _schemas(calls) | {"Envelope": _without_address(envelope_schema)},
-            "securitySchemes": {
-                BEARER: {
-                    "type": "http",
-                    "scheme": "bearer",
-                    "description": "An opaque credential of one role; each operation names the roles that may call it.",
-                }
-            },
-        },
+        "components": {"schemas": schemas, "securitySchemes": {"credential": bearer}},
     }
-    # Patterns are written for Python. JSON Schema has no `\Z`, and there `$` matches only at the very end.
+    # Python's `\Z` is `$` in JSON Schema patterns.
     return json.loads(json.dumps(document).replace(r"\\Z", "$"))
 
 
-def _operation(call: Call) -> Json:
-    operation: Json = {"operationId": _operation_id(call), "summary": call.summary}
-    if call.roles:
-        operation["security"] = [{BEARER: [str(role)]} for role in call.roles]
-    parameters = [*_path_parameters(call.path), *_parameters(call.query, "query"), *_parameters(call.headers, "header")]
-    if parameters:
+def _operation(route: Route) -> Json:
+    operation_id = "-".join([route.method.lower(), *re.findall(r"[a-z0-9.-]+", route.path)])
+    operation: Json = {"operationId": operation_id, "summary": route.summary}
+    if route.roles:
+        operation["security"] = [{"credential": [str(role)]} for role in route.roles]
+    if parameters := list(_parameters(route)):
         operation["parameters"] = parameters
-    if call.takes:
-        operation["requestBody"] = {"required": True, "content": _content([call.takes, *call.also_takes])}
-    operation["responses"] = {str(status): response for status, response in sorted(_responses(call), key=itemgetter(0))}
+    if route.accepts:
+        operation["requestBody"] = {"required": True, "content": _content(route.accepts)}
+    operation["responses"] = {str(status): response for status, response in sorted(_responses(route).items())}
     return operation
 
 
-def _operation_id(call: Call) -> str:
-    return "-".join([call.method.lower(), *re.findall(r"[a-z0-9.-]+", call.path)])
+def _parameters(route: Route) -> Iterator[Json]:
+    for name in re.findall(r"\{([a-z]+)\}", route.path):
+        yield {"name": name, "in": "path", "required": True, "schema": msgspec.json.schema(PATH_TYPES[name])}
+    for location, struct in (("query", route.query), ("header", route.headers)):
+        definitions = msgspec.json.schema(struct)["$defs"]
+        schema = definitions[struct.__name__]
+        for name, rule in schema["properties"].items():
+            if rule.get("default", ...) is None:  # A parameter can be absent, but not null.
+                del rule["default"]
+                rule.update(next(choice for choice in rule.pop("anyOf") if choice != {"type": "null"}))
+            if "$ref" in rule:
+                rule.update(definitions[rule.pop("$ref").rpartition("/")[2]])
+            yield {"name": name, "in": location, "required": name in schema["required"], "schema": rule}
 
 
-def _path_parameters(path: str) -> Iterator[Json]:
-    for name in re.findall(r"\{([a-z]+)\}", path):
-        yield {"name": name, "in": "path", "required": True, "schema": msgspec.json.schema(IN_PATHS[name])}
-
-
-def _parameters(known: type[Struct], place: str) -> Iterator[Json]:
-    definitions = msgspec.json.schema(known)["$defs"]
-    schema = definitions[known.__name__]
-    for name, rule in schema["properties"].items():
-        if rule.get("default", ...) is None:  # A parameter can be absent, but not null.
-            del rule["default"]
-            rule.update(next(choice for choice in rule.pop("anyOf") if choice != {"type": "null"}))
-        if "$ref" in rule:
-            rule.update(definitions[rule.pop("$ref").rpartition("/")[2]])
-        yield {"name": name, "in": place, "required": name in schema["required"], "schema": rule}
-
-
-def _responses(call: Call) -> Iterator[tuple[int, Json]]:
-    for status, contents in call.answers.items():
-        response: Json = {"description": "Done"}
-        if contents:
-            response["content"] = _content(contents)
-        yield status, response
-    reasons = _reasons(call)
-    for status in {status_of(reason) for reason in reasons}:
-        words = ", ".join(f"`{reason}`" for reason in Reason if reason in reasons and status_of(reason) == status)
-        yield status, _problem(words, HEADERS_OF_STATUS.get(status, {}))
-    yield HEAD_TOO_LARGE, _problem(f"`{Reason.REQUEST_INVALID}`: the head of the request is too large", {})
-
-
-def _reasons(call: Call) -> set[Reason]:
-    return {
-        *call.reasons,
-        *OF_ANY_CALL,
-        *(OF_A_CREDENTIAL if call.roles else ()),
-        *(OF_A_BODY if call.takes else ()),
-        *(OF_A_PATH if "{" in call.path else ()),
+def _responses(route: Route) -> dict[int, Json]:
+    reasons = {*route.reasons, Reason.REQUEST_TIMEOUT, Reason.REQUEST_INVALID, Reason.UNAVAILABLE}
+    if route.roles:
+        reasons |= {Reason.PEER_RATE_LIMITED, Reason.UNAUTHENTICATED, Reason.SYNC_RATE_LIMITED, Reason.ROLE_FORBIDDEN}
+    if route.accepts:
+        reasons |= {Reason.BODY_TOO_LARGE, Reason.UNSUPPORTED_MEDIA_TYPE}
+    if "{" in route.path:
+        reasons.add(Reason.NOT_FOUND)
+    problem = _content([Content("application/problem+json", Problem)])
+    responses: dict[int, Json] = {
+        431: {"description": f"`{Reason.REQUEST_INVALID}`: the request headers are too large", "content": problem}
     }
-
-
-def _problem(description: str, headers: dict[str, str]) -> Json:
-    response: Json = {"description": description, "content": _content([Content("application/problem+json", Problem)])}
-    if headers:
-        response["headers"] = {
-            name: {"description": text, "schema": {"type": "string"}} for name, text in headers.items()
-        }
-    return response
+    for status in {status_of(reason) for reason in reasons}:
+        names = ", ".join(f"`{reason}`" for reason in Reason if reason in reasons and status_of(reason) == status)
+        responses[status] = {"description": names, "content": problem}
+        for name, text in ERROR_HEADERS.get(status, {}).items():
+            responses[status].setdefault("headers", {})[name] = {"description": text, "schema": {"type": "string"}}
+    for status, contents in route.responses.items():
+        responses[status] = {"description": HTTPStatus(status).phrase}
+        if contents:
+            responses[status]["content"] = _content(contents)
+    return responses
 
 
 def _content(contents: Iterable[Content]) -> Json:
@@ -145,26 +169,57 @@ def _content(contents: Iterable[Content]) -> Json:
 
 
 def _schema(content: Content) -> Json:
-    match content.form:
-        case dict():
-            return content.form
-        case (form,):
-            return {"$ref": SCHEMAS + form.__name__}
-        case tuple():
-            return {"anyOf": [{"$ref": SCHEMAS + form.__name__} for form in content.form]}
-        case _:
-            return {"$ref": SCHEMAS + content.form.__name__}
+    if isinstance(content.schema, dict):
+        return content.schema
+    if isinstance(content.schema, tuple):
+        return {"anyOf": [{"$ref": SCHEMAS + each.__name__} for each in content.schema]}
+    return {"$ref": SCHEMAS + content.schema.__name__}
 
 
-def _schemas(calls: Sequence[Call]) -> dict[str, Json]:
-    """The schema of every type that a body can have, by its name."""
-    contents = [content for call in calls for answers in call.answers.values() for content in answers]
-    contents += [call.takes for call in calls if call.takes]
-    forms = [content.form for content in contents if not isinstance(content.form, dict)]
-    types = [form for either in forms for form in (either if isinstance(either, tuple) else (either,))]
-    _, schemas = msgspec.json.schema_components([Problem, *ITEM_TYPES, *types], ref_template=SCHEMAS + "{name}")
-    return schemas
+def _render_page(document: Json) -> Iterator[str]:
+    info = document["info"]
+    operations = [
+        (escape(operation["operationId"]), f"<code>{method.upper()} {escape(path)}</code>", operation)
+        for path, methods in document["paths"].items()
+        for method, operation in methods.items()
+    ]
+    yield f"<!doctype html><html lang=en><meta charset=utf-8><title>{escape(info['title'])}</title>"
+    yield '<meta name=viewport content="width=device-width">'
+    yield f"<style>{STYLE}</style><h1>{escape(info['title'])} {escape(info['version'])}</h1>"
+    yield f"<p>{escape(info['summary'])}. Machine-readable version: <a href=/openapi.json>/openapi.json</a>.<ul>"
+    yield from (f'<li><a href="#{anchor}">{title}</a>' for anchor, title, _ in operations)
+    yield "</ul>"
+    for anchor, title, operation in operations:
+        roles = [role for requirement in operation.get("security", []) for role in requirement["credential"]]
+        yield f'<section id="{anchor}"><h2>{title}</h2><p>{escape(operation["summary"])}'
+        yield f"<p>Roles: {escape(', '.join(roles) or 'no credential needed')}.<table>"
+        yield from (f"<tr><th>{escape(label)}<td>{cell}" for label, cell in _render_rows(operation))
+        yield "</table></section>"
+    yield "<section><h2>Schemas</h2>"
+    for name, schema in sorted(document["components"]["schemas"].items()):
+        yield f'<h3 id="{escape(name)}">{escape(name)}</h3><pre>{escape(json.dumps(schema, indent=2))}</pre>'
+    yield "</section></html>"
 
 
-def _without_address(schema: Json) -> Json:
-    return {keyword: value for keyword, value in schema.items() if keyword not in ("$schema", "$id")}
+def _render_rows(operation: Json) -> Iterator[tuple[str, str]]:
+    """Yield a label and HTML for each parameter, request body and response."""
+    for parameter in operation.get("parameters", []):
+        rule = {name: value for name, value in parameter["schema"].items() if name != "type"}
+        yield f"{parameter['in']} {parameter['name']}", f"<code>{escape(json.dumps(rule))}</code>"
+    if "requestBody" in operation:
+        yield "body", _render_content(operation["requestBody"]["content"])
+    for status, response in operation["responses"].items():
+        if status < "400" and "content" in response:
+            yield status, _render_content(response["content"])
+        else:
+            yield status, escape(response["description"].replace("`", ""))
+
+
+def _render_content(contents: Json) -> str:
+    lines: list[str] = []
+    for media_type, content in contents.items():
+        schema = content["schema"]
+        names = [escape(each["$ref"].removeprefix(SCHEMAS)) for each in schema.get("anyOf", [schema]) if "$ref" in each]
+        links = " or ".join(f'<a href="#{name}">{name}</a>' for name in names)
+        lines.append(f"<code>{escape(media_type)}</code> {links or escape(schema.get('description', ''))}")
+    return "<br>".join(lines)

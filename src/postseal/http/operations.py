@@ -4,12 +4,9 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
-from starlette.responses import Response
 
 from postseal.errors import Refused
-from postseal.http.documents import Nothing, json_response
-from postseal.http.query import read_headers
-from postseal.http.routing import JSON, Asked, Call, Content, Router, decode_body
+from postseal.http.routing import ApiRequest, Nothing, Route, Router, json_body, read_headers
 from postseal.outcomes import Reason
 from postseal.registry.authentication import Role
 from postseal.registry.fields import Id
@@ -25,16 +22,16 @@ class OperatorHeaders(Struct):
     ) = msgspec.field(name=TENANT_HEADER, default=UNSET)
 
 
-def operation_calls(service: Service, reception: Router) -> list[Call]:
+def operation_routes(service: Service, router: Router) -> list[Route]:
     """Build the routes of all operations."""
-    calls: list[Call] = []
+    routes: list[Route] = []
     # OpenAPI names schemas after their types, so operations that share a request type must share its HTTP form.
     types: dict[object, type[Struct]] = {}
     for operation in load_operations():
         key = (operation.request_type, frozenset(operation.path_fields))
         parameters = types.setdefault(key, _without_path_fields(operation))
-        calls += [_route(service, reception, operation, path, parameters) for path in operation.paths]
-    return calls
+        routes += [_route(service, router, operation, path, parameters) for path in operation.paths]
+    return routes
 
 
 def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
@@ -53,17 +50,17 @@ def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
 
 
 def _route(
-    service: Service, reception: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct]
-) -> Call:
+    service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct]
+) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
 
-    async def run(asked: Asked[Any, Any]) -> Struct | None:
-        caller = asked.caller
-        if read_headers(asked.request, OperatorHeaders).tenant not in (UNSET, caller.tenant):
+    async def run(request: ApiRequest[Any, Any]) -> Struct | None:
+        caller = request.caller
+        if read_headers(request.headers, OperatorHeaders).tenant not in (UNSET, caller.tenant):
             raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
-        values = msgspec.structs.asdict(asked.query) | msgspec.structs.asdict(asked.body) | asked.path
+        values = msgspec.structs.asdict(request.query) | msgspec.structs.asdict(request.body) | request.path
         try:
-            request = operation.request_type(**values)
+            arguments = operation.request_type(**values)
         except ValueError as error:
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
         operator = Operator(
@@ -75,24 +72,17 @@ def _route(
             delivery_database=service.delivery,
             sender=service.sender,
         )
-        return await operation(operator, request)
-
-    def respond(result: Struct | None) -> Response:
-        if result is None:
-            return Response(status_code=204, headers={"cache-control": "no-store"})
-        return json_response(result, operation.status)
+        return await operation(operator, arguments)
 
     run.__doc__ = operation.description
-    return reception.call(
+    return router.route(
         operation.method,
         path,
         run,
-        respond,
         (Role.OPERATOR,),
-        query,
-        lambda raw: Nothing() if body is Nothing else decode_body(raw, body),
-        takes=None if body is Nothing else Content(JSON, body),
+        {operation.status: operation.result_type} if operation.result_type else {204: None},
+        query=query,
         headers=OperatorHeaders,
-        answers={operation.status: (Content(JSON, operation.result_type),)} if operation.result_type else {204: ()},
+        bodies=[] if body is Nothing else [json_body(body)],
         reasons=(Reason.NOT_FOUND, *operation.errors),
     )

@@ -1,26 +1,22 @@
-"""The calls of the HTTP surface: each is one Call, from which both its route and its part of /openapi.json are made.
+"""Routes, and the checks that run before a handler. A Route also holds everything that /openapi.json says about it.
 
-A Router makes those that take and answer JSON. In this order, and the first fault decides:
-
-1. the caller, by credential, and its limit; 2. the role; 3. what stands in the path; 4. the query; 5. the body, and
-where the call needs it the device's signature; 6. the work itself
+The first check that fails decides the response: credential, rate limit, role, path, query, body, signature.
 """
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
-from typing import Any, Final, Generic, TypeVar
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
+from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from postseal.database.pool import Database
 from postseal.errors import Refused, broken_rule
-from postseal.http.documents import Nothing, json_response
-from postseal.http.query import read_path, read_query
 from postseal.http.request import CALLER, BodyBudget, TrustedProxies, read_head, receive_body
 from postseal.outcomes import Reason
 from postseal.registry.authentication import (
@@ -32,28 +28,64 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
+from postseal.registry.fields import Id, Keyid, Uuid
 
 JSON: Final = "application/json"
+NO_STORE: Final = {"cache-control": "no-store"}
+SCHEMAS: Final = "#/components/schemas/"
+ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
+SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
+PATH_TYPES: Final[dict[str, Any]] = {
+    "project": Id,
+    "producer": Id,
+    "device": Id,
+    "destination": Id,
+    "keyid": Keyid,
+    "credential": Uuid,
+    "delivery": Uuid,
+    "hold": Id,
+}
 
 Q = TypeVar("Q", bound=Struct)
-B = TypeVar("B", bound=Struct | bytes)
-A = TypeVar("A", bound=Struct)
-R = TypeVar("R")
+B = TypeVar("B")
+
+RawEnvelope = Annotated[msgspec.Raw, Meta(extra_json_schema=ENVELOPE_SCHEMA)]
+WaitSeconds = Annotated[int, Meta(ge=0, le=30, description="Seconds to wait for the first item.")]
+
+
+class Nothing(Struct, frozen=True):
+    """An empty query or body."""
+
+
+class SignatureHeaders(Struct, frozen=True):
+    """The headers of a request that a device has signed (protocol section 8)."""
+
+    content_digest: str = msgspec.field(name="Content-Digest")
+    signature_input: str = msgspec.field(name="Signature-Input")
+    signature: str = msgspec.field(name="Signature")
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """One form that a body can have: its media type, and a type or a JSON Schema that describes it."""
+    """A media type with its schema: a type, a tuple of alternative types, or a JSON Schema."""
 
     media_type: str
-    form: type[Struct] | tuple[type[Struct], ...] | dict[str, Any]
-    """A tuple of types is one of them."""
+    schema: type[Struct] | tuple[type[Struct], ...] | dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
-    """A call, and all that is said of it. Without roles it is for anyone."""
+class Body(Generic[B]):
+    """How to read a request body. `decode` raises Refused."""
+
+    content: Content
+    decode: Callable[[bytes], B]
+    max_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """An endpoint and its description. A route without roles needs no credential."""
 
     method: str
     path: str
@@ -62,51 +94,130 @@ class Call:
     roles: tuple[Role, ...] = ()
     query: type[Struct] = Nothing
     headers: type[Struct] = Nothing
-    takes: Content | None = None
-    answers: Mapping[int, tuple[Content, ...]] = field(default_factory=dict[int, tuple[Content, ...]])
-    """What a success answers, by status."""
+    accepts: tuple[Content, ...] = ()
+    responses: Mapping[int, tuple[Content, ...]] = field(default_factory=dict[int, tuple[Content, ...]])
+    """Successful responses by status."""
     reasons: tuple[Reason, ...] = ()
-    """Why it can be refused, beside what any call is refused for that has these roles, query and body."""
-    also_takes: tuple[Content, ...] = ()
-    """Request bodies of other media types than `takes`."""
+    """Refusals other than those that follow from having a credential, a path parameter or a body."""
 
 
 @dataclass(frozen=True, slots=True)
-class Asked(Generic[Q, B]):
-    """A request whose caller is known and whose parts hold."""
+class ApiRequest(Generic[Q, B]):
+    """An authenticated and validated request."""
 
     caller: VerifiedIdentity
+    peer: str
     path: dict[str, str]
     query: Q
-    body: B
-    request: Request
-    peer: str
-    authenticate: Callable[[], Awaitable[object]] = field(repr=False)
-    """Checks the credential and the signature again, after a wait. Raises Refused and Unavailable."""
-    signer: str = ""
-    """The id of the device's key that signed the request, where the call needs that."""
+    headers: Headers = field(repr=False)
+    body: B = field(repr=False)
+    signer: str
+    """The id of the device key that signed the request. Empty unless the route requires a signature."""
+    authenticate: Callable[[], Awaitable[tuple[VerifiedIdentity, str]]] = field(repr=False)
+    """Verifies and returns the caller and the signer again, for use after a wait. Raises Refused and Unavailable."""
 
 
-class SignedHead(Struct, frozen=True):
-    """The header fields of a request that its device has signed (protocol section 8)."""
+@dataclass(frozen=True, slots=True)
+class Router:
+    """Builds the routes that need a credential. `database` is used to look up device keys."""
 
-    content_digest: str = msgspec.field(name="Content-Digest")
-    signature_input: str = msgspec.field(name="Signature-Input")
-    signature: str = msgspec.field(name="Signature")
+    authenticator: Authenticator
+    database: Database
+    proxies: TrustedProxies
+    budget: BodyBudget
+
+    def route(
+        self,
+        method: str,
+        path: str,
+        handler: Callable[[ApiRequest[Q, B]], Awaitable[Struct | Response | None]],
+        roles: tuple[Role, ...],
+        results: Mapping[int, type[Struct] | tuple[type[Struct], ...] | None],
+        *,
+        query: type[Q] = Nothing,
+        headers: type[Struct] = Nothing,
+        bodies: Sequence[Body[B]] = (),
+        reasons: tuple[Reason, ...] = (),
+        is_signed: bool = False,
+    ) -> Route:
+        """Build a route whose summary is the handler's docstring.
+
+        `results` has the response types by status. The first status applies unless the handler returns a Response.
+        `bodies` has one entry per media type. `headers` is only documented: the handler calls `read_headers`.
+        """
+        status = next(iter(results))
+
+        async def endpoint(request: Request) -> Response:
+            async with self._validate(request, roles, query, bodies, path if is_signed else None) as valid:
+                result = await handler(valid)
+                response = result if isinstance(result, Response) else json_response(result, status)
+            self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_A_PERMIT)
+            return response
+
+        if is_signed:
+            headers, reasons = SignatureHeaders, (*reasons, *SIGNATURE_REASONS)
+        accepts = tuple(body.content for body in bodies)
+        responses = {code: (Content(JSON, schema),) if schema else () for code, schema in results.items()}
+        summary = summary_of(handler)
+        return Route(method, path, summary, _as_asgi(endpoint), roles, query, headers, accepts, responses, reasons)
+
+    @asynccontextmanager
+    async def _validate(
+        self,
+        request: Request,
+        roles: tuple[Role, ...],
+        query_type: type[Q],
+        bodies: Sequence[Body[Any]],
+        signed_path: str | None,
+    ) -> AsyncGenerator[ApiRequest[Q, Any]]:
+        """Run the checks. The body counts against the memory budget until the block ends."""
+        head, headers = read_head(request.scope, self.proxies), request.headers
+        caller = await self.authenticator.identify(head.peer, head.credential)
+        request.scope["state"][CALLER] = caller
+        matching = [body for body in bodies if body.content.media_type.encode() == head.media_type]
+        body = next(iter(matching or bodies), None)  # Without a match, receive_body refuses the media type.
+        expected_bytes = min(head.declared_bytes, body.max_bytes if body else 0)
+        self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_A_PERMIT)
+        require_role(caller, *roles)
+        path, query = _read_path(request), _read_query(request, query_type)
+
+        async def authenticate() -> tuple[VerifiedIdentity, str]:
+            current = await self.authenticator.identify(head.peer, head.credential)
+            if signed_path is None:
+                return current, ""
+            signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
+            return current, signer
+
+        if body is None:
+            yield ApiRequest(caller, head.peer, path, query, headers, Nothing(), "", authenticate)
+            return
+        budget, media_type = self.budget.of_caller(caller), body.content.media_type.encode()
+        raw = await receive_body(
+            request.scope, request.receive, head, media_type=media_type, cap_bytes=body.max_bytes, held=budget
+        )
+        try:
+            if not head.declared_bytes:
+                self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
+            decoded = body.decode(raw)
+            _, signer = await authenticate()  # The credential may have been revoked while the body arrived.
+            yield ApiRequest(caller, head.peer, path, query, headers, decoded, signer, authenticate)
+        finally:
+            budget.release(len(raw))
 
 
-OF_A_SIGNATURE: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
-"""Why a signed request can be refused."""
+def public_route(
+    method: str, path: str, endpoint: Callable[[Request], Awaitable[Response]], *contents: Content
+) -> Route:
+    """Build a route without any checks, which responds with 200 and one of `contents`."""
+    return Route(method, path, summary_of(endpoint), _as_asgi(endpoint), responses={200: contents})
 
 
-def said(function: Callable[..., Any]) -> str:
-    """What a function's docstring says of it: the summary of its call."""
-    return " ".join((function.__doc__ or "").split())
+def summary_of(handler: Callable[..., Any]) -> str:
+    """Return a docstring as one line."""
+    return " ".join((handler.__doc__ or "").split())
 
 
-def responding(endpoint: Callable[[Request], Awaitable[Response]]) -> ASGIApp:
-    """`endpoint` as ASGI."""
-
+def _as_asgi(endpoint: Callable[[Request], Awaitable[Response]]) -> ASGIApp:
     async def handle(scope: Scope, receive: Receive, send: Send) -> None:
         response = await endpoint(Request(scope, receive))
         await response(scope, receive, send)
@@ -114,243 +225,69 @@ def responding(endpoint: Callable[[Request], Awaitable[Response]]) -> ASGIApp:
     return handle
 
 
-class Router:
-    """Takes requests in for calls, and writes their answers. A call that `is_signed` needs the device's signature.
-
-    `database` is the part that takes envelopes in: it finds the devices' keys.
-    """
-
-    def __init__(self, door: Authenticator, database: Database, proxies: TrustedProxies, held: BodyBudget) -> None:
-        self._door = door
-        self._database = database
-        self._proxies = proxies
-        self._held = held
-
-    def read(
-        self,
-        path: str,
-        work: Callable[[Asked[Q, Nothing]], Awaitable[A]],
-        *,
-        roles: tuple[Role, ...],
-        query: type[Q],
-        answer: type[A],
-        reasons: tuple[Reason, ...] = (),
-    ) -> Call:
-        """A GET that answers one document."""
-        answers = {200: (Content(JSON, answer),)}
-        return self.call("GET", path, work, json_response, roles, query, _no_body, answers=answers, reasons=reasons)
-
-    def change(
-        self,
-        path: str,
-        work: Callable[[Asked[Nothing, Q]], Awaitable[A]],
-        *,
-        roles: tuple[Role, ...],
-        body: type[Q],
-        answer: type[A],
-        status: int = 200,
-        reasons: tuple[Reason, ...] = (),
-        is_signed: bool = False,
-    ) -> Call:
-        """A POST of one document, answered with another."""
-        return self.call(
-            "POST",
-            path,
-            work,
-            lambda document: json_response(document, status),
-            roles,
-            Nothing,
-            lambda raw: decode_body(raw, body),
-            takes=Content(JSON, body),
-            answers={status: (Content(JSON, answer),)},
-            reasons=reasons,
-            is_signed=is_signed,
-        )
-
-    def answer(
-        self,
-        path: str,
-        work: Callable[[Asked[Q, B]], Awaitable[tuple[int, Struct]]],
-        *,
-        roles: tuple[Role, ...],
-        takes: tuple[type[Struct], ...],
-        decode: Callable[[bytes], B],
-        cap_bytes: int,
-        answers: Mapping[int, tuple[type[Struct], ...]],
-        query: type[Q] = Nothing,
-        headers: type[Struct] = Nothing,
-        reasons: tuple[Reason, ...] = (),
-        is_signed: bool = False,
-    ) -> Call:
-        """A POST of a document that has one of several forms, of at most `cap_bytes`; the work chooses the status."""
-        return self.call(
-            "POST",
-            path,
-            work,
-            lambda answered: json_response(answered[1], answered[0]),
-            roles,
-            query,
-            decode,
-            takes=Content(JSON, takes),
-            cap_bytes=cap_bytes,
-            headers=headers,
-            answers={status: (Content(JSON, form),) for status, form in answers.items()},
-            reasons=reasons,
-            is_signed=is_signed,
-        )
-
-    def with_alternative(
-        self,
-        call: Call,
-        takes: Content,
-        work: Callable[[Asked[Q, bytes]], Awaitable[tuple[int, Struct]]],
-        *,
-        query: type[Q],
-        cap_bytes: int,
-        reasons: tuple[Reason, ...],
-    ) -> Call:
-        """Extend `call` by a second media type, whose body is passed to `work` undecoded."""
-        other = self.call(
-            call.method,
-            call.path,
-            work,
-            lambda answered: json_response(answered[1], answered[0]),
-            call.roles,
-            query,
-            bytes,
-            takes=takes,
-            cap_bytes=cap_bytes,
-            answers=call.answers,
-            reasons=reasons,
-        )
-
-        async def handle(scope: Scope, receive: Receive, send: Send) -> None:
-            is_other = read_head(scope, self._proxies).media_type == takes.media_type.encode()
-            await (other if is_other else call).handle(scope, receive, send)
-
-        return replace(call, handle=handle, reasons=call.reasons + reasons, also_takes=(takes,))
-
-    def trial(
-        self,
-        path: str,
-        work: Callable[[Asked[Nothing, Nothing]], Awaitable[A]],
-        *,
-        roles: tuple[Role, ...],
-        answer: type[A],
-        reasons: tuple[Reason, ...] = (),
-    ) -> Call:
-        """A POST without a body, answered with a document that says how it went."""
-        answers = {200: (Content(JSON, answer),)}
-        return self.call("POST", path, work, json_response, roles, Nothing, _no_body, answers=answers, reasons=reasons)
-
-    def order(
-        self,
-        path: str,
-        work: Callable[[Asked[Nothing, Nothing]], Awaitable[None]],
-        *,
-        roles: tuple[Role, ...],
-        reasons: tuple[Reason, ...] = (),
-    ) -> Call:
-        """A POST without a body, answered with 204 and nothing."""
-
-        def done(_nothing: None) -> Response:
-            return Response(status_code=204, headers={"cache-control": "no-store"})
-
-        return self.call("POST", path, work, done, roles, Nothing, _no_body, answers={204: ()}, reasons=reasons)
-
-    def call(
-        self,
-        method: str,
-        path: str,
-        work: Callable[[Asked[Q, B]], Awaitable[R]],
-        respond: Callable[[R], Response],
-        roles: tuple[Role, ...],
-        query: type[Q],
-        decode: Callable[[bytes], B],
-        *,
-        takes: Content | None = None,
-        cap_bytes: int = MAX_BODY_BYTES,
-        headers: type[Struct] = Nothing,
-        answers: Mapping[int, tuple[Content, ...]],
-        reasons: tuple[Reason, ...],
-        is_signed: bool = False,
-    ) -> Call:
-        """Build a route. Without `takes`, no body is read and `decode` gets empty bytes."""
-
-        async def endpoint(request: Request) -> Response:
-            async with self._ask(request, roles, query, decode, takes, cap_bytes, path if is_signed else None) as asked:
-                response = respond(await work(asked))
-            self._door.charge_caller(asked.caller, len(response.body) // BYTES_A_PERMIT)
-            return response
-
-        if is_signed:
-            headers, reasons = SignedHead, (*reasons, *OF_A_SIGNATURE)
-        handle = responding(endpoint)
-        return Call(method, path, said(work), handle, roles, query, headers, takes, answers, reasons)
-
-    @asynccontextmanager
-    async def _ask(
-        self,
-        request: Request,
-        roles: tuple[Role, ...],
-        known: type[Q],
-        decode: Callable[[bytes], B],
-        takes: Content | None,
-        cap_bytes: int,
-        signed_path: str | None,
-    ) -> AsyncGenerator[Asked[Q, B]]:
-        """Steps 1 to 5. The body counts as held until the block ends. Raises Refused and Unavailable.
-
-        Without `takes` there is no body. With `signed_path` the device has to have signed the request, with this
-        path whatever a proxy put before it.
-        """
-        head = read_head(request.scope, self._proxies)
-        caller = await self._door.identify(head.peer, head.credential)
-        request.scope["state"][CALLER] = caller
-        taken_bytes = min(head.declared_bytes, cap_bytes if takes else 0)
-        self._door.take_permits(caller, CALL_PERMITS + taken_bytes // BYTES_A_PERMIT)
-        require_role(caller, *roles)
-        path, query = read_path(request), read_query(request, known)
-
-        async def authenticate() -> str:
-            await self._door.identify(head.peer, head.credential)
-            if signed_path is None:
-                return ""
-            return await verify(
-                self._database, caller, method="POST", path=signed_path, body=raw, headers=request.headers
-            )
-
-        if takes is None:
-            yield Asked(caller, path, query, decode(b""), request, head.peer, authenticate)
-            return
-        held = self._held.of_caller(caller)
-        raw = await receive_body(
-            request.scope,
-            request.receive,
-            head,
-            media_type=takes.media_type.encode(),
-            cap_bytes=cap_bytes,
-            held=held,
-        )
-        if not head.declared_bytes:
-            self._door.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
-        try:
-            body = decode(raw)
-            signer = await authenticate()  # The credential may have been revoked while the body arrived.
-            yield Asked(caller, path, query, body, request, head.peer, authenticate, signer)
-        finally:
-            held.release(len(raw))
+def any_of(*types: type[Struct]) -> Meta:
+    """Document an `Any` field as a union. msgspec supports unions of structs only if they are tagged."""
+    return Meta(extra_json_schema={"anyOf": [{"$ref": SCHEMAS + each.__name__} for each in types]})
 
 
-def decode_body(raw: bytes, form: type[R], *, place: str = "the body") -> R:
-    """A JSON body, or the part of it at `place`. Refused `request_invalid`, without anything that was sent."""
+def json_body(schema: type[Q], max_bytes: int = MAX_BODY_BYTES) -> Body[Q]:
+    """Describe a JSON request body."""
+    return Body(Content(JSON, schema), lambda raw: decode_body(raw, schema), max_bytes)
+
+
+def json_response(document: Struct | None, status: int = 200) -> Response:
+    """Build an uncacheable response. None becomes 204."""
+    if document is None:
+        return Response(status_code=204, headers=NO_STORE)
+    return Response(msgspec.json.encode(document), status, NO_STORE, JSON)
+
+
+def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
+    """Decode JSON. Raises Refused with a detail that mentions `name` and never quotes the input."""
     try:
-        return msgspec.json.decode(raw, type=form)
+        return msgspec.json.decode(raw, type=schema)
     except msgspec.ValidationError as error:
-        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, place)) from None
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error, name)) from None
     except (ValueError, RecursionError):
-        raise Refused(Reason.REQUEST_INVALID, f"{place} is no JSON") from None
+        raise Refused(Reason.REQUEST_INVALID, f"{name} is not valid JSON") from None
 
 
-def _no_body(_raw: bytes) -> Nothing:
-    return Nothing()
+def read_headers(headers: Headers, schema: type[Q]) -> Q:
+    """Read the headers that `schema` names. Raises Refused if one is invalid or repeated."""
+    try:
+        return msgspec.convert(_single_values(schema, headers.getlist), schema)
+    except msgspec.ValidationError as error:
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error)) from None
+
+
+def _read_path(request: Request) -> dict[str, str]:
+    try:
+        return {name: msgspec.convert(value, PATH_TYPES[name]) for name, value in request.path_params.items()}
+    except msgspec.ValidationError:
+        raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential") from None
+
+
+def _read_query(request: Request, schema: type[Q]) -> Q:
+    values = _single_values(schema, request.query_params.getlist)
+    if "" in values.values():  # An empty filter or cursor is the same as none.
+        optional = {each.encode_name for each in msgspec.structs.fields(schema) if each.default is None}
+        values = {name: value for name, value in values.items() if value or name not in optional}
+    try:
+        query = msgspec.convert(values, schema, strict=False)
+    except msgspec.ValidationError as error:
+        raise Refused(Reason.REQUEST_INVALID, broken_rule(error)) from None
+    for name, attribute in zip(schema.__struct_encode_fields__, schema.__struct_fields__, strict=True):
+        # msgspec also accepts 1.0 and 1e0 as integers, and "null" as None.
+        if type(getattr(query, attribute)) in (int, type(None)) and not values.get(name, "0").isdecimal():
+            raise Refused(Reason.REQUEST_INVALID, f"{name}: expected a whole number")
+    return query
+
+
+def _single_values(schema: type[Struct], get_all: Callable[[str], list[str]]) -> dict[str, str]:
+    values: dict[str, str] = {}
+    for name in schema.__struct_encode_fields__:
+        for value in get_all(name):
+            if name in values:
+                raise Refused(Reason.REQUEST_INVALID, f"{name} is repeated; send it only once")
+            values[name] = value
+    return values

@@ -1,127 +1,166 @@
-"""What devices and consumers read: `GET /v1/projects/…`."""
+"""Endpoints for reading streams, their envelopes and their producers' keys."""
 
-from collections.abc import Callable
-from typing import Annotated
+import time
+from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from postseal.database.pool import Database
-from postseal.http import documents
-from postseal.http.documents import EnvelopePage, Nothing, ProducerKeyList
-from postseal.http.query import IdOrEmpty, Sequence
-from postseal.http.request import TrustedProxies, read_head
-from postseal.http.routing import Asked, Call, Router
-from postseal.ingest.notify import Place, Waiting
-from postseal.ingest.read import Page, read_keys, read_page, read_stream, read_streams
-from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
-from postseal.registry.fields import Limit
+from postseal.http.routing import ApiRequest, Nothing, RawEnvelope, Route, Router, WaitSeconds, any_of
+from postseal.ingest import read
+from postseal.ingest.read import EnvelopeRow, KeyRow, Page, read_keys, read_page, read_stream, read_streams
+from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.fields import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
+from postseal.service.compose import Service
+from postseal.wire import base64url, dsse
+from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.schema import ID
 
-STREAMS = "/v1/projects/{project}/streams"
-READERS = (Role.DEVICE, Role.CONSUMER)
-DEFAULT_PAGE_ITEMS = 100
-MAX_WAIT_S = 30
-IDENTIFY_EVERY_S = 1.0
-"""How often a waiting reader's credential is looked at again."""
+AUTHENTICATE_EVERY_S = 1.0
+"""Interval at which a long poll checks that its credential is still valid."""
 
 
 class StreamsQuery(Struct, frozen=True):
-    """Which streams."""
+    """Selects a page of streams."""
 
-    after: IdOrEmpty = ""
-    limit: Limit = DEFAULT_PAGE_ITEMS
+    after: Annotated[str, Meta(pattern=rf"^({ID.pattern})?\Z", max_length=63)] = ""
+    limit: Limit = DEFAULT_LIMIT
 
 
 class EnvelopesQuery(Struct, frozen=True):
-    """Which envelopes, and for how many seconds to wait for the first."""
+    """Selects a page of envelopes."""
 
-    after: Sequence = 0
-    limit: Limit = DEFAULT_PAGE_ITEMS
-    wait: Annotated[int, Meta(ge=0, le=MAX_WAIT_S)] = 0
+    after: Annotated[int, Meta(ge=0, le=MAX_INTEGER)] = 0
+    limit: Limit = DEFAULT_LIMIT
+    wait: WaitSeconds = 0
 
 
-class StreamCalls:
-    """Reads for one process."""
+class RetainedEnvelope(Struct, frozen=True, rename="camel"):
+    """An accepted envelope with its original payload and signature."""
 
-    def __init__(
-        self,
-        database: Database,
-        waiting: Waiting,
-        *,
-        door: Authenticator,
-        proxies: TrustedProxies,
-        clock: Callable[[], float],
-    ) -> None:
-        self._database = database
-        self._waiting = waiting
-        self._door = door
-        self._proxies = proxies
-        self._clock = clock
+    sequence: int
+    event_identity: str
+    accepted_at_ms: int
+    envelope: RawEnvelope
 
-    def calls(self, reception: Router) -> list[Call]:
-        """All of them."""
-        stream, consumers = STREAMS + "/{producer}", (Role.CONSUMER,)
-        keys = "/v1/projects/{project}/producers/{producer}/keys"
-        read = reception.read
+
+class ExpiredEnvelope(Struct, frozen=True, rename="camel"):
+    """An envelope whose payload and signature have expired."""
+
+    sequence: int
+    event_identity: str
+    expired: Literal[True] = True
+
+
+class ClosedRange(Struct, frozen=True):
+    """An inclusive range of missing sequences that the replay floor has closed for good."""
+
+    first: int = field(name="from")
+    last: int = field(name="to")
+    closed: Literal[True] = True
+
+
+ITEM_TYPES: Final = (RetainedEnvelope, ExpiredEnvelope, ClosedRange)
+
+
+class EnvelopePage(Struct, frozen=True, rename="camel"):
+    """Items in sequence order, up to the contiguous cursor. Pass `next` as `after` to get the next page."""
+
+    items: list[Annotated[Any, any_of(*ITEM_TYPES)]]
+    contiguous_through: int
+    next: int
+
+
+class ProducerKey(Struct, frozen=True, rename="camel"):
+    """A public key in base64url. A retiring key has `acceptUntilMs`."""
+
+    keyid: str
+    public_key: str
+    state: str
+    registered_at_ms: int
+    changed_at_ms: int
+    accept_until_ms: int | UnsetType = UNSET
+
+
+class ProducerKeyList(Struct, frozen=True):
+    """All keys of a producer, including removed ones, oldest first."""
+
+    items: list[ProducerKey]
+
+
+class StreamEndpoints:
+    """The read API for consumers and devices."""
+
+    def __init__(self, service: Service) -> None:
+        self._database = service.reads
+        self._waiting = service.waiting
+
+    def routes(self, router: Router) -> list[Route]:
+        """Return the routes."""
+        streams, keys = "/v1/projects/{project}/streams", "/v1/projects/{project}/producers/{producer}/keys"
+        stream, envelopes = streams + "/{producer}", streams + "/{producer}/envelopes"
+        readers, consumers = (Role.DEVICE, Role.CONSUMER), (Role.CONSUMER,)
         return [
-            read(STREAMS, self.list_streams, roles=READERS, query=StreamsQuery, answer=StreamList),
-            read(stream, self.get_stream, roles=READERS, query=Nothing, answer=StreamStatus),
-            read(
-                stream + "/envelopes",
-                self.list_envelopes,
-                roles=consumers,
-                query=EnvelopesQuery,
-                answer=EnvelopePage,
-            ),
-            read(keys, self.list_keys, roles=consumers, query=Nothing, answer=ProducerKeyList),
+            router.route("GET", streams, self.list_streams, readers, {200: StreamList}, query=StreamsQuery),
+            router.route("GET", stream, self.get_stream, readers, {200: StreamStatus}),
+            router.route("GET", envelopes, self.list_envelopes, consumers, {200: EnvelopePage}, query=EnvelopesQuery),
+            router.route("GET", keys, self.list_keys, consumers, {200: ProducerKeyList}),
         ]
 
-    async def list_streams(self, asked: Asked[StreamsQuery, Nothing]) -> StreamList:
-        """The streams of a project that the caller may see; a device sees its own."""
-        project, limit = asked.path["project"], asked.query.limit
-        streams = await read_streams(self._database, asked.caller, project, after=asked.query.after, limit=limit)
-        return describe_page(streams, limit)
+    async def list_streams(self, request: ApiRequest[StreamsQuery, Nothing]) -> StreamList:
+        """List the streams of a project. A device sees only its own stream."""
+        project, query = request.path["project"], request.query
+        streams = await read_streams(self._database, request.caller, project, after=query.after, limit=query.limit)
+        return describe_page(streams, query.limit)
 
-    async def get_stream(self, asked: Asked[Nothing, Nothing]) -> StreamStatus:
-        """Where one stream stands."""
-        stream = await read_stream(self._database, asked.caller, asked.path["project"], asked.path["producer"])
+    async def get_stream(self, request: ApiRequest[Nothing, Nothing]) -> StreamStatus:
+        """Get the status of a stream."""
+        stream = await read_stream(self._database, request.caller, request.path["project"], request.path["producer"])
         return stream.status()
 
-    async def list_envelopes(self, asked: Asked[EnvelopesQuery, Nothing]) -> EnvelopePage:
-        """A page of a stream; with `wait` it comes empty only after so many seconds."""
-        until_s = self._clock() + asked.query.wait
-        page = await self._read_page(asked, asked.caller)
-        if asked.query.wait and not page.items:
-            with self._waiting.place(page.stream, asked.query.after) as place:
-                page = await self._wait(asked, page, place, until_s)
-        return documents.of_page(page)
+    async def list_envelopes(self, request: ApiRequest[EnvelopesQuery, Nothing]) -> EnvelopePage:
+        """List the envelopes of a stream. Set `wait` to long-poll for new ones."""
+        project, producer, query = request.path["project"], request.path["producer"], request.query
 
-    async def list_keys(self, asked: Asked[Nothing, Nothing]) -> ProducerKeyList:
-        """The public keys with which a producer's envelopes are verified."""
-        keys = await read_keys(self._database, asked.caller, asked.path["project"], asked.path["producer"])
-        return ProducerKeyList([documents.of_key(key) for key in keys])
+        async def read_as(caller: VerifiedIdentity) -> Page:
+            return await read_page(self._database, caller, project, producer, after=query.after, limit=query.limit)
 
-    async def _read_page(self, asked: Asked[EnvelopesQuery, Nothing], caller: VerifiedIdentity) -> Page:
-        return await read_page(
-            self._database,
-            caller,
-            asked.path["project"],
-            asked.path["producer"],
-            after=asked.query.after,
-            limit=asked.query.limit,
-        )
+        deadline_s = time.monotonic() + query.wait
+        page = await read_as(request.caller)
+        if query.wait and not page.items:
+            with self._waiting.place(page.stream, query.after) as waiter:
+                while waiter is not None and not page.items and (remaining_s := deadline_s - time.monotonic()) > 0:
+                    has_advanced = await waiter.goes_on(min(AUTHENTICATE_EVERY_S, remaining_s))
+                    if self._waiting.ended:
+                        break
+                    caller, _ = await request.authenticate()
+                    if has_advanced:
+                        page = await read_as(caller)
+        return EnvelopePage([_describe_item(item) for item in page.items], page.contiguous, page.next_after)
 
-    async def _wait(
-        self, asked: Asked[EnvelopesQuery, Nothing], page: Page, place: Place | None, until_s: float
-    ) -> Page:
-        """The page once it has something, or as it was when there is no more waiting."""
-        head = read_head(asked.request.scope, self._proxies)
-        while place is not None and not page.items and (left_s := until_s - self._clock()) > 0:
-            went_on = await place.goes_on(min(IDENTIFY_EVERY_S, left_s))
-            if self._waiting.ended:
-                break
-            # Whose credential was revoked meanwhile gets nothing more.
-            caller = await self._door.identify(head.peer, head.credential)
-            if went_on:
-                page = await self._read_page(asked, caller)
-        return page
+    async def list_keys(self, request: ApiRequest[Nothing, Nothing]) -> ProducerKeyList:
+        """List the public keys that verify a producer's envelopes."""
+        keys = await read_keys(self._database, request.caller, request.path["project"], request.path["producer"])
+        return ProducerKeyList([_describe_key(key) for key in keys])
+
+
+def _describe_key(key: KeyRow) -> ProducerKey:
+    return ProducerKey(
+        key.keyid,
+        base64url.encode(key.public_key),
+        key.state,
+        milliseconds(key.registered_at),
+        milliseconds(key.changed_at),
+        UNSET if key.accept_until is None else milliseconds(key.accept_until),
+    )
+
+
+def _describe_item(item: EnvelopeRow | read.ClosedRange) -> Struct:
+    if isinstance(item, read.ClosedRange):
+        return ClosedRange(item.first, item.last)
+    identity = item.event_identity.hex()
+    if item.payload is None or item.signature is None:
+        return ExpiredEnvelope(item.sequence, identity)
+    envelope = msgspec.Raw(dsse.wrap(item.payload, item.keyid, item.signature))
+    return RetainedEnvelope(item.sequence, identity, milliseconds(item.accepted_at), envelope)
