@@ -145,7 +145,7 @@ class Scene:
 
     async def answer(self, draft: Draft) -> Outcome | Reason:
         """Send it to a service that remembers nothing, and forget what ran before."""
-        inbox, door = self.service.inbox, self.service.door
+        inbox, door = self.service.inbox, self.service.authenticator
         door._verified._values.clear()
         door._once_valid._values.clear()
         inbox._signers._values.clear()
@@ -257,7 +257,7 @@ async def scene(access: Access, owner: psycopg.Connection[tuple[Any, ...]], call
                 [FLOOR, retired, device.stream],
             )
         for _ in range(settings.peer_burst):
-            await service.door.charge(LIMITED_PEER)
+            await service.authenticator.charge(LIMITED_PEER)
         operator = issue(access, "acme", None, ["apollo"], role="operator")
         yield Scene(service, owner, devices, sent, operator, called)
 

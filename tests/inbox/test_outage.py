@@ -60,7 +60,7 @@ async def answer(service: Service, device: Device, body: bytes) -> Outcome | Rea
     """The answer, which must come within the bound."""
     try:
         async with asyncio.timeout(BOUND_S):
-            caller = await service.door.identify(PEER, device.token.reveal())
+            caller = await service.authenticator.identify(PEER, device.token.reveal())
             verdict = await service.inbox.receive(Inbound(caller, body))
     except Unavailable:
         return Reason.UNAVAILABLE

@@ -74,7 +74,7 @@ class Witnessed:
         """Send one envelope; returns its outcome or reason."""
         self.bodies.append(body)
         try:
-            inbound = Inbound(await service.door.identify(PEER, credential), body)
+            inbound = Inbound(await service.authenticator.identify(PEER, credential), body)
             self.seen.append(repr(inbound))
             verdict = await service.inbox.receive(inbound)
         except Refused as refused:
@@ -157,7 +157,7 @@ async def _everything(
         await send(device.envelope(4))
     for limiter, key, credential in (
         (service.inbox.limiter, "acme/owner-1/device-01", token),
-        (service.door._peers, PEER, stranger.reveal()),
+        (service.authenticator._peers, PEER, stranger.reveal()),
     ):
         limiter.charge(key, 2 * limiter.rate.burst)
         await send(envelope, credential)

@@ -591,7 +591,7 @@ async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
 
 async def test_the_batch_timeout_also_covers_the_claim(access: Access, database: Database):
     fill(access, make_box(access), 3)
-    one = make_worker(database, while_closed(asyncio.Event()), cycle_timeout_s=0.001)
+    one = make_worker(database, while_closed(asyncio.Event()), batch_timeout_s=0.001)
     with pytest.raises(TimeoutError):
         await one.run_once()
     assert one.in_flight == 0

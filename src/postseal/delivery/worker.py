@@ -68,7 +68,7 @@ class WorkerConfig:
     """The number of concurrent batches."""
     lease_s: float = 60.0
     destination_concurrency: int = 16
-    cycle_timeout_s: float = 120.0
+    batch_timeout_s: float = 120.0
     stop_grace_s: float = 5.0
     poll_s: float = 0.5
     rate: Rate = field(default_factory=lambda: Rate(2000.0, 10_000))
@@ -273,7 +273,7 @@ class Worker:
                 await self._run_batch(turn, on_sent=cycle.close)
             except TimeoutError:
                 self.timed_out_turns += 1
-                _log.warning("turn_timed_out", tenant=turn.tenant, seconds=self._config.cycle_timeout_s)
+                _log.warning("turn_timed_out", tenant=turn.tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_turns += 1
                 _log_error("turn_failed", error)
@@ -281,7 +281,7 @@ class Worker:
     async def _run_batch(self, turn: Turn, on_sent: Callable[[], None] = lambda: None) -> BatchReport:
         """Claim, send, settle."""
         began_s = self._clock()
-        batch = _Batch(turn.tenant, asyncio.timeout(self._config.cycle_timeout_s))
+        batch = _Batch(turn.tenant, asyncio.timeout(self._config.batch_timeout_s))
         self._batches.add(batch)
         self.turns += 1
         try:
@@ -376,7 +376,7 @@ class Worker:
             try:
                 push.attempted = await self._send(lease, target)
             except asyncio.CancelledError:
-                if not self._is_stopping:  # The push exceeded `cycle_timeout_s`, which counts as an attempt.
+                if not self._is_stopping:  # The push exceeded `batch_timeout_s`, which counts as an attempt.
                     push.attempted = AttemptResult(Code.SENDER_FAILED)
                 raise
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):

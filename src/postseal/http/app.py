@@ -43,7 +43,7 @@ _log = structlog.get_logger("postseal.http")
 
 def _build_routes(service: Service, proxies: TrustedProxies, refusals: Refusals) -> list[Route]:
     """Return all routes, in the order of the API reference."""
-    settings, authenticator = service.settings, service.door
+    settings, authenticator = service.settings, service.authenticator
     anonymous_budget = BodyBudget(settings.max_pending_body_bytes)
     authenticated_budget = BodyBudget(settings.max_pending_body_bytes)
     router = Router(authenticator, service.ingest, proxies, authenticated_budget)
@@ -75,7 +75,7 @@ class App:
 
     def __init__(self, service: Service) -> None:
         self.refusals = Refusals(service.metrics, service.inbox.refusals)
-        self._authenticator = service.door
+        self._authenticator = service.authenticator
         self._proxies = TrustedProxies(service.settings.trusted_proxies)
         routes = _build_routes(service, self._proxies, self.refusals)
         paths = {route.path: _Methods(other for other in routes if other.path == route.path) for route in routes}

@@ -223,7 +223,7 @@ class SenderEndpoints:
 
     async def _enqueue_signed(self, request: EnqueueRequest, project: str, envelope: bytes) -> Enqueued:
         caller, options = request.caller, request.query
-        self._service.door.charge_caller(caller, 1)
+        self._service.authenticator.charge_caller(caller, 1)
         self._require_space()
         return await self._outbox.enqueue_signed(
             caller.tenant,
@@ -280,7 +280,7 @@ class SenderEndpoints:
         """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
         raw = bytes(item.data)
         values = sum(raw.count(character, 0, MAX_DATA_BYTES) for character in b",[{")
-        self._service.door.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
+        self._service.authenticator.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
         # Check the size first: a megabyte of small members takes more than a second to validate.
         if len(raw) > MAX_DATA_BYTES:
             raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {MAX_DATA_BYTES} bytes")

@@ -159,7 +159,7 @@ class DeviceEndpoints:
 
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code."""
-        authenticator, settings = self._service.door, self._service.settings
+        authenticator, settings = self._service.authenticator, self._service.settings
         head = read_head(request.scope, self._proxies)
         # A wrong code costs a signature check, and a reused code also writes rows. So every attempt is charged to
         # the client address first, and refunded only after an outage or the first use of a code.

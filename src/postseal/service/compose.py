@@ -56,7 +56,7 @@ class Service:
     pulling: PullQueue
     sender: Sender
     waiting: Waiting
-    door: Authenticator
+    authenticator: Authenticator
     inbox: Inbox
     committer: Committer
     accepting: Callable[[], bool]
@@ -89,7 +89,7 @@ async def running_service(
     hints = Hints(notify_pool, waiting)
     new_lane = partial(_lane, settings, access, metrics, hints)
     committer = Committer(new_lane, lanes=settings.commit_connections, metrics=metrics)
-    door = Authenticator(
+    authenticator = Authenticator(
         verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
     )
     inbox = Inbox(
@@ -101,7 +101,7 @@ async def running_service(
         max_envelope_bytes=settings.max_envelope_bytes,
         kinds=outbox.kinds,
     )
-    sampler = Sampler(metrics, access, pools, door, inbox, committer)
+    sampler = Sampler(metrics, access, pools, authenticator, inbox, committer)
     default_sender = http_sender(settings, _push_connections(settings))
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
     service = Service(
@@ -114,7 +114,7 @@ async def running_service(
         pulling=pulling,
         sender=sender or default_sender,
         waiting=waiting,
-        door=door,
+        authenticator=authenticator,
         inbox=inbox,
         committer=committer,
         accepting=access.accepting,
@@ -266,7 +266,7 @@ def worker_config(settings: Settings) -> WorkerConfig:
         cycles=settings.worker_concurrency,
         lease_s=settings.lease_s,
         destination_concurrency=settings.destination_concurrency,
-        cycle_timeout_s=settings.batch_timeout_s,
+        batch_timeout_s=settings.batch_timeout_s,
         stop_grace_s=settings.stop_grace_s,
         poll_s=settings.poll_s,
         rate=Rate(settings.sync_permits_per_s, settings.sync_burst),

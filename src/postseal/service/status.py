@@ -201,7 +201,7 @@ class Sampler:
     metrics: Metrics
     access: Access
     pools: Mapping[Pool, Database]
-    door: Authenticator
+    authenticator: Authenticator
     inbox: Inbox
     committer: Committer
     _worker: Worker | None = None
@@ -257,12 +257,12 @@ class Sampler:
         metrics.queue_entries.set(self.committer.queued_entries)
         self._advance(metrics.signatures, self.inbox.verified)
         self._advance(metrics.signature_seconds, self.inbox.verified_s)
-        for cache, lookups in (("credentials", self.door.lookups), ("signers", self.inbox.lookups)):
+        for cache, lookups in (("credentials", self.authenticator.lookups), ("signers", self.inbox.lookups)):
             self._advance(metrics.cache_lookups.labels(cache, "hit"), lookups.hits)
             self._advance(metrics.cache_lookups.labels(cache, "miss"), lookups.misses)
-        self._sample_limiter(Limiter.PEER, self.door.limiter)
+        self._sample_limiter(Limiter.PEER, self.authenticator.limiter)
         self._sample_limiter(Limiter.SYNC, self.inbox.limiter)
-        self._sample_limiter(Limiter.CALLS, self.door.calls)
+        self._sample_limiter(Limiter.CALLS, self.authenticator.calls)
 
     def _sample_worker(self, worker: Worker) -> None:
         metrics, counts = self.metrics, worker.totals
