@@ -1,4 +1,4 @@
-"""`recover`: ended leases are taken back, and what is missing is told; nothing that was promised is touched."""
+"""`recover` releases expired leases and reports gaps."""
 
 import asyncio
 import time
@@ -78,8 +78,7 @@ def queue_of(access: Access) -> dict[tuple[str, int, int], tuple[object, ...]]:
     return {(tenant, stream, sequence): tuple(row) for tenant, stream, sequence, *row in rows}
 
 
-def test_what_a_dead_worker_holds_is_released_and_nothing_else_is_touched(healthy: Healthy, copy: Access):
-    """Deliveries whose leases have ended wait again. Their loss is on record and costs no attempt, as for a claim."""
+def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy, copy: Access):
     before, orders = dump(copy), healthy.orders.stream
     queue = queue_of(copy)
     assert recovered(copy).released == 2
@@ -109,8 +108,7 @@ def test_a_second_recovery_has_nothing_to_do(copy: Access):
     assert dump(copy) == before
 
 
-def test_looking_alone_changes_nothing(copy: Access):
-    """All is told as it would be, and no row is another one after."""
+def test_dry_run_changes_nothing(copy: Access):
     before = dump(copy)
     looked = recovered(copy, writes=False)
     assert dump(copy) == before
@@ -119,8 +117,7 @@ def test_looking_alone_changes_nothing(copy: Access):
     assert looked.released == 0
 
 
-def test_what_was_released_is_sent_again_and_its_last_holder_is_fenced(healthy: Healthy, copy: Access):
-    """The next claim has it at once, by its next attempt; whoever had it can settle it no more."""
+def test_released_delivery_is_claimable_and_its_old_holder_is_fenced(healthy: Healthy, copy: Access):
     orders = healthy.orders.stream
     with as_owner(copy) as owner:
         [(attempt, token)] = owner.execute(
@@ -141,8 +138,7 @@ def test_what_was_released_is_sent_again_and_its_last_holder_is_fenced(healthy: 
     assert asyncio.run(flow()) == ({(orders, 5)}, [(5, 2), (6, 2), (7, 2)])
 
 
-def test_dead_letters_and_gaps_are_told(healthy: Healthy, copy: Access):
-    """By destination and code; and what is missing in each device's stream."""
+def test_dead_letters_and_gaps_are_reported(healthy: Healthy, copy: Access):
     found = recovered(copy)
     [dead] = found.dead_letters.rows
     assert (dead.tenant, dead.project, dead.destination, dead.code, dead.count) == (
@@ -187,8 +183,7 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     assert report.went_back is not None
 
 
-def test_streams_that_nobody_has_written_to_since_a_restore_are_told(healthy: Healthy, copy: Access):
-    """By the restore's own mark or a time that is named. A duplicate counts, and a refusal does not."""
+def test_quiet_streams_are_reported(healthy: Healthy, copy: Access):
 
     async def written(*bodies: Inbound) -> None:
         async with running_service(Settings(window=64), copy) as service:

@@ -1,4 +1,4 @@
-"""`verify`: a healthy database has no violation, whatever goes on; each invariant that is broken by hand is named."""
+"""`verify` passes a healthy database and finds each injected violation."""
 
 import asyncio
 import time
@@ -499,8 +499,7 @@ def found(violation: Violation) -> Found:
     return violation.invariant, violation.tenant, violation.producer or violation.destination, violation.sequence
 
 
-def test_a_healthy_database_has_no_violation_and_is_not_changed(healthy: Healthy):
-    """All proofs are told as they come, all signatures are verified, and no row of any table is another one after."""
+def test_healthy_database_passes_and_is_unchanged(healthy: Healthy):
     before, told = dump(healthy.access), []
     report = asyncio.run(verify(healthy.access.owner, progress=lambda *progress: told.append(progress)))
     assert report.violations == []
@@ -529,8 +528,7 @@ def proved_once_broken(healthy: Healthy, *statements: str) -> Report:
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_each_violation_is_named(healthy: Healthy, what: str):
-    """With its invariant and its place, and nothing else is said to be broken."""
+def test_each_violation_is_reported_with_its_location(healthy: Healthy, what: str):
     statements, expected = BROKEN[what]
     report = proved_once_broken(healthy, *statements)
     assert {found(violation) for violation in report.violations} == expected
@@ -540,21 +538,18 @@ def test_each_violation_is_named(healthy: Healthy, what: str):
         assert str(violation).startswith(f"{violation.invariant}: ")
 
 
-def test_each_invariant_is_broken_once():
-    """None of them is believed without a test that it can fail."""
+def test_every_invariant_has_a_failing_case():
     assert {invariant for _, expected in BROKEN.values() for invariant, *_ in expected} == set(Invariant)
 
 
-def test_many_violations_of_a_kind_are_counted_and_some_are_named(healthy: Healthy):
-    """So that a report stays as short as it can be read, however much is lost."""
+def test_report_is_truncated_but_counts_every_violation(healthy: Healthy):
     many = "INSERT INTO payloads SELECT 'acme', 999, n, NULL, '', '' FROM generate_series(1, 1000) AS n"
     report = proved_once_broken(healthy, many)
     assert report.counts == {"payload_orphaned": 1000}
     assert len(report.violations) == MAX_REPORTED
 
 
-def test_fewer_signatures_can_be_verified(copy: Access):
-    """What was changed is found by its event identity all the same."""
+def test_changed_payload_is_found_without_checking_signatures(copy: Access):
     with as_owner(copy) as owner:
         owner.execute("UPDATE payloads SET payload = '{}' WHERE sequence = 3")
     for signatures in ("sample", "none"):
@@ -563,8 +558,7 @@ def test_fewer_signatures_can_be_verified(copy: Access):
         assert report.counts["event_identity_wrong"] == report.counts["content_wrong"] == 4
 
 
-def test_what_is_committed_after_the_beginning_is_not_seen(copy: Access):
-    """All proofs are about one moment: even a broken database is healthy in a snapshot that is older."""
+def test_checks_share_one_snapshot(copy: Access):
     told: list[str] = []
 
     def break_it(proof: str, _done: int, _of: int) -> None:
@@ -578,8 +572,7 @@ def test_what_is_committed_after_the_beginning_is_not_seen(copy: Access):
     assert not proved(copy).holds
 
 
-def test_nothing_can_be_written_by_the_proofs(access: Access):
-    """Even a proof that tried to would be refused, as the owner too."""
+def test_snapshot_is_read_only(access: Access):
 
     async def flow() -> None:
         async with await connect(access.owner, prepare=False) as connection:
@@ -590,8 +583,7 @@ def test_nothing_can_be_written_by_the_proofs(access: Access):
         asyncio.run(flow())
 
 
-def test_a_login_that_may_only_read_is_enough(copy: Access):
-    """One that is a member of pg_read_all_data; and one that may read less gets an error, never a good report."""
+def test_read_only_login_is_sufficient(copy: Access):
     auditor = f"t{uuid4().hex}"
     login = make_conninfo(copy.owner, user=auditor, password=auditor, passfile="")
     with as_owner(copy) as owner:
@@ -608,16 +600,14 @@ def test_a_login_that_may_only_read_is_enough(copy: Access):
             asyncio.run(verify(copy.of(part)))
 
 
-def test_a_database_that_cannot_be_reached_is_one_line(access: Access):
-    """It says so, without a password."""
+def test_connection_error_omits_the_password(access: Access):
     nowhere = make_conninfo(access.owner, dbname="nowhere", password="canary")
     with pytest.raises(StartupError, match=r"^cannot reach the database: [^\n]*$") as refused:
         asyncio.run(verify(nowhere))
     assert "canary" not in str(refused.value)
 
 
-def test_a_role_that_may_too_much_is_named(cluster: Access, tmp_path: Path):
-    """Under whatever prefix the roles are: they stand in no table, so this needs a deployment of its own."""
+def test_overprivileged_role_is_reported(cluster: Access, tmp_path: Path):
     prefix, name = f"t{uuid4().hex[:12]}", f"test_{uuid4().hex}"
     access = Access(make_conninfo(cluster.owner, dbname=name), tmp_path / "roles.pgpass", prefix)
     roles = [f"{prefix}_{part}" for part in (*Part, "owner")]
@@ -670,8 +660,7 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
 
 
 @pytest.mark.parametrize("times", [3, pytest.param(40, marks=pytest.mark.soak)])
-def test_what_goes_on_meanwhile_is_no_violation(access: Access, tmp_path: Path, times: int):
-    """Envelopes are taken in, mail is sealed, claimed and settled: each report has one moment, and nothing amiss."""
+def test_concurrent_traffic_causes_no_violations(access: Access, tmp_path: Path, times: int):
     devices = [enrol(access, f"device-{n}") for n in range(2)]
     signing_key(access, tmp_path)
 

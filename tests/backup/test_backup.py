@@ -1,4 +1,4 @@
-"""An archive is whole, of one snapshot, private, and never in another one's place."""
+"""Backups are complete, consistent and private."""
 
 import fcntl
 import gzip
@@ -29,8 +29,7 @@ from postseal.recovery.restore import check_files, read_manifest
 from until import until, waits_for_lock
 
 
-def test_what_an_archive_says(access: Access, archive: Path):
-    """Versions, rows and the audit's end are those of the database; each file has its digest."""
+def test_manifest_matches_the_database_and_the_files(access: Access, archive: Path):
     enrol(access)
     new_destination(access)
     manifest = back_up(access, archive)
@@ -45,8 +44,7 @@ def test_what_an_archive_says(access: Access, archive: Path):
     assert manifest.files.keys() == {f"{table}.copy.gz" for table in manifest.rows}
 
 
-def test_only_its_owner_may_read_it(access: Access, archive: Path):
-    """Folders are 0700 and files 0600, whatever the umask."""
+def test_archive_is_private_whatever_the_umask(access: Access, archive: Path):
     before = os.umask(0)
     try:
         back_up(access, archive)
@@ -57,8 +55,7 @@ def test_only_its_owner_may_read_it(access: Access, archive: Path):
     assert (modes, folders) == ({0o600}, {0o700})
 
 
-def test_no_password_is_in_it(access: Access, archive: Path):
-    """The roles file is no part of it, nor is any verifier."""
+def test_archive_contains_no_password(access: Access, archive: Path):
     back_up(access, archive)
     whole = b"".join(
         gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
@@ -70,8 +67,7 @@ def test_no_password_is_in_it(access: Access, archive: Path):
         assert password.encode() not in whole
 
 
-def test_nothing_is_overwritten(access: Access, archive: Path):
-    """Neither an archive, nor an empty folder, nor what somebody has where it would be written first."""
+def test_backup_never_overwrites_existing_files(access: Access, archive: Path):
     archive.mkdir()
     with pytest.raises(ArchiveError, match="already exists"):
         back_up(access, archive)
@@ -85,8 +81,7 @@ def test_nothing_is_overwritten(access: Access, archive: Path):
     assert not archive.exists()
 
 
-def test_a_folder_in_which_others_write_is_not_used(access: Access, archive: Path):
-    """Whoever made it where everybody may, such as in /tmp, could put something else in the archive's place."""
+def test_folder_writable_by_others_is_refused(access: Access, archive: Path):
     unfinished = archive.with_name("archive.unfinished")
     unfinished.mkdir()
     unfinished.chmod(0o777)
@@ -95,15 +90,13 @@ def test_a_folder_in_which_others_write_is_not_used(access: Access, archive: Pat
     assert not archive.exists()
 
 
-def test_a_database_without_a_schema(target: Target, archive: Path):
-    """There is nothing to back up, and one line says so."""
+def test_database_without_a_schema_is_refused(target: Target, archive: Path):
     with pytest.raises(ArchiveError, match="nothing to back up"):
         back_up(target.access, archive)
     assert list(archive.parent.iterdir()) == []
 
 
-def test_a_schema_of_a_later_release(access: Access, archive: Path):
-    """What is not known here may not be all that there is: it is not backed up."""
+def test_newer_schema_is_refused(access: Access, archive: Path):
     with as_owner(access) as owner:
         owner.execute("INSERT INTO schema_migrations (version, name) VALUES (9999, 'future')")
     with pytest.raises(StartupError, match="upgrade postseal"):
@@ -111,16 +104,14 @@ def test_a_schema_of_a_later_release(access: Access, archive: Path):
     assert list(archive.parent.iterdir()) == []
 
 
-def test_a_transaction_holds_nothing_up(access: Access, archive: Path):
-    """A backup waits for no transaction of the service, and sees none that is not committed."""
+def test_backup_ignores_open_transactions(access: Access, archive: Path):
     device = enrol(access)
     with locked_stream(access, device) as busy:
         busy.execute("INSERT INTO tenants VALUES ('uncommitted')")
         assert back_up(access, archive).rows["tenants"] == 1
 
 
-def test_a_table_that_a_migration_holds(access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch):
-    """Behind a migration that hangs a backup gives up in time and leaves nothing."""
+def test_backup_times_out_on_a_locked_table(access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(backup, "LOCK_WAIT_MS", 200)
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE queue")
@@ -155,8 +146,7 @@ def reader(access: Access, *rights: str) -> Iterator[Access]:
             owner.execute(sql.SQL("DROP ROLE {}").format(role))
 
 
-def test_a_login_that_may_only_read(access: Access, archive: Path):
-    """It takes the same archive as the owner, its password stands in no list of processes, and it can write nothing."""
+def test_read_only_login_is_sufficient(access: Access, archive: Path):
     enrol(access)
     with reader(access, "ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}") as login:
         manifest = back_up(login, archive)
@@ -166,15 +156,13 @@ def test_a_login_that_may_only_read(access: Access, archive: Path):
 
 
 @pytest.mark.parametrize("right", ["ALTER ROLE {} BYPASSRLS", "GRANT pg_read_all_data TO {}"])
-def test_a_login_that_may_not_read_all(access: Access, archive: Path, right: str):
-    """Rows that it does not see are never left out in silence: it is refused, and leaves nothing."""
+def test_login_that_cannot_read_every_row_is_refused(access: Access, archive: Path, right: str):
     with reader(access, right) as login, pytest.raises((ArchiveError, psycopg.errors.InsufficientPrivilege)):
         back_up(login, archive)
     assert list(archive.parent.iterdir()) == []
 
 
-def test_one_backup_at_a_time(access: Access, archive: Path):
-    """A second one of the same name is refused while the first one writes."""
+def test_concurrent_backup_to_the_same_folder_is_refused(access: Access, archive: Path):
     folder = archive.with_name(archive.name + backup.UNFINISHED)
     folder.mkdir()
     lock = os.open(folder, os.O_RDONLY)
@@ -189,8 +177,9 @@ def test_one_backup_at_a_time(access: Access, archive: Path):
     assert [path.name for path in archive.parent.iterdir()] == [archive.name]
 
 
-def test_a_lock_on_a_folder_that_was_renamed_is_none(access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch):
-    """Whoever opened what another backup has just given its name leaves alone what stands there by now."""
+def test_backup_detects_that_its_locked_folder_was_renamed(
+    access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch
+):
 
     def rename_first(lock: int, operation: int) -> bool:
         unfinished = archive.with_name("archive.unfinished")

@@ -1,4 +1,4 @@
-"""`kill -9` of `backup` and `restore`: an archive is whole or not there, a target restored or as it was."""
+"""Killing `backup` or `restore` never leaves a partial result."""
 
 import os
 import signal
@@ -57,10 +57,9 @@ def loading(target: Target) -> bool:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_a_restore_that_is_ended(
+def test_interrupted_restore_leaves_the_database_unused(
     filled: Access, target: Target, archive: Path, account: str, *, number: signal.Signals
 ):
-    """The database stays unused, and the next restore works."""
     back_up(filled, archive)
     with started(target.access, "restore", "--from", archive) as process:
         until(lambda: loading(target))
@@ -72,8 +71,7 @@ def test_a_restore_that_is_ended(
         assert owner.execute("SELECT count(*) FROM audit_events").fetchone() == (ROWS,)
 
 
-def test_a_backup_that_is_killed(filled: Access, archive: Path):
-    """There is no archive of that name; the next backup clears away what is left."""
+def test_killed_backup_leaves_no_archive_and_can_be_repeated(filled: Access, archive: Path):
     unfinished = archive.with_name(archive.name + UNFINISHED)
     with started(filled, "backup", "--to", archive) as process:
         until(unfinished.exists)
@@ -86,8 +84,7 @@ def test_a_backup_that_is_killed(filled: Access, archive: Path):
 
 
 @pytest.mark.soak
-def test_a_backup_that_is_terminated(filled: Access, archive: Path):
-    """SIGTERM ends it with 143, and it leaves nothing."""
+def test_terminated_backup_cleans_up(filled: Access, archive: Path):
     unfinished = archive.with_name(archive.name + UNFINISHED)
     with started(filled, "backup", "--to", archive) as process:
         until(unfinished.exists)

@@ -1,4 +1,4 @@
-"""A restore gives all of an archive or leaves the target as it was, and refuses by name what is not as it should be."""
+"""A restore is atomic, and refuses damaged archives."""
 
 import gzip
 import os
@@ -40,8 +40,7 @@ def taken(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Pa
     return archive
 
 
-def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target, account: str):
-    """Rows, definitions, owners and grants are those of what was backed up; one act tells of the restore."""
+def test_restore_reproduces_rows_schema_and_grants(shared_access: Access, taken: Path, target: Target, account: str):
     restored = restore(target.access, taken, account)
     assert definitions(target.access) == definitions(shared_access)
     before, after = contents(shared_access), contents(target.access)
@@ -66,8 +65,7 @@ def test_all_of_it_comes_back(shared_access: Access, taken: Path, target: Target
     assert target.access.migrate() == []
 
 
-def test_into_a_database_that_was_migrated_and_not_used(taken: Path, target: Target, account: str):
-    """Such as an embedded one, which is migrated whenever it is opened; its extensions stay."""
+def test_restore_into_a_migrated_unused_database(taken: Path, target: Target, account: str):
     target.access.migrate()
     with as_owner(target.access) as owner:
         owner.execute("CREATE EXTENSION pg_stat_statements SCHEMA public")
@@ -79,8 +77,7 @@ def test_into_a_database_that_was_migrated_and_not_used(taken: Path, target: Tar
         )
 
 
-def test_roles_are_made_where_there_are_none(taken: Path, target: Target, account: str, tmp_path: Path):
-    """On a new server they get new passwords, or those of the roles file that was brought along."""
+def test_restore_creates_missing_roles(taken: Path, target: Target, account: str, tmp_path: Path):
     unknown = replace(target.access, passfile=tmp_path / "roles.pgpass")
     with pytest.raises(StartupError, match="copy the roles file"):
         restore(unknown, taken, account)
@@ -89,8 +86,7 @@ def test_roles_are_made_where_there_are_none(taken: Path, target: Target, accoun
     unknown.check()
 
 
-def test_beside_tables_of_an_application(taken: Path, target: Target, account: str):
-    """A database that an application uses too can be restored into; its tables stay as they are."""
+def test_restore_keeps_application_tables(taken: Path, target: Target, account: str):
     with psycopg.connect(target.access.owner) as owner:
         owner.execute("CREATE TABLE public.orders AS SELECT 1 AS number")
     restore(target.access, taken, account)
@@ -98,8 +94,7 @@ def test_beside_tables_of_an_application(taken: Path, target: Target, account: s
         assert owner.execute("SELECT number FROM public.orders").fetchall() == [(1,)]
 
 
-def test_a_database_that_is_not_empty(taken: Path, target: Target, account: str):
-    """It is refused, and its rows stay."""
+def test_nonempty_database_is_refused(taken: Path, target: Target, account: str):
     target.access.migrate()
     with as_owner(target.access) as owner:
         owner.execute("INSERT INTO tenants VALUES ('acme')")
@@ -127,8 +122,7 @@ def test_rows_that_are_committed_meanwhile_stay(
         assert owner.execute("SELECT tenant FROM tenants").fetchall() == [("late",)]
 
 
-def test_a_database_that_is_in_use(taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch):
-    """An open transaction, which another restore has too, keeps it from beginning."""
+def test_database_in_use_is_refused(taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "LOCK_WAIT_MS", 200)
     target.access.migrate()
     with as_owner(target.access) as owner, owner.transaction():
@@ -282,8 +276,7 @@ SPOILT |= {
 }
 
 
-def test_an_archive_that_is_not_as_it_was(taken: Path, target: Target, account: str, tmp_path: Path):
-    """It is refused by its fault, and the database stays unused."""
+def test_damaged_or_incompatible_archive_is_refused(taken: Path, target: Target, account: str, tmp_path: Path):
     target.access.migrate()
     for how, (spoil, why) in SPOILT.items():
         copied = tmp_path / how
@@ -309,17 +302,13 @@ def inconsistent(access: Access, archive: Path) -> Path:
     return archive
 
 
-def test_what_does_not_hold_is_not_restored(inconsistent: Path, target: Target, account: str):
-    """The archive is whole, and is refused with a violation and what can be done about it."""
+def test_archive_with_violations_is_refused(inconsistent: Path, target: Target, account: str):
     with pytest.raises(ArchiveError, match=r"has 2 violations, the first: [a-z_]+: .*--allow-violations"):
         restore(target.access, inconsistent, account)
     assert target.is_unused()
 
 
-def test_what_does_not_hold_is_restored_where_that_is_wanted(
-    access: Access, inconsistent: Path, target: Target, account: str
-):
-    """All of it is there as it was, violations among it; they are named, and the trail has how many there are."""
+def test_allow_violations_restores_the_archive(access: Access, inconsistent: Path, target: Target, account: str):
     restored = restore(target.access, inconsistent, account, allow_violations=True)
     assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 1}
     assert contents(target.access)["streams"] == contents(access)["streams"]
@@ -349,8 +338,7 @@ def deployer(cluster: Access, tmp_path: Path) -> Iterator[Access]:
                 owner.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(role)))
 
 
-def test_by_an_owner_who_is_no_superuser(deployer: Access, archive: Path, account: str):
-    """A login that may make roles can back up and restore; all tables belong to the owning role as before."""
+def test_owner_need_not_be_a_superuser(deployer: Access, archive: Path, account: str):
     deployer.passfile.parent.mkdir()
     deployer.migrate()
     enrol(deployer)

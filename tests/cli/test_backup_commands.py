@@ -16,8 +16,9 @@ from postseal.database.migrate import migrations
 VERSION = migrations()[-1].version
 
 
-def test_there_and_back(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both tell what they did, for people and for programs; the backup names the secrets that it leaves out."""
+def test_backup_and_restore_round_trip(
+    on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     enrol(access)
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(tmp_path / "data"))
     first = on_database("backup", "--to", tmp_path / "first").text.splitlines()

@@ -26,8 +26,7 @@ def healthy(access: Access, tmp_path: Path) -> Healthy:
     return asyncio.run(populate(access, tmp_path))
 
 
-def test_a_healthy_database_is_said_to_be_so(on_database: Cli, healthy: Healthy):
-    """In one line with what was looked at, and as one document."""
+def test_verify_prints_a_summary(on_database: Cli, healthy: Healthy):
     assert on_database("verify").text == (
         "all invariants hold: streams 3, identities 19, payloads 32, destinations 4, deliveries 14, queue 10, "
         "settlements 4, audit events 56; signatures verified 32\n"
@@ -37,8 +36,7 @@ def test_a_healthy_database_is_said_to_be_so(on_database: Cli, healthy: Healthy)
     assert (document["rows"]["identities"], document["signatures"]) == (19, 0)
 
 
-def test_violations_are_lines_and_the_end_is_a_failure(on_database: Cli, healthy: Healthy):
-    """Each has its place; of many a few are named; standard error says nothing."""
+def test_verify_prints_violations_and_exits_with_1(on_database: Cli, healthy: Healthy):
     with as_owner(healthy.access) as owner:
         owner.execute("DELETE FROM identities WHERE stream = %s AND sequence = 5", [healthy.whole.stream])
         owner.execute("INSERT INTO payloads SELECT 'acme', 999, n, NULL, '', '' FROM generate_series(1, 49) AS n")
@@ -56,10 +54,7 @@ def test_violations_are_lines_and_the_end_is_a_failure(on_database: Cli, healthy
     assert ran.out.count('"invariant":"payload_orphaned"') == MAX_REPORTED
 
 
-def test_a_login_that_may_not_read_is_told_in_one_line(
-    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
-):
-    """And so is a database that is not there, and a word that is no choice."""
+def test_verify_reports_errors_in_one_line(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", access.of("delivery"))
     assert on_database("verify").why == "postseal: the database refused: permission denied for table streams\n"
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", f"{access.owner} dbname=nowhere")
@@ -67,8 +62,7 @@ def test_a_login_that_may_not_read_is_told_in_one_line(
     assert on_database("verify", "--signatures", "some").code == 2
 
 
-def test_an_older_schema_is_named_and_not_migrated(on_database: Cli, access: Access):
-    """Whoever only wants to know changes nothing."""
+def test_verify_reports_an_older_schema(on_database: Cli, access: Access):
     with as_owner(access) as owner:
         owner.execute("DELETE FROM schema_migrations")
     ran = on_database("verify")
@@ -76,8 +70,7 @@ def test_an_older_schema_is_named_and_not_migrated(on_database: Cli, access: Acc
     assert ran.out.startswith("schema: version 0, expected ")
 
 
-def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):
-    """It is started for the proofs and stopped again, and has the schema that it had: a new one none."""
+def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
     for _ in range(2):
@@ -88,8 +81,7 @@ def test_an_embedded_database_is_taken_as_it_is(cli: Cli, run_folder: Path, monk
     assert not answers(home)
 
 
-def test_a_bar_is_drawn_on_a_terminal_alone(healthy: Healthy):
-    """On standard error, so that the report can be kept."""
+def test_progress_bar_goes_to_a_terminal_on_stderr(healthy: Healthy):
     leader, follower = pty.openpty()
     try:
         ran = subprocess.run(
@@ -109,8 +101,7 @@ def test_a_bar_is_drawn_on_a_terminal_alone(healthy: Healthy):
     assert "payload contents" in drawn
 
 
-def test_proofs_end_on_a_signal(access: Access):
-    """Within a statement, quietly, with the exit code of the signal; the server is not left at work."""
+def test_verify_stops_on_a_signal(access: Access):
     device = enrol(access)
     send(access, device, 1)
     with as_owner(access) as owner, owner.transaction():
@@ -125,8 +116,7 @@ def test_proofs_end_on_a_signal(access: Access):
             assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_recovery_tells_and_releases(on_database: Cli, healthy: Healthy):
-    """What it found as tables and as one document; a look alone first."""
+def test_recover_prints_a_report_and_releases_leases(on_database: Cli, healthy: Healthy):
     look = on_database("recover", "--dry-run", "--json").document
     assert look["released"] == 0
     assert (look["wentBackMs"], look["sinceMs"], look["quiet"]) == (None, None, None)
@@ -147,8 +137,7 @@ def test_recovery_tells_and_releases(on_database: Cli, healthy: Healthy):
     assert "streams quiet since 2099-12-31 23:59:59Z: 3\n" in text
 
 
-def test_a_database_that_went_back_is_reported(on_database: Cli):
-    """By `recover` and by `verify`, which finds no fault in it."""
+def test_recover_and_verify_report_a_detected_restore(on_database: Cli):
     assert "was detected" not in on_database("verify").text
     assert on_database("recover", "--skip", "--dry-run").code == 2
     for told in (on_database("recover", "--skip").text, on_database("recover").text, on_database("verify").text):
