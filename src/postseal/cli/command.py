@@ -10,17 +10,20 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
 import structlog
-from typer import BadParameter, Option, Typer
+from typer import Argument, BadParameter, Option, Typer
 
 from postseal import logs
-from postseal.cli.failures import one_line_errors
-from postseal.cli.output import Record, print_json, print_record
+from postseal.cli.output import Record, one_line_errors, print_json, print_record
 from postseal.database.access import Access, open_access
 from postseal.database.pool import Connection, Database, Part
+from postseal.errors import AdminError
+from postseal.outcomes import Reason
 from postseal.process import defer_signals, run_until_signal
 from postseal.settings import Settings, load_settings
 
 T = TypeVar("T")
+TenantName = Annotated[str, Argument(metavar="TENANT", help="The tenant.", show_default=False)]
+ProjectName = Annotated[str, Argument(metavar="PROJECT", help="The project.", show_default=False)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,3 +122,10 @@ def command(
         return function
 
     return add
+
+
+async def require_project(connection: Connection, tenant: str, project: str) -> None:
+    """Raise AdminError unless the project exists."""
+    query = "SELECT FROM projects WHERE tenant = %s AND project = %s"
+    if not (await connection.execute(query, (tenant, project))).rowcount:
+        raise AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no project {project!r}: see `postseal project list`")

@@ -6,14 +6,10 @@ from uuid import uuid4
 
 from typer import Argument, BadParameter, FileBinaryRead, Option, Typer, echo
 
-from postseal.cli.arguments import ProjectName, TenantName
-from postseal.cli.command import Session, command
-from postseal.cli.failures import fail
-from postseal.cli.output import print_json, print_record
-from postseal.database.pool import Connection, Database, Part
+from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
+from postseal.cli.output import fail, print_json, print_record
+from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, outbox_of
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.dsse import MAX_ENVELOPE_BYTES
 
@@ -52,14 +48,7 @@ def enqueue(
         [result] = await outbox.enqueue(tenant, project, [request], session.account)
         return result
 
-    async def require_project(connection: Connection) -> None:
-        query = "SELECT FROM projects WHERE tenant = %s AND project = %s"
-        if not (await connection.execute(query, (tenant, project))).rowcount:
-            raise AdminError(
-                Reason.NOT_FOUND, f"tenant {tenant!r} has no project {project!r}: see `postseal project list`"
-            )
-
-    session.transact(require_project)
+    session.transact(lambda connection: require_project(connection, tenant, project))
     result = session.run(Part.DELIVERY, flow)
     if isinstance(result, NotEnqueued):
         fail(f"{result.code}: {result.detail}")

@@ -22,7 +22,7 @@ from uuid import uuid4
 
 from typer import Option, Typer, echo
 
-from postseal.cli.failures import fail, one_line_errors
+from postseal.cli.output import fail, one_line_errors
 from postseal.device import Device, Received
 from postseal.wire import base64url, canonical, dsse, ed25519
 

@@ -5,10 +5,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
-from typer import BadParameter, Option, Typer
+from typer import Argument, BadParameter, Option, Typer
 
-from postseal.cli.arguments import DeviceName, ProjectNames, TenantName
-from postseal.cli.command import Session, command
+from postseal.cli.command import Session, TenantName, command
 from postseal.cli.output import record
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Refused, Unavailable
@@ -30,8 +29,8 @@ app = Typer()
 def enroll(
     session: Session,
     tenant: TenantName,
-    device: DeviceName,
-    project: ProjectNames,
+    device: Annotated[str, Argument(metavar="DEVICE", help="The device.")],
+    project: Annotated[list[str], Option("--project", metavar="PROJECT", help="A project. Can be repeated.")],
     *,
     generate: Annotated[bool, Option("--generate", help="Generate the key on this machine. Required.")] = False,
     key_out: Annotated[Path, Option(metavar="FILE", help="New file for the private key.", show_default=False)],

@@ -7,8 +7,7 @@ from typing import Annotated
 
 from typer import BadParameter, Option, Typer, echo
 
-from postseal.cli.failures import fail, one_line_errors
-from postseal.cli.output import print_json
+from postseal.cli.output import fail, one_line_errors, print_json
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver.echo import Echo, Result, listen
 from postseal.receiver.key_set import EnvelopeKeys, fetch_key_set

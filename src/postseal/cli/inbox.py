@@ -9,14 +9,12 @@ from typing import Annotated, Any
 import msgspec
 from typer import BadParameter, Option, Typer, echo
 
-from postseal.cli.arguments import ProjectName, TenantName
-from postseal.cli.command import Session, command
+from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
 from postseal.cli.output import print_json, text
-from postseal.database.pool import Connection, Database, Part
-from postseal.errors import AdminError, Unavailable
+from postseal.database.pool import Database, Part
+from postseal.errors import Unavailable
 from postseal.ingest.notify import listen
 from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, read_page, read_stream, read_streams
-from postseal.outcomes import Reason
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.streams import Stream
 
@@ -51,15 +49,8 @@ def tail(
         raise BadParameter("--after requires --producer.")
     reader = VerifiedIdentity(tenant, session.account, None, Role.CONSUMER, session.account, frozenset({project}))
 
-    async def require_project(connection: Connection) -> None:
-        found = await connection.execute("SELECT FROM projects WHERE tenant = %s AND project = %s", (tenant, project))
-        if not found.rowcount:
-            raise AdminError(
-                Reason.NOT_FOUND, f"tenant {tenant!r} has no project {project!r}: see `postseal project list`"
-            )
-
     async def flow(database: Database) -> None:
-        await database.transact(require_project, tenant=tenant)
+        await database.transact(lambda connection: require_project(connection, tenant, project), tenant=tenant)
         printer = _Printer(session, database, reader, project, producer, after)
         await (_follow(database, printer) if follow else printer.catch_up())
 

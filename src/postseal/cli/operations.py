@@ -12,8 +12,7 @@ from msgspec import inspect
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.failures import confirm, fail
-from postseal.cli.output import print_json, print_record, print_table
+from postseal.cli.output import confirm, fail, print_json, print_record, print_table
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.process import run_until_signal

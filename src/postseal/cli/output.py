@@ -1,11 +1,18 @@
 """Command output as JSON or aligned text, and error messages. Devices use this module, so it needs no extras."""
 
+import errno
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import sys
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 from uuid import UUID
+
+from postseal.errors import PostsealError, Unavailable
+
+MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 
 Record = Mapping[str, Any]
 """Fields with camelCase names. The name of a timestamp ends in `Ms`."""
@@ -92,3 +99,43 @@ def text(value: object) -> str:
             return json.dumps(value, separators=(",", ":"))
         case _:
             return str(value)
+
+
+@contextmanager
+def one_line_errors() -> Generator[None]:
+    """Report expected errors in one line and exit with 1. Bugs keep their traceback."""
+    try:
+        yield
+    except Unavailable as error:
+        fail(f"{error}. The outcome is unknown: check the state, then try again")
+    except PostsealError as error:
+        fail(str(error))
+    except OSError as error:
+        if error.errno == errno.EPIPE:
+            raise
+        fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}")
+    except Exception as error:
+        diagnostic = getattr(error, "diag", None)
+        if diagnostic is None:
+            raise
+        # A psycopg error. Print only the primary message, because the details quote rows and parameters.
+        fail(f"the database refused: {diagnostic.message_primary or type(error).__name__}")
+
+
+def say(line: str) -> None:
+    """Print one line on stderr, with control characters escaped."""
+    shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in " ".join(line.split()))
+    print(f"postseal: {shown[:MAX_LINE_CHARACTERS]}", file=sys.stderr, flush=True)
+
+
+def confirm(question: str) -> None:
+    """Ask a question, and exit unless the user answers yes."""
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        fail("nothing was changed: answer y, or add --yes")
+
+
+def fail(line: str) -> NoReturn:
+    """Print one line on stderr and exit with 1."""
+    say(line)
+    raise SystemExit(1) from None

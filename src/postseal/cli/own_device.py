@@ -21,8 +21,7 @@ from functools import partial
 from typing import Any
 
 from postseal.cli import ON_DEVICE
-from postseal.cli.failures import fail, one_line_errors, say
-from postseal.cli.output import age, print_json, print_table, record
+from postseal.cli.output import age, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Device, Event, Received, Reject, Sent, Status
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home, condition_log

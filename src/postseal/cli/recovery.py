@@ -4,7 +4,7 @@
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from typer import BadParameter, Exit, Option, Typer, echo
 
-from postseal.cli.arguments import parse_time
 from postseal.cli.command import Session, command
 from postseal.cli.output import Record, print_json, print_record, print_table, record, text
 from postseal.database.access import Access, connect_at_startup
@@ -166,13 +165,22 @@ def _print_report(report: "Report") -> None:
         echo(f"{report.counts.total()} violations of {len(report.counts)} invariants")
 
 
+def _parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 time. The default offset is UTC."""
+    try:
+        time = datetime.fromisoformat(text)
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        raise BadParameter("write a time like 2026-12-31T23:59:59Z") from None
+
+
 @command(app, "recover")
 def recover_database(
     session: Session,
     *,
     since: Annotated[
         datetime | None,
-        Option(metavar="TIME", parser=parse_time, help="List streams quiet since TIME. Default: the last restore."),
+        Option(metavar="TIME", parser=_parse_time, help="List streams quiet since TIME. Default: the last restore."),
     ] = None,
     skip: Annotated[bool, Option("--skip", help="Make destinations skip ahead after an undetected restore.")] = False,
     dry_run: Annotated[bool, Option("--dry-run", help="Change nothing.")] = False,

@@ -12,7 +12,7 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from postseal.cli.failures import fail
+from postseal.cli.output import fail
 from postseal.errors import Unavailable
 from postseal.registry.fields import Request
 from postseal.registry.operation import TENANT_HEADER, Operation, path_parameters

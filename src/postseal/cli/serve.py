@@ -17,8 +17,7 @@ from typer import BadParameter, Option, Typer, echo, progressbar
 
 from postseal import logs
 from postseal.cli.command import Session, command
-from postseal.cli.failures import fail
-from postseal.cli.output import print_json, print_table, record
+from postseal.cli.output import fail, print_json, print_table, record
 from postseal.database.access import Access
 from postseal.database.embedded import home_of
 from postseal.database.pool import Database, Part
