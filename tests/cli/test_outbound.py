@@ -196,11 +196,11 @@ def test_a_device_that_pulls(outbound: Cli, access: Access, tmp_path: Path) -> N
     assert (row["destination"], row["mode"], row["maxPending"]) == ("d1", "pull", 100_000)
     again = outbound("destination", "create", "acme", "apollo", "d1", "--mode", "pull")
     assert again.why.startswith("postseal: project 'apollo' has a destination 'd1' already: ")
-    assert "is pulled from" in outbound("destination", "test", "acme", "apollo", "d1").why
+    assert "is a pull destination" in outbound("destination", "test", "acme", "apollo", "d1").why
     assert outbound("device", "retire", "acme", "d1").code == 0
     assert "disabled (retired)" in outbound("destination", "list", "acme", "apollo").text
     enable = outbound("destination", "enable", "acme", "apollo", "d1")
-    assert enable.why.startswith("postseal: device 'd1' is retired and cannot pull: ")
+    assert enable.why.startswith("postseal: device 'd1' is retired: ")
 
 
 def test_a_test_of_a_destination(outbound: Cli) -> None:

@@ -1,6 +1,9 @@
 """Operators over HTTP: destinations and their secrets, and what was given up. Real requests to a real receiver."""
 
+import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -624,3 +627,19 @@ def test_all_of_a_filter_are_redriven(mailer: Mailer, operator: str) -> None:
         ("dead-letter.redrive", 2),
         ("dead-letter.redrive", 1),
     ]
+
+
+def test_commands_tell_the_receiver_from_the_service(mailer: Mailer, operator: str, site: Site) -> None:
+    """In `create`, --url is the receiver. In commands without a receiver, it is the service."""
+
+    def run(verb: str, *options: str) -> str:
+        program = Path(sys.executable).with_name("postseal")
+        command = [program, "destination", verb, mailer.tenant, "apollo", "bills", *options]
+        return subprocess.check_output(command, env=os.environ | {"POSTSEAL_CREDENTIAL": operator}, text=True)
+
+    service = f"http://127.0.0.1:{site.port}"
+    with receiving() as receiver:
+        assert "whsec_" in run("create", "--mode", "push", "--url", receiver.url, "--service-url", service)
+        assert run("test", "--url", service) == "the test of destination bills succeeded\n"
+        [(headers, _)] = receiver.requests
+        assert "authorization" not in headers
