@@ -18,10 +18,10 @@ from postseal.correlation import new_correlation_id
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
 from postseal.http import responses
-from postseal.ingest.commit import Arrival, GroupDecision, Lane
+from postseal.ingest.commit import Arrival, CommitConnection, GroupDecision
 from postseal.ingest.store import LockedStream, LookupNames, OpenGroup
 from postseal.metrics import Metrics
-from postseal.outcomes import Outcome, Receipt
+from postseal.outcomes import Outcome, Receipt, Verdict
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey
@@ -50,7 +50,9 @@ def steps(device: Device) -> dict[str, float]:
     bodies = [sealed(device, number, TASK_STATUS) for number in range(1, ENVELOPES + 1)]
     public_key = ed25519.public_key(device.seed)
     opened = [dsse.unwrap(body) for body in bodies]
-    receipts = [Receipt(Outcome.ACCEPTED, each.identity, 1, 1, 1, new_correlation_id()) for each in opened]
+    receipts: list[Verdict] = [
+        Receipt(Outcome.ACCEPTED, each.identity, 1, 1, 1, new_correlation_id()) for each in opened
+    ]
     arrivals = [arrival(device, body, StreamKey("bench", 1)) for body in bodies]
     group = OpenGroup(
         {StreamKey("bench", 1): LockedStream(Cursor(0, 0, 0, 0), retired=False, retention_s=None)},
@@ -103,8 +105,8 @@ async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
     figures: dict[int, dict[str, float]] = {}
     sequence = 0
     metrics = Metrics()
-    async with Lane(
-        connect_lane, window=WINDOW, default_retention_s=RETENTION_S, metrics=metrics, moved=lambda _: None
+    async with CommitConnection(
+        connect_lane, window=WINDOW, default_retention_s=RETENTION_S, metrics=metrics, on_commit=lambda _: None
     ) as lane:
         for size, count in GROUPS.items():
             ready: list[list[Arrival]] = []

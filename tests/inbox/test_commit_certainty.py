@@ -25,7 +25,7 @@ from postseal.database.exchange import Statement
 from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.errors import Unavailable
 from postseal.ingest import commit, store
-from postseal.ingest.notify import Hints
+from postseal.ingest.notify import Notifier
 from postseal.outcomes import Outcome, Reason, Receipt, Verdict
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
@@ -222,10 +222,10 @@ async def test_a_cursor_that_does_not_move(access: Access, service: Service, dev
 async def test_a_hint_that_fails_undoes_nothing(access: Access, device: Device, monkeypatch: pytest.MonkeyPatch):
     """What is committed for certain is acknowledged and not tried again, though nobody could be told of it."""
 
-    def moved(_hints: Hints, cursors: object) -> None:
+    def moved(_hints: Notifier, cursors: object) -> None:
         raise RuntimeError(cursors)
 
-    monkeypatch.setattr(Hints, "moved", moved)
+    monkeypatch.setattr(Notifier, "on_commit", moved)
     async with running_service(Settings(), access) as service:
         assert words(await send(service, device, batch(device))) == [Outcome.ACCEPTED] * ENVELOPES
     assert stored(access, device).audits == [(Outcome.ACCEPTED, None)] * ENVELOPES

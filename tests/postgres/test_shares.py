@@ -7,7 +7,7 @@ import pytest
 
 from fleet import enrol
 from postseal.database.access import Access
-from postseal.database.pool import STRANGERS, Database, Part, Shares
+from postseal.database.pool import UNKNOWN_TENANT, Database, Part, Shares
 from postseal.database.transaction import Connection
 from postseal.errors import Unavailable
 from postseal.registry.authentication import TokenVerifier
@@ -84,7 +84,7 @@ async def test_made_up_credentials_delay_no_known_caller(access: Access) -> None
     async with Database(access.of(Part.INGEST), prepare=True, size=4) as ingest:
         verifier = TokenVerifier(ingest)
         assert await verifier.verify(device.token.reveal()) is not None
-        strangers = [asyncio.create_task(ingest.transact(gate.wait, tenant=STRANGERS)) for _ in range(2)]
+        strangers = [asyncio.create_task(ingest.transact(gate.wait, tenant=UNKNOWN_TENANT)) for _ in range(2)]
         await until_async(lambda: gate.inside == 2)
         guess = asyncio.create_task(verifier.verify(generate_credential().reveal()))
         try:

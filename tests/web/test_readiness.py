@@ -18,7 +18,7 @@ from postseal.database.access import Access
 from postseal.delivery import failover
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
-from postseal.ingest.commit import Lane
+from postseal.ingest.commit import CommitConnection
 from postseal.metrics import Metrics
 from postseal.service import status
 from postseal.settings import Settings
@@ -94,12 +94,12 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("RESET ROLE")
         owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on'.encode())
-    lane = Lane(
+    lane = CommitConnection(
         lambda: pool.connect(access.of(pool.Part.INGEST), prepare=False),
         window=1,
         default_retention_s=1,
         metrics=Metrics(),
-        moved=lambda _: None,
+        on_commit=lambda _: None,
     )
     with capture_logs() as logged, pytest.raises(Unavailable):
         asyncio.run(lane.commit([]))

@@ -35,7 +35,7 @@ POOL_WAIT_S = 5.0
 POOL_SIZE = 8
 TENANT_SHARES = 2
 """One tenant can use at most 1 / TENANT_SHARES of a pool."""
-STRANGERS = ""
+UNKNOWN_TENANT = ""
 """The tenant of callers that are not authenticated yet. They have one share together."""
 READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
@@ -89,7 +89,7 @@ class Failures:
     def add(self, error: psycopg.Error) -> None:
         """Count one more failure."""
         self.count += 1
-        self.last_s, self.error = asyncio.get_running_loop().time(), explained(error)
+        self.last_s, self.error = asyncio.get_running_loop().time(), describe_error(error)
 
     def describe(self) -> str | None:
         """Why the process is not ready; None if the failures are few or old."""
@@ -133,7 +133,7 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
     return make_conninfo("", **{"application_name": "postseal", **KEEPALIVE, **parameters})
 
 
-def explained(error: psycopg.Error) -> str:
+def describe_error(error: psycopg.Error) -> str:
     """Describe an error without its message, which may quote a row."""
     return (
         POOLER_ADVICE if error.sqlstate in NO_SUCH_STATEMENT else f"SQLSTATE {error.sqlstate} ({type(error).__name__})"

@@ -129,9 +129,9 @@ class StreamEndpoints:
         deadline_s = time.monotonic() + query.wait
         page = await read_as(request.caller)
         if query.wait and not page.items:
-            with self._waiting.place(page.stream, query.after) as waiter:
+            with self._waiting.register(page.stream, query.after) as waiter:
                 while waiter is not None and not page.items and (remaining_s := deadline_s - time.monotonic()) > 0:
-                    has_advanced = await waiter.goes_on(min(AUTHENTICATE_EVERY_S, remaining_s))
+                    has_advanced = await waiter.wait(min(AUTHENTICATE_EVERY_S, remaining_s))
                     if self._waiting.ended:
                         break
                     caller, _ = await request.authenticate()

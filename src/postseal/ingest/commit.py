@@ -1,6 +1,6 @@
 """Group commit: checks 5 and 6 for the envelopes of many requests in one transaction.
 
-`Committer` queues entries by tenant and forms groups. `Lane` runs the transaction of a group.
+`Committer` queues entries by tenant and forms groups. `CommitConnection` runs the transaction of a group.
 `GroupDecision` computes its verdicts and rows. No caller gets a verdict before the commit is confirmed.
 """
 
@@ -111,9 +111,9 @@ class _TenantQueue:
 class Committer:
     """Commits entries in groups. Enter it to start; leaving it commits the entries still queued."""
 
-    def __init__(self, new_connection: Callable[[], "Lane"], *, lanes: int, metrics: Metrics) -> None:
+    def __init__(self, new_connection: Callable[[], "CommitConnection"], *, connections: int, metrics: Metrics) -> None:
         self._new_connection = new_connection
-        self._connection_count = lanes
+        self._connection_count = connections
         self._metrics = metrics
         self._tasks: list[asyncio.Task[None]] = []
         self._queues: OrderedDict[str, _TenantQueue] = OrderedDict()  # in round-robin order, none empty
@@ -234,10 +234,10 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
             submission.verdicts.set_exception(error)
 
 
-class Lane:
+class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
-    `moved` receives the changed cursors after each confirmed commit. Leaving the context closes the connection.
+    `on_commit` receives the changed cursors after each confirmed commit. Leaving the context closes the connection.
     """
 
     def __init__(
@@ -247,13 +247,13 @@ class Lane:
         window: int,
         default_retention_s: int,
         metrics: Metrics,
-        moved: Callable[[Mapping[StreamKey, Cursor]], None],
+        on_commit: Callable[[Mapping[StreamKey, Cursor]], None],
     ) -> None:
         self._connect = connect
         self._window = window
         self._default_retention_s = default_retention_s
         self._metrics = metrics
-        self._on_commit = moved
+        self._on_commit = on_commit
         self._key_uses = RecentKeyUses()
         self._failures = Failures()
         self._skip_locked_until_s = 0.0

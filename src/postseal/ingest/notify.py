@@ -37,14 +37,14 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.notify")
 
 
 @dataclass(eq=False, slots=True)
-class Place:
+class LongPoll:
     """A reader that waits for a sequence above `after`."""
 
     stream: StreamKey
     after: int
     woken: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def goes_on(self, wait_s: float) -> bool:
+    async def wait(self, wait_s: float) -> bool:
         """Return True when the stream has passed `after` or the service stops, and False after `wait_s` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
@@ -54,15 +54,15 @@ class Place:
         return is_woken
 
 
-class Waiting:
+class LongPolls:
     """The long polls of one process. One tenant can use half of the limit. Enter it to start polling the database."""
 
-    def __init__(self, database: Database, *, most: int) -> None:
+    def __init__(self, database: Database, *, limit: int) -> None:
         self._database = database
-        self._limit = most
-        self._tenant_limit = max(1, most // 2)
+        self._limit = limit
+        self._tenant_limit = max(1, limit // 2)
         self._counts: Counter[str] = Counter()
-        self.by_stream: dict[int, set[Place]] = {}
+        self.by_stream: dict[int, set[LongPoll]] = {}
         self.first_reader = asyncio.Event()
         self.ended = False
         self._to_poll: set[int] = set()
@@ -80,12 +80,12 @@ class Waiting:
             await asyncio.wait({self._task})
 
     @contextmanager
-    def place(self, stream: StreamKey, after: int) -> Generator[Place | None]:
+    def register(self, stream: StreamKey, after: int) -> Generator[LongPoll | None]:
         """Register a reader until the block ends. Yields None if a limit is reached or the service is stopping."""
         if self.ended or self._counts[stream.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
             yield None
             return
-        reader = Place(stream, after)
+        reader = LongPoll(stream, after)
         readers = self.by_stream.setdefault(stream.stream, set())
         readers.add(reader)
         self._counts[stream.tenant] += 1
@@ -159,12 +159,12 @@ async def read_contiguous(connection: Connection, streams: Sequence[StreamKey]) 
     return dict(await cursor.fetchall())
 
 
-class Hints:
+class Notifier:
     """Exchanges stream positions with other processes and wakes local readers. Enter it to start."""
 
-    def __init__(self, database: Database, waiting: Waiting) -> None:
+    def __init__(self, database: Database, long_polls: LongPolls) -> None:
         self._database = database
-        self._waiting = waiting
+        self._long_polls = long_polls
         self._unsent: dict[StreamKey, Cursor] = {}
         self._has_unsent = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
@@ -178,13 +178,13 @@ class Hints:
             task.cancel()
         await asyncio.wait(self._tasks)
 
-    def moved(self, cursors: Mapping[StreamKey, Cursor]) -> None:
+    def on_commit(self, cursors: Mapping[StreamKey, Cursor]) -> None:
         """Announce committed cursors: to local readers now, to other processes with the next notification."""
         if not cursors:
             return
-        if self._waiting.by_stream:
+        if self._long_polls.by_stream:
             for key, cursor in cursors.items():
-                self._waiting.wake(key.stream, cursor.contiguous)
+                self._long_polls.wake(key.stream, cursor.contiguous)
         self._unsent.update(cursors)
         self._has_unsent.set()
 
@@ -202,7 +202,7 @@ class Hints:
             await asyncio.sleep(NOTIFY_EVERY_S if has_listener else NO_LISTENER_PAUSE_S)
 
     async def _listen(self) -> None:
-        await self._waiting.first_reader.wait()
+        await self._long_polls.first_reader.wait()
         await listen(self._database, self._on_hint)
 
     def _on_hint(self, hint: str) -> None:
@@ -211,9 +211,9 @@ class Hints:
         except ValueError:
             positions = {}  # NOTIFY needs no privilege, so the payload may be anything.
         for stream, contiguous in positions.items():
-            self._waiting.wake(stream, contiguous)
+            self._long_polls.wake(stream, contiguous)
         if not positions:
-            self._waiting.poll_soon(self._waiting.by_stream)
+            self._long_polls.poll_soon(self._long_polls.by_stream)
 
 
 def encode_hint(positions: Mapping[int, int]) -> str:

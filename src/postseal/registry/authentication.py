@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import STRANGERS, Connection, Database
+from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import Refused
 from postseal.limits import Cache, Lookups, Quota, Rate, RateLimiter, peer_key
 from postseal.outcomes import Reason
@@ -101,7 +101,7 @@ class TokenVerifier:
             _, tenant, account, device, role, projects = row
             return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
-        identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or STRANGERS)
+        identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or UNKNOWN_TENANT)
         if identity is None:
             self._tenants.forget(token.secret_hash)
         else:

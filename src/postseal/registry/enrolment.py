@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, LiteralString, NoReturn
 from uuid import UUID
 
-from postseal.database.pool import STRANGERS, Connection, Database
+from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import Refused
 from postseal.outcomes import Reason
 from postseal.registry import credentials, devices, keys
@@ -138,7 +138,7 @@ async def enrol(
         )
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
-    return await database.transact(work, tenant=STRANGERS)
+    return await database.transact(work, tenant=UNKNOWN_TENANT)
 
 
 async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:

@@ -16,7 +16,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
 from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
-from postseal.database.pool import Database, explained
+from postseal.database.pool import Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destinations import FAILING, deployment_key, read_fingerprint
 from postseal.delivery.sweep import Sweeper
@@ -417,7 +417,7 @@ class Readiness:
         except TimeoutError:
             return f"no commit within {PROBE_DEADLINE_S:g} s"
         except psycopg.Error as error:
-            return f"the database refuses to commit: {explained(error)}"
+            return f"the database refuses to commit: {describe_error(error)}"
         return next(filter(None, (each.failing() for each in self._databases)), None)
 
 
