@@ -66,7 +66,7 @@ class Device:
         return {name.replace("-", "_"): value for name, value in fields.items()}
 
     def inbound(self, body: bytes) -> Inbound:
-        """A request of this device, which the door knows."""
+        """A request of this device, which the authenticator knows."""
         known = VerifiedIdentity(
             self.tenant, ACCOUNT, self.name, Role.DEVICE, str(self.token.credential_id), frozenset({self.project})
         )

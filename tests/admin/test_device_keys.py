@@ -126,7 +126,7 @@ async def test_a_rotation_without_overlap_ends_the_old_keys_now(database: Databa
     assert await states(database) == {device.keyid: "retiring", first.keyid: "verify-only", second.keyid: "active"}
 
 
-async def test_what_cannot_be_a_key(database: Database, access: Access, device: Device) -> None:
+async def test_invalid_and_reused_keys_are_refused(database: Database, access: Access, device: Device) -> None:
     """A point that is none, a key that the tenant had, also as its signing key, and of a device that is retired."""
     await register(database, "d1", new_key()[1])
     signing = new_key()[1]
@@ -202,7 +202,7 @@ async def test_each_condition_of_a_removal(database: Database, access: Access, d
     assert removal == {"device": "d1", "keyid": keyid, "from": "verify-only", "to": "removed"}
 
 
-async def test_a_refusal_names_everything_that_holds(database: Database, access: Access, device: Device) -> None:
+async def test_a_refusal_names_every_blocker(database: Database, access: Access, device: Device) -> None:
     """In one line, each with its place or end; and the dry run says the same."""
     used(access, device, device.keyid, last="-1 hour", kept="3 days")
     with_hole(access, device, b"\x02")

@@ -106,7 +106,7 @@ async def test_a_rotation_leaves_one_active_key(database: Database, access: Acce
     assert [action for _, action, _ in trail(access, "acme")] == ["signing-key.create", "signing-key.rotate"]
 
 
-async def test_every_act_makes_a_newer_version(database: Database, access: Access) -> None:
+async def test_every_change_raises_the_version(database: Database, access: Access) -> None:
     """Also after the database went back to an earlier moment: then it is as great as the time."""
     seen = [await version(database)]
     first = await operator(database).transact(signing_keys.add, public_key())
@@ -128,7 +128,7 @@ async def test_every_act_makes_a_newer_version(database: Database, access: Acces
     assert await version(database) > seen[-1]
 
 
-async def test_a_refused_act_changes_no_version(database: Database, access: Access) -> None:
+async def test_a_refused_change_keeps_the_version(database: Database, access: Access) -> None:
     """What cannot be done is told, and leaves everything as it was."""
     with pytest.raises(AdminError, match="has no active signing key"):
         await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
@@ -151,7 +151,7 @@ async def test_a_refused_act_changes_no_version(database: Database, access: Acce
     assert (await version(database), await states(database)) == (before, stood)
 
 
-async def test_rotations_that_come_at_once(database: Database, access: Access) -> None:
+async def test_concurrent_rotations(database: Database, access: Access) -> None:
     """One after the other: each replaces the one before it, and one key is active in the end."""
     await operator(database).transact(signing_keys.add, public_key())
     rotations = await asyncio.gather(

@@ -267,7 +267,7 @@ def test_a_credential_that_ended_takes_none_along(site: Site, device: Device) ->
 
 
 def test_what_is_over_renews_nothing(site: Site, device: Device) -> None:
-    """A credential that was revoked, though the door still knows it; and a device that is retired."""
+    """A credential that was revoked, though the authenticator still knows it; and a device that is retired."""
     assert site.ask(get("/v1/projects/apollo/streams", device.token.reveal())).status == 200
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE device = %s", [device.name])
