@@ -351,6 +351,6 @@ def test_one_scrape_shows_all_processes(access: Access, tmp_path: Path) -> None:
         send(range(81, 121))
         found = scraped_until(port, "postseal_envelopes_total{outcome=accepted}", 120)
         assert found["postseal_group_entries_sum"] == 120
-        assert found["postseal_processes"] == 2
+        scraped_until(port, "postseal_processes", 2)  # The earlier 2 may still have counted the killed process.
         assert set(tmp_path.rglob("*.db")) == files
     assert list(tmp_path.iterdir()) == []
