@@ -11,6 +11,7 @@ from ran import Cli
 from running import on, started
 
 from fleet import as_owner, enrol, issue
+from outgoing import new_destination, new_tenant
 from postseal.database.access import Access
 from postseal.wire.identity import generate_credential
 
@@ -52,6 +53,8 @@ def test_remote_output_equals_local_output(local: Cli, remote: Cli, tenant: str)
         "retention set {} --days 7",
         "retention set {} --project apollo --default",
         "project list {}",
+        "dead-letter list {} apollo --since 2020-01-01",
+        "dead-letter redrive {} --all --yes",
         "device list {}",
         "credential list {} --device d1",
         "stream list {} --project apollo",
@@ -124,3 +127,23 @@ def test_operations_without_a_route_need_the_database(remote: Cli, tenant: str) 
         in remote("credential", "create", tenant, "--project", "apollo", "--role", "operator").why
     )
     assert "needs a project" in remote("stream", "list", tenant).why
+
+
+def test_bulk_cancel_covers_only_the_credentials_projects(
+    local: Cli, remote: Cli, tenant: str, shared_access: Access
+) -> None:
+    other = f"other-{uuid4()}"
+    new_tenant(shared_access, other)
+    assert local("project", "create", tenant, "zeus").code == 0
+    for name, project in ((tenant, "apollo"), (tenant, "zeus"), (other, "apollo")):
+        key = [name, new_destination(shared_access, tenant=name, project=project).stream]
+        with as_owner(shared_access) as owner:
+            owner.execute("UPDATE destinations SET highest = 1 WHERE tenant = %s AND stream = %s", key)
+            owner.execute(
+                "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit)"
+                " VALUES (%s, %s, 1, 'push', now(), 8)",
+                key,
+            )
+    assert "Cancel 1 deliveries?" in remote("delivery", "cancel", "--all").err
+    assert remote("delivery", "cancel", "--all", "--yes").text == "1 cancelled\n"
+    assert local("delivery", "cancel", "--all", "--yes").text == "2 cancelled\n"

@@ -1,4 +1,4 @@
-"""Dead letters: pages of a project, and how they go out again."""
+"""Listing and redriving dead letters."""
 
 from typing import Any
 from uuid import UUID, uuid4
@@ -65,8 +65,7 @@ def age(orders: Place, **minutes_by_sequence: int) -> None:
         )
 
 
-def test_a_dead_letter_tells_why_and_no_more(access: Access):
-    """Its destination, code and attempts; never a payload."""
+def test_a_dead_letter_has_its_code_and_attempts_but_no_payload(access: Access):
     orders = place(access)
     expires_at_ms = int(moment(access, 3600).timestamp() * 1000)
     [delivery] = orders.kill(code=Code.STATUS_4XX, expires_at_ms=expires_at_ms)
@@ -90,7 +89,6 @@ def test_a_dead_letter_tells_why_and_no_more(access: Access):
 
 
 def test_only_dead_letters_of_the_project_are_listed(access: Access):
-    """No other tenant's, no other project's, nothing that is alive or ended otherwise."""
     orders = place(access)
     orders.kill()
     orders.seal(2)
@@ -101,8 +99,7 @@ def test_only_dead_letters_of_the_project_are_listed(access: Access):
     assert len(listed(access, project="gemini")) == 2
 
 
-def test_pages_go_on_where_the_last_ended(access: Access):
-    """The earliest given up first, of all destinations together or of one; each letter once."""
+def test_paging_returns_each_dead_letter_once_oldest_first(access: Access):
     orders, others = place(access), place(access, "others")
     orders.kill(3)
     others.kill(3)
@@ -124,8 +121,7 @@ def test_pages_go_on_where_the_last_ended(access: Access):
         ]
 
 
-def test_a_page_has_at_most_a_hundred(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """Whatever is asked for."""
+def test_pages_and_counts_are_bounded(access: Access, monkeypatch: pytest.MonkeyPatch):
     orders = place(access)
     orders.kill(100)
     orders.kill(1)
@@ -137,8 +133,7 @@ def test_a_page_has_at_most_a_hundred(access: Access, monkeypatch: pytest.Monkey
     assert run_operation(access, count_dead_letters, ALL).count == 10
 
 
-def test_filters(access: Access):
-    """Destination, code and time, in any combination; counting agrees with the pages."""
+def test_list_and_count_apply_the_same_filters(access: Access):
     orders, others = place(access), place(access, "others")
     for each, codes in ((orders, (Code.STATUS_5XX, Code.STATUS_4XX)), (others, (Code.STATUS_4XX, Code.STATUS_5XX))):
         for code in codes:
@@ -160,8 +155,7 @@ def test_filters(access: Access):
         assert run_operation(access, count_dead_letters, DeadFilter(**members)).count == len(names)
 
 
-def test_since_is_in_and_until_is_out(access: Access):
-    """So that two periods that touch share no letter."""
+def test_since_is_inclusive_and_until_is_exclusive(access: Access):
     orders = place(access)
     orders.kill()
     orders.as_owner("UPDATE settlements SET settled_at = date_trunc('second', settled_at)")
@@ -170,8 +164,7 @@ def test_since_is_in_and_until_is_out(access: Access):
     assert listed(access, until_ms=letter.dead_since_ms) == []
 
 
-def test_a_redriven_letter_is_tried_again(access: Access):
-    """At once, up to a new budget; its attempts go on counting and its history stays."""
+def test_redrive_adds_attempts_and_keeps_the_history(access: Access):
     orders = place(access)
     [delivery] = orders.kill(attempt_limit=1)
     assert redrive(orders, delivery)
@@ -186,8 +179,7 @@ def test_a_redriven_letter_is_tried_again(access: Access):
     require_whole(access)
 
 
-def test_a_worker_from_before_the_redrive_is_fenced(access: Access):
-    """Neither its attempt nor its token is the delivery's any more."""
+def test_a_lease_from_before_the_redrive_is_fenced(access: Access):
     orders = place(access)
     [delivery] = orders.seal(1)
     old = orders.lease()
@@ -199,8 +191,7 @@ def test_a_worker_from_before_the_redrive_is_fenced(access: Access):
     assert orders.settle(settled(new, Verdict.DELIVERED)) == set()
 
 
-def test_only_what_is_dead_is_redriven(access: Access):
-    """Of this tenant and project, and once."""
+def test_only_dead_letters_of_the_project_are_redriven(access: Access):
     orders = place(access)
     other = place(access, tenant="other")
     [dead] = orders.kill()
@@ -216,8 +207,7 @@ def test_only_what_is_dead_is_redriven(access: Access):
 
 
 @pytest.mark.parametrize("mode", ["push", "pull"])
-def test_the_lane_is_the_destinations_at_that_time(access: Access, mode: Any):
-    """Held if it is disabled."""
+def test_redrive_uses_the_mode_of_the_destination(access: Access, mode: Any):
     enabled, disabled = place(access, "enabled", mode=mode), place(access, "disabled", mode=mode)
     for each in (enabled, disabled):
         each.seal()
@@ -227,8 +217,7 @@ def test_the_lane_is_the_destinations_at_that_time(access: Access, mode: Any):
     assert (enabled.rows("lane", "queue"), disabled.rows("lane", "queue")) == ([(mode,)], [(mode,)])
 
 
-def test_an_expiry_outlives_the_redrive(access: Access):
-    """Nothing is sent after the time that its sender set."""
+def test_redrive_keeps_the_expiry(access: Access):
     orders = place(access)
     [delivery] = orders.kill(expires_at_ms=int(moment(access, 3600).timestamp() * 1000))
     orders.as_owner("UPDATE deliveries SET expires_at = clock_timestamp() - interval '1 second'")
@@ -239,8 +228,7 @@ def test_an_expiry_outlives_the_redrive(access: Access):
     assert orders.rows("state", "settlements") == [("expired",)]
 
 
-def test_a_filter_is_redriven_in_bounded_steps(access: Access):
-    """The earliest first, until there is nothing left."""
+def test_bulk_redrive_runs_in_batches_oldest_first(access: Access):
     orders, others = place(access), place(access, "others")
     orders.kill(5)
     others.kill(3)

@@ -1,4 +1,4 @@
-"""Deliveries are found by destination, state or idempotency key, a page at a time, whatever else there is."""
+"""Listing deliveries by destination, state or idempotency key."""
 
 from typing import Any
 
@@ -71,8 +71,7 @@ def one_of_each(orders: Destination) -> list[State]:
     return [State.DELIVERED, State.DEAD, State.EXPIRED, State.DELIVERING, State.PENDING]
 
 
-def test_a_delivery_is_told_at_a_glance(access: Access):
-    """Its names, how it stands and when it is due; that time is gone while its destination holds it."""
+def test_a_listed_delivery_has_its_state_and_due_time(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
@@ -90,8 +89,7 @@ def test_a_delivery_is_told_at_a_glance(access: Access):
     assert found(access).items[0].next_attempt_at_ms is None
 
 
-def test_each_state_is_found(access: Access):
-    """Alone, or all of them in the order of their sequences."""
+def test_filter_by_state(access: Access):
     orders = place(access)
     states = one_of_each(orders)
     assert [each.state for each in found(access).items] == states
@@ -100,8 +98,7 @@ def test_each_state_is_found(access: Access):
     assert found(access, DeliveriesQuery(state="cancelled")) == DeliveryList([], None)
 
 
-def test_a_key_is_found_in_each_destination(access: Access):
-    """Whoever holds only that finds what was sent under it, and nothing else."""
+def test_filter_by_idempotency_key_across_destinations(access: Access):
     for name in ("bills", "orders"):
         destination = place(access, name)
         destination.seal(2)
@@ -116,8 +113,9 @@ def test_a_key_is_found_in_each_destination(access: Access):
 
 @pytest.mark.parametrize("max_scanned", [2, 3, 100])
 @pytest.mark.parametrize("rows", [1, 2, 100])
-def test_pages_go_on_where_the_last_ended(access: Access, rows: int, max_scanned: int, monkeypatch: pytest.MonkeyPatch):
-    """By destination and sequence, each once, however few one page may look at; destinations can be empty."""
+def test_paging_returns_each_delivery_once_despite_empty_destinations(
+    access: Access, rows: int, max_scanned: int, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", max_scanned)
     for name, count in (("a", 0), ("b", 3), ("b.c", 0), ("b.d", 0), ("b.e", 0), ("c", 1), ("d", 0)):
         destination = place(access, name)
@@ -138,8 +136,7 @@ def test_pages_go_on_where_the_last_ended(access: Access, rows: int, max_scanned
         assert names(all_of_them) == expected
 
 
-def test_a_sequence_is_found(access: Access):
-    """As the first one behind that before it."""
+def test_a_cursor_is_a_destination_and_a_sequence(access: Access):
     place(access).seal(3)
     [one] = found(access, DeliveriesQuery("orders"), after="orders:1", rows=1).items
     assert one.sequence == 2
@@ -148,8 +145,7 @@ def test_a_sequence_is_found(access: Access):
             convert({"after": nonsense}, DeliveriesQuery)
 
 
-def test_nothing_of_others_is_found(access: Access):
-    """No other tenant's, no other project's, under whatever filter."""
+def test_other_tenants_and_projects_are_not_listed(access: Access):
     for tenant, project in (("acme", "apollo"), ("acme", "gemini"), ("other", "apollo")):
         place(access, tenant=tenant, project=project).seal(1, idempotency_key="order:0001")
     mine = {
@@ -167,8 +163,7 @@ def test_nothing_of_others_is_found(access: Access):
     assert found(access, tenant="other", project="gemini") == found(access, tenant="nobody") == DeliveryList([], None)
 
 
-def test_a_page_reads_what_it_shows(access: Access):
-    """However many are pending, or have ended: a step has no more rows than the page."""
+def test_a_page_reads_a_bounded_number_of_rows(access: Access):
     orders = place(access)
     orders.as_owner(
         "INSERT INTO deliveries SELECT 'acme', %(stream)s, n, gen_random_uuid(), gen_random_uuid(), 'key:' || n, "

@@ -1,4 +1,4 @@
-"""Payloads of ended deliveries get their time, and what has expired is deleted, in turns; on hold nothing is."""
+"""The statements that set payload expiries and delete expired payloads."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -87,8 +87,7 @@ def locked(access: Access, tenant: str, strength: LiteralString) -> Iterator[Non
         yield
 
 
-def test_what_ended_gets_its_time_and_nothing_else_does(access: Access):
-    """Delivered, dead, expired, cancelled: the time of the end, and the retention. What is pending or out has none."""
+def test_only_settled_deliveries_get_an_expiry(access: Access):
     orders = place(access)
     *_, cancelled = orders.seal(4)
     done, dead, overdue = orders.claim(fresh=3).leases
@@ -115,8 +114,7 @@ def test_what_ended_gets_its_time_and_nothing_else_does(access: Access):
     assert rows == [*ended, (None, None), (None, None)]
 
 
-def test_the_projects_retention_comes_before_the_tenants(access: Access):
-    """And the tenant's before the default, which is that of who dates."""
+def test_project_retention_overrides_tenant_and_default(access: Access):
     own, of_tenant = place(access), place(access, project="gemini")
     default = place(access, tenant="beta")
     for each in (own, of_tenant, default):
@@ -132,8 +130,7 @@ def test_the_projects_retention_comes_before_the_tenants(access: Access):
     assert [interval.days for (interval,) in rows] == [1, 2, 3]
 
 
-def test_a_batch_dates_those_that_ended_first(access: Access):
-    """At most as many as it may; what somebody has is passed over and dated later."""
+def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
     orders = place(access)
     orders.kill(4)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - sequence * interval '1 hour'")
@@ -146,8 +143,7 @@ def test_a_batch_dates_those_that_ended_first(access: Access):
         assert dated(access) == 1
 
 
-def test_a_redrive_takes_the_time_away(access: Access):
-    """Though it had passed: the payload stays until the delivery ends again."""
+def test_redrive_clears_the_payload_expiry(access: Access):
     orders = place(access)
     [delivery] = orders.kill()
     assert dated(access, default_s=0) == 1
@@ -159,8 +155,7 @@ def test_a_redrive_takes_the_time_away(access: Access):
     assert swept(access) == Swept(1, "")
 
 
-def test_what_has_no_payload_is_not_redriven(access: Access):
-    """By its id neither nor by a filter, which goes on to those that have one; it stays dead."""
+def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
     orders = place(access)
     gone, _ = orders.kill(2)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '1 day' WHERE sequence = 1")
@@ -178,8 +173,7 @@ def test_what_has_no_payload_is_not_redriven(access: Access):
     assert orders.rows("sequence", "settlements") == [(1,)]
 
 
-def test_what_has_not_expired_stays(access: Access):
-    """Nor does what has no time go, whoever's it is."""
+def test_unexpired_payloads_are_kept(access: Access):
     stock(access, "acme", 3)
     stock(access, "beta", 2, ago_s=-60)
     place(access, tenant="gamma").seal()
@@ -187,8 +181,7 @@ def test_what_has_not_expired_stays(access: Access):
     assert left(access) == {"beta": 2, "gamma": 1}
 
 
-def test_a_batch_is_bounded_and_shared_equally(access: Access):
-    """A tenant's million does not stand before another's few, however long ago it expired."""
+def test_a_batch_is_bounded_and_shared_equally_between_tenants(access: Access):
     stock(access, "acme", 50, ago_s=1000)
     stock(access, "beta", 3)
     stock(access, "gamma", 30)
@@ -200,16 +193,14 @@ def test_a_batch_is_bounded_and_shared_equally(access: Access):
     assert swept(access, most=30) == Swept(0, "")
 
 
-def test_the_earliest_goes_first(access: Access):
-    """Of one tenant, so that its oldest is never the last."""
+def test_the_oldest_payload_is_deleted_first(access: Access):
     stock(access, "acme", 5)
     assert swept(access, most=2) == Swept(2, "")
     with as_owner(access) as owner:
         assert owner.execute("SELECT sequence FROM payloads ORDER BY 1").fetchall() == [(3,), (4,), (5,)]
 
 
-def test_the_next_batch_goes_on_behind_the_last_tenant(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """Whether as many shared it as may, or as many were looked at; at the end it begins anew."""
+def test_the_next_batch_starts_after_the_last_tenant(access: Access, monkeypatch: pytest.MonkeyPatch):
     for number in range(5):
         stock(access, f"tenant-{number}", 1)
     monkeypatch.setattr("postseal.delivery.sweep.MAX_TENANTS", 2)
@@ -221,8 +212,7 @@ def test_the_next_batch_goes_on_behind_the_last_tenant(access: Access, monkeypat
     assert left(access) == {"tenant-3": 1, "tenant-4": 1}
 
 
-def test_a_tenant_on_hold_loses_nothing(access: Access):
-    """And takes no share of the others'."""
+def test_a_legal_hold_prevents_deletion(access: Access):
     stock(access, "acme", 50)
     stock(access, "beta", 30)
     hold(access, "acme")
@@ -233,8 +223,7 @@ def test_a_tenant_on_hold_loses_nothing(access: Access):
     assert swept(access) == Swept(50, "")
 
 
-def test_a_locked_tenant_keeps_no_other_from_the_sweep(access: Access):
-    """Neither by redrives without end, nor by another sweep's batch: it is passed over, and comes later."""
+def test_a_locked_tenant_is_skipped(access: Access):
     for strength in ("SHARE", "NO KEY UPDATE"):
         stock(access, "acme", 1)
         stock(access, "beta", 2)
@@ -244,8 +233,7 @@ def test_a_locked_tenant_keeps_no_other_from_the_sweep(access: Access):
         assert swept(access) == Swept(1, "")
 
 
-def test_a_redrive_waits_for_the_batch(access: Access):
-    """Else it could find a payload that is about to go."""
+def test_redrive_waits_for_the_current_batch(access: Access):
     orders = place(access)
     [delivery] = orders.kill()
     with locked(access, orders.tenant, "NO KEY UPDATE"), pytest.raises(psycopg.errors.LockNotAvailable):
@@ -255,7 +243,6 @@ def test_a_redrive_waits_for_the_batch(access: Access):
 
 
 def test_a_dry_run_counts_by_tenant(access: Access):
-    """What has expired, when the first of it did, and whether it is on hold; nothing of those that have nothing."""
     stock(access, "acme", 4)
     stock(access, "beta", 2, ago_s=-60)
     stock(access, "gamma", 3)

@@ -1,4 +1,4 @@
-"""The sweep beside a running service: what goes, what stays for ever, and who is not disturbed by it."""
+"""The retention sweep, running alongside ingest, readers and other sweeps."""
 
 import asyncio
 import os
@@ -13,8 +13,9 @@ import pytest
 
 from fleet import ACCOUNT, Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
+from postseal.database.pool import Connection
 from postseal.delivery import sweep as sql
-from postseal.delivery.sweep import Counts, Sweeper, Swept, composed_sweep, running_sweep
+from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import Unavailable
 from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
 from postseal.outcomes import Outcome, Reason, Receipt, Refusal
@@ -81,8 +82,7 @@ async def read(service: Service, device: Device, *, after: int = 0, limit: int =
     return [item for item in page.items if isinstance(item, EnvelopeRow)]
 
 
-async def test_expiry_makes_no_old_event_new(service: Service, device: Device, access: Access) -> None:
-    """Sent, expired, swept, and sent again it is a duplicate; its id, key and sequence are taken for ever."""
+async def test_a_swept_event_is_still_a_duplicate(service: Service, device: Device, access: Access) -> None:
     payload = device.payload(1)
     body = device.envelope(1, **payload)
     assert await send(service, device, body) is Outcome.ACCEPTED
@@ -106,8 +106,7 @@ async def test_expiry_makes_no_old_event_new(service: Service, device: Device, a
     assert stored(access, device).payloads == {2}
 
 
-async def test_readers_see_the_expiry_not_the_sweep(service: Service, device: Device, access: Access) -> None:
-    """Expired from its time on, before the sweep and behind it; its event identity stays."""
+async def test_a_payload_is_unreadable_from_its_expiry_on(service: Service, device: Device, access: Access) -> None:
     for sequence in (1, 2):
         await send(service, device, device.envelope(sequence))
     [whole, _] = await read(service, device)
@@ -122,8 +121,7 @@ async def test_readers_see_the_expiry_not_the_sweep(service: Service, device: De
     assert stored(access, device).payloads == {2}
 
 
-async def test_a_hold_keeps_and_shows_what_has_expired(service: Service, device: Device, access: Access) -> None:
-    """Until the last one is released: then it reads as expired, and goes. What is of others goes meanwhile."""
+async def test_a_legal_hold_keeps_expired_payloads_readable(service: Service, device: Device, access: Access) -> None:
     other = enrol(access, tenant="beta")
     for each in (device, other):
         await send(service, each, each.envelope(1))
@@ -141,8 +139,7 @@ async def test_a_hold_keeps_and_shows_what_has_expired(service: Service, device:
     assert payloads(access) == 0
 
 
-async def test_a_hold_waits_for_the_batch_that_runs(service: Service, device: Device, access: Access) -> None:
-    """Once it is answered nothing of the tenant goes, by a sweep that was under way neither."""
+async def test_placing_a_hold_waits_for_the_current_batch(service: Service, device: Device, access: Access) -> None:
     stock(access, device, 5)
 
     async def place() -> None:
@@ -178,8 +175,7 @@ async def under_way(access: Access) -> AsyncIterator[asyncio.Task[Counts]]:
         yield batch
 
 
-async def test_nobody_waits_for_a_batch(service: Service, device: Device, access: Access) -> None:
-    """While one is under way envelopes are acknowledged and read, in the very stream whose payloads it deletes."""
+async def test_a_batch_blocks_neither_ingest_nor_readers(service: Service, device: Device, access: Access) -> None:
     await send(service, device, device.envelope(1))
     stock(access, device, 5)
     async with under_way(access) as batch:
@@ -190,8 +186,7 @@ async def test_nobody_waits_for_a_batch(service: Service, device: Device, access
     assert stored(access, device).payloads == {1, 2}
 
 
-async def test_two_sweeps_delete_each_once(device: Device, access: Access) -> None:
-    """They take turns: together they delete what there is, and both come to their end."""
+async def test_two_sweeps_delete_each_payload_once(device: Device, access: Access) -> None:
     stock(access, device, 12_000)
     async with asyncio.timeout(DEADLINE_S):
         both = await asyncio.gather(sweep(access), sweep(access))
@@ -199,8 +194,7 @@ async def test_two_sweeps_delete_each_once(device: Device, access: Access) -> No
     assert payloads(access) == 0
 
 
-async def test_a_tenants_many_do_not_keep_others_waiting(device: Device, access: Access) -> None:
-    """Twenty tenants have a few each beside one with thousands: theirs are gone with the first step."""
+async def test_a_large_tenant_does_not_delay_others(device: Device, access: Access) -> None:
     stock(access, device, 3000)
     others = [f"tenant-{number}" for number in range(20)]
     for tenant in others:
@@ -211,10 +205,9 @@ async def test_a_tenants_many_do_not_keep_others_waiting(device: Device, access:
         assert payloads(access, "acme") > 2000
 
 
-async def test_a_reader_beside_the_sweep_sees_each_envelope(
+async def test_a_concurrent_reader_sees_every_envelope(
     service: Service, device: Device, access: Access, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whole or expired, none skipped, and never whole again once it was expired."""
     monkeypatch.setattr("postseal.delivery.sweep.IDLE_S", 0.01)
     order = random.Random(seed)
     bodies = b"\n".join(device.envelope(sequence) for sequence in range(1, 101))
@@ -238,22 +231,21 @@ async def test_a_reader_beside_the_sweep_sees_each_envelope(
         await until_async(lambda: sweeper.counts.swept == 100)
 
 
-async def test_a_failed_step_is_tried_again_with_half(
+async def test_a_failed_step_halves_the_batch_size(
     device: Device, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A batch that a slow disk does not finish in time is halved until it is small enough; what failed is counted."""
     monkeypatch.setattr("postseal.delivery.sweep.IDLE_S", 0.01)
     stock(access, device, 700)
     async with composed_sweep(QUICK, access) as sweeper:
-        whole, asked = Sweeper._delete, list[int]()
+        delete_expired, asked = sql.delete_expired, list[int]()
 
-        async def slow(self: Sweeper, most: int) -> object:
+        async def slow(connection: Connection, *, after: str, most: int) -> object:
             asked.append(most)
             if most > 300:
                 raise Unavailable("too slow")
-            return await whole(self, most)
+            return await delete_expired(connection, after=after, most=most)
 
-        monkeypatch.setattr(Sweeper, "_delete", slow)
+        monkeypatch.setattr(sql, "delete_expired", slow)
         stop = asyncio.Event()
         running = asyncio.create_task(sweeper.run(stop))
         await until_async(lambda: payloads(access) == 0)
@@ -264,8 +256,7 @@ async def test_a_failed_step_is_tried_again_with_half(
     assert sweeper.counts.failed >= 3
 
 
-async def test_a_sweep_that_is_stopped_ends_its_batch(device: Device, access: Access) -> None:
-    """Whole, and begins no further one."""
+async def test_stopping_finishes_the_current_batch(device: Device, access: Access) -> None:
     stock(access, device, 1500)
     asked = asyncio.Event()
 
@@ -284,8 +275,7 @@ async def test_a_sweep_that_is_stopped_ends_its_batch(device: Device, access: Ac
     assert payloads(access) == 500
 
 
-def test_killed_in_the_middle_it_breaks_nothing(access: Access) -> None:
-    """Of the batch that was under way nothing is gone; the next sweep finds no lock, and deletes all."""
+def test_a_killed_sweep_rolls_back_its_batch(access: Access) -> None:
     stock(access, enrol(access), 1500)
     environment = {"POSTSEAL_DATABASE_URL": access.owner, "POSTSEAL_ROLES_FILE": str(access.passfile)}
     with as_owner(access) as owner, owner.transaction():
@@ -311,8 +301,7 @@ def others_at_work(access: Access) -> bool:
     return row is not None and row[0] > 0
 
 
-async def test_what_is_dated_late_in_a_round_gets_another(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """A sweep that is to end does not before a whole round has neither dated nor deleted anything."""
+async def test_setting_expiries_causes_another_round(access: Access, monkeypatch: pytest.MonkeyPatch):
     dated, rounds = iter([5, 0]), 0
 
     async def set_expiries(*_: object, **__: object) -> int:

@@ -302,6 +302,8 @@ def good_destinations(world: World) -> Iterator[tuple[str, str | None, dict[str,
             yield f"GET {place}{name}", "operator", parts
         for act in ("redrive", "dismiss"):
             yield f"POST {place}/{act}", "operator", parts | {"body": {"code": "status_5xx"}}
+    yield "GET /v1/admin/deliveries/count", "operator", {}
+    yield "GET /v1/admin/projects/{project}/deliveries/count", "operator", project
     bills = {"path_parameters": {"project": "apollo", "destination": "bills"}}
     yield f"POST {path}/{{destination}}/delete", "operator", bills
 

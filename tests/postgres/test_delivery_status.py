@@ -1,4 +1,4 @@
-"""One delivery: why it was not sent yet, and how it is taken back."""
+"""Showing and cancelling a delivery or an intent."""
 
 import asyncio
 from datetime import UTC
@@ -57,8 +57,7 @@ def cancelled(orders: Place, delivery: UUID, *, project: str = "apollo", part: P
     return transact(orders.access, work, part)
 
 
-def test_a_pending_delivery_tells_when_it_is_due(access: Access):
-    """And all its names."""
+def test_a_pending_delivery_shows_its_due_time(access: Access):
     orders = place(access)
     [delivery] = orders.seal(1, expires_at_ms=int(moment(access, 3600).timestamp() * 1000))
     one = shown(orders, delivery)
@@ -80,8 +79,7 @@ def test_a_pending_delivery_tells_when_it_is_due(access: Access):
     assert (one.mode, one.destination_disabled_at_ms, one.destination_failing_since_ms) == ("push", None, None)
 
 
-def test_a_delivery_that_is_out_tells_until_when(access: Access):
-    """After that it is pending again, before anybody has claimed it."""
+def test_a_delivery_is_in_flight_until_its_lease_ends(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     lease = orders.lease()
@@ -96,8 +94,7 @@ def test_a_delivery_that_is_out_tells_until_when(access: Access):
     assert shown(orders, delivery).state == State.PENDING
 
 
-def test_failed_attempts_are_told_with_their_codes(access: Access):
-    """Oldest first; and how the destination fares."""
+def test_failed_attempts_and_destination_health_are_shown(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     for code in (Code.DNS_FAILED, Code.TLS_FAILED):
@@ -114,8 +111,7 @@ def test_failed_attempts_are_told_with_their_codes(access: Access):
     assert one.destination_disabled_reason == "operator"
 
 
-def test_what_was_given_back_is_not_told_as_a_failure(access: Access):
-    """Nothing was sent, and no attempt is lost; one that fails afterwards is told so again."""
+def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     for verdict, code, expected in (
@@ -130,8 +126,7 @@ def test_what_was_given_back_is_not_told_as_a_failure(access: Access):
         assert told.sentence.startswith(f"{expected}the next attempt is due at ")
 
 
-def test_what_its_receiver_delays_tells_so(access: Access):
-    """A receiver that asks for fewer requests, or fails: also of deliveries that were never tried, or are due again."""
+def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
     orders = place(access)
     tried, new = orders.seal(2)
 
@@ -150,8 +145,7 @@ def test_what_its_receiver_delays_tells_so(access: Access):
     assert sentences() == ["The destination is failing (connect_failed); it is retried automatically."] * 2
 
 
-def test_the_last_hundred_attempts_are_told(access: Access):
-    """Redrives can make more of them."""
+def test_only_the_last_hundred_attempts_are_shown(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     orders.as_owner(
@@ -160,8 +154,7 @@ def test_the_last_hundred_attempts_are_told(access: Access):
     assert [failed.attempt for failed in shown(orders, delivery).attempts] == list(range(21, 121))
 
 
-def test_an_ended_delivery_tells_how_and_when(access: Access):
-    """Delivered, dead, expired by its time alone, cancelled."""
+def test_a_settled_delivery_shows_its_state_and_time(access: Access):
     orders = place(access)
     deliveries = [orders.seal()[0]]
     orders.settle(settled(orders.lease(), Verdict.DELIVERED))
@@ -180,8 +173,7 @@ def test_an_ended_delivery_tells_how_and_when(access: Access):
     assert [one.next_attempt_at_ms for one in ends] == [None] * 4
 
 
-def test_nothing_is_shown_to_another_tenant(access: Access):
-    """Nor what was never sealed."""
+def test_another_tenant_cannot_see_a_delivery(access: Access):
     orders, other = place(access), place(access, tenant="other")
     [delivery] = orders.seal()
 
@@ -205,8 +197,7 @@ def leave(access: Access, **columns: str) -> UUID:
 
 
 @pytest.mark.parametrize("part", ROLES)
-def test_an_intent_tells_why_it_waits(access: Access, part: Part):
-    """To each role that may see it, of this tenant."""
+def test_an_intent_shows_why_it_is_not_signed(access: Access, part: Part):
     place(access)
     delivery = leave(access, code="destination_full")
 
@@ -233,8 +224,7 @@ def test_an_intent_tells_why_it_waits(access: Access, part: Part):
     )
 
 
-def test_intents_are_listed(access: Access):
-    """Of one project, oldest first, all or those of a code; one that is given up has no time at which it is due."""
+def test_intents_are_listed_oldest_first(access: Access):
     place(access)
     first, second = leave(access), leave(access, code="expired", due_at="infinity")
     leave(access, project="gemini", code="expired")
@@ -251,8 +241,7 @@ def test_intents_are_listed(access: Access):
 
 
 @pytest.mark.parametrize("part", ROLES)
-def test_a_pending_delivery_is_cancelled(access: Access, part: Part):
-    """Fresh, waiting for a retry, held, or out under a lease that ended: it is never sent any more."""
+def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, part: Part):
     orders = place(access)
     deliveries = orders.seal(3)
     ended = orders.claim(fresh=1).leases[0]
@@ -265,8 +254,7 @@ def test_a_pending_delivery_is_cancelled(access: Access, part: Part):
     require_whole(access)
 
 
-def test_what_is_out_cannot_be_cancelled(access: Access):
-    """It may have been received already; its worker is not disturbed."""
+def test_a_delivery_in_flight_cannot_be_cancelled(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     lease = orders.lease()
@@ -275,8 +263,7 @@ def test_what_is_out_cannot_be_cancelled(access: Access):
     assert cancelled(orders, delivery) is Cancelled.NOT_QUEUED
 
 
-def test_what_has_expired_is_settled_so(access: Access):
-    """A cancellation that came too late does not hide it."""
+def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
     orders = place(access)
     [delivery] = orders.seal(1, expires_at_ms=int(moment(access, -1).timestamp() * 1000))
     assert cancelled(orders, delivery) is Cancelled.EXPIRED
@@ -284,8 +271,7 @@ def test_what_has_expired_is_settled_so(access: Access):
     require_whole(access)
 
 
-def test_nothing_else_is_cancelled(access: Access):
-    """No other project's or tenant's, and nothing that is unknown."""
+def test_other_tenants_and_projects_cannot_cancel(access: Access):
     orders, other = place(access), place(access, tenant="other")
     [delivery] = orders.seal()
     intent = leave(access)
@@ -298,16 +284,14 @@ def test_nothing_else_is_cancelled(access: Access):
 
 @pytest.mark.parametrize("part", ROLES)
 @pytest.mark.parametrize("due_at", ["now", "infinity"], ids=["due", "given up"])
-def test_an_intent_is_cancelled(access: Access, part: Part, due_at: str):
-    """It is never sealed; a second time there is nothing."""
+def test_an_intent_is_cancelled_once(access: Access, part: Part, due_at: str):
     orders = place(access)
     intent = leave(access, due_at=due_at)
     assert cancelled(orders, intent, part=part) is Cancelled.INTENT_CANCELLED
     assert cancelled(orders, intent, part=part) is Cancelled.NOT_QUEUED
 
 
-def test_an_intent_that_is_being_sealed_is_cancelled_as_a_delivery(access: Access):
-    """The cancellation waits for the sealer, and finds what it made."""
+def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
     orders = place(access)
     intent = leave(access)
 
@@ -337,8 +321,7 @@ async def waits_behind(connection: Connection) -> None:
         pass
 
 
-def test_a_cancelled_letter_is_not_redriven(access: Access):
-    """Only what is dead is."""
+def test_a_cancelled_delivery_cannot_be_redriven(access: Access):
     orders = place(access)
     [delivery] = orders.seal()
     cancelled(orders, delivery)
