@@ -347,6 +347,8 @@ def test_one_scrape_shows_all_processes(access: Access, tmp_path: Path) -> None:
         os.kill(killed, signal.SIGKILL)
         until(lambda: killed not in family.children())
         send(range(41, 81))
+        # A cached response from before the kill also shows two processes, so wait for a newer one first.
+        scraped_until(port, "postseal_envelopes_total{outcome=accepted}", 80)
         scraped_until(port, "postseal_processes", 2)
         send(range(81, 121))
         found = scraped_until(port, "postseal_envelopes_total{outcome=accepted}", 120)
