@@ -145,9 +145,9 @@ class Scene:
 
     async def answer(self, draft: Draft) -> Outcome | Reason:
         """Send it to a service that remembers nothing, and forget what ran before."""
-        inbox, door = self.service.inbox, self.service.authenticator
-        door._verified._values.clear()
-        door._once_valid._values.clear()
+        inbox, authenticator = self.service.inbox, self.service.authenticator
+        authenticator._verified._values.clear()
+        authenticator._once_valid._values.clear()
         inbox._signers._values.clear()
         body = self._body(draft)
         spent = [self._drain(draft)] if draft.limited else []
@@ -155,7 +155,7 @@ class Scene:
         self.owner.execute("SELECT public.pg_stat_statements_reset()")
         self.called.clear()
         try:
-            caller = await door.identify(draft.peer, self._credential(draft))
+            caller = await authenticator.identify(draft.peer, self._credential(draft))
             verdict = await inbox.receive(Inbound(caller, body))
         except Refused as refused:
             return refused.reason
