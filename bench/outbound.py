@@ -25,7 +25,7 @@ from bench.rig import HERE
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
-from postseal.delivery.push import Mail, Scheme, Secret, Sender
+from postseal.delivery.push import PushRequest, Scheme, Secret, Sender
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
 from postseal.process import collect_rarely
@@ -126,7 +126,7 @@ class ReturnsAtOnce:
 
     body = b""
 
-    async def send(self, mail: Mail) -> AttemptResult:
+    async def send(self, mail: PushRequest) -> AttemptResult:
         """See `Sender`."""
         self.body = mail.body
         return AttemptResult()
@@ -256,7 +256,7 @@ class Outbound:
         """The bare client: the same body to the same receiver over as many connections, nothing else."""
         todo = iter(range(jobs))
         secrets = [Secret(Scheme.V1, bytes(32))]
-        mail = Mail(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
+        mail = PushRequest(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
 
         async def post(sender: HttpSender) -> None:
             for _ in todo:

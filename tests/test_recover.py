@@ -148,7 +148,7 @@ def test_dead_letters_and_gaps_are_reported(healthy: Healthy, copy: Access):
         "rejected",
         1,
     )
-    assert [(stream.producer, stream.cursor.holes()) for stream in found.gaps.rows] == [
+    assert [(stream.producer, stream.cursor.gaps()) for stream in found.gaps.rows] == [
         ("device-01", [(11, 11), (14, 14)]),
         ("device-02", [(4, 4)]),
     ]

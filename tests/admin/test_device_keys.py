@@ -188,7 +188,7 @@ async def test_each_condition_of_a_removal(database: Database, access: Access, d
     with as_owner(access) as owner:
         owner.execute("UPDATE key_uses SET kept_until = clock_timestamp() - interval '3 minutes'")
     with_hole(access, device, b"\x02")
-    assert await kinds(database, keyid) == [BlockerKind.HOLES]
+    assert await kinds(database, keyid) == [BlockerKind.GAPS]
 
     with_hole(access, device, b"")
     await place_hold(operator(database), NewHold("case-17", reason="a claim"))
@@ -214,7 +214,7 @@ async def test_a_refusal_names_every_blocker(database: Database, access: Access,
         BlockerKind.ACTIVE,
         BlockerKind.WINDOW,
         BlockerKind.PAYLOAD,
-        BlockerKind.HOLES,
+        BlockerKind.GAPS,
     ]
     assert all(blocker.message in str(refused.value) for blocker in obstacles)
     assert "\n" not in str(refused.value)

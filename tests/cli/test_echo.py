@@ -11,7 +11,7 @@ import pytest
 from ran import Cli
 from running import DEADLINE_S, started
 
-from postseal.delivery.push import Mail, Scheme
+from postseal.delivery.push import PushRequest, Scheme
 from postseal.delivery.push.addresses import read_networks
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import for_receiver, make_secret
@@ -54,7 +54,7 @@ def send(url: str, *times: int) -> list[Code | None]:
         allowed = read_networks("allowed_cidrs", ["127.0.0.0/8"])
         async with HttpSender(allowed=allowed, allow_http=True) as sender:
             mails = [
-                Mail(UUID(int=7), "acme", "apollo", "erp", url, envelope(), (SHARED, PAIR), attempt)
+                PushRequest(UUID(int=7), "acme", "apollo", "erp", url, envelope(), (SHARED, PAIR), attempt)
                 for attempt in times
             ]
             return [(await sender.send(mail)).code for mail in mails]

@@ -13,7 +13,7 @@ from ran import Cli
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.postmaster import MAX_CONNECTIONS
-from postseal.service.compose import connections_a_process
+from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
 
 CANARY = "c4nary-pa55word"
@@ -197,7 +197,7 @@ def test_more_processes_than_the_embedded_database_has_connections_for(
     why = cli("serve", "--port", "0", "--processes", 64).why
     found = re.search(r"has connections for (\d+) processes with commit_connections 1", why)
     assert found
-    assert int(found[1]) * connections_a_process(Settings()) < MAX_CONNECTIONS
+    assert int(found[1]) * connections_per_process(Settings()) < MAX_CONNECTIONS
     assert not (tmp_path / "home").exists()
 
 

@@ -21,7 +21,7 @@ from programs import line_of, of_deployment, program, running, serving
 from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
-from postseal.delivery.push import PROBE, Mail, Scheme, Secret
+from postseal.delivery.push import PROBE, PushRequest, Scheme, Secret
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import for_receiver, make_secret, sign
 from postseal.rules.delivery import AttemptResult, Code
@@ -64,7 +64,7 @@ class Pusher:
 
     def push(self, body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
         """How one attempt went; signed with `secrets`, else with the destination's, by a clock that is off."""
-        mail = Mail(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
+        mail = PushRequest(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
 
         async def send() -> AttemptResult:
             loopback = [ip_network("127.0.0.0/8")]

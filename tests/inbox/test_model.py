@@ -2,7 +2,7 @@
 
 Hypothesis draws batches of new, repeated, re-signed and conflicting envelopes, and administrators' acts between them.
 After every step the answers, the cursor, what is retained and the audit must be the model's. A failure prints the
-steps; the run's seed brings them back: POSTSEAL_TEST_SEED=... pytest tests/inbox/test_model.py
+steps; the run's seed brings them back: POSTSEAL_TEST_SEED=... pytest tests/ingest/test_model.py
 """
 
 import asyncio

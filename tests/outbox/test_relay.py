@@ -19,7 +19,7 @@ from outgoing import Destination, audited, decision, new_destination, new_tenant
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery.enqueue import Outbox
-from postseal.delivery.failover import notice_return
+from postseal.delivery.failover import detect_rollback
 from postseal.delivery.relay import Relay
 from postseal.registry.signer import PemFolder, SigningKeys
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
@@ -329,7 +329,7 @@ async def test_slow_key_delays_one_tenant(
     async def wait() -> None:
         await came.wait()
 
-    await database.transact(notice_return, tenant=None)  # as each process of a service does when it starts
+    await database.transact(detect_rollback, tenant=None)  # as each process of a service does when it starts
     application.leave(wanted(), wanted(tenant="zeta"))
     turn = asyncio.create_task(relay_with(database, HookedKeys(folder, wait)).once())
     try:

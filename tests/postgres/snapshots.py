@@ -1,6 +1,6 @@
 """Text files that are checked in and held against the database; a change to one is read in review.
 
-To renew them after a migration: POSTSEAL_RENEW_SNAPSHOTS=1 .venv/bin/pytest tests/postgres -k snapshot
+To renew them after a migration: POSTSEAL_RENEW_SNAPSHOTS=1 .venv/bin/pytest tests/database -k snapshot
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The hot statements keep their plans: a few index probes an envelope, whatever the statistics say.
+"""The hot statements keep their plans: a few index probes an envelope, regardless of statistics.
 
 Each is planned as a group commit plans it, by a generic plan under its own settings: with empty tables that were never
 analysed, and with some ten thousand rows that were.

@@ -1,4 +1,4 @@
-"""The statements of the outbound path keep their plans: a few index probes a delivery, whatever the statistics say.
+"""The statements of the outbound path keep their plans: a few index probes a delivery, regardless of statistics.
 
 Each is planned as a worker plans it, by a generic plan under the same settings: with empty tables that were never
 analysed, with tables of one row that were, as a queue that was drained leaves them, and with 20,000 deliveries of one

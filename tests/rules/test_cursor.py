@@ -39,10 +39,10 @@ def test_a_cursor_agrees_with_a_set(steps: list[tuple[str, int]]):
         assert not cursor.above & 1
         for sequence in range(floor + 1, 65):
             assert cursor.retains(sequence) == (sequence in retained)
-        missing = [n for first, last in cursor.holes() for n in range(first, last + 1)]
+        missing = [n for first, last in cursor.gaps() for n in range(first, last + 1)]
         assert missing == [n for n in range(contiguous + 1, highest) if n not in retained]
-        assert cursor.hole_count == len(cursor.holes())
-        assert cursor.holes(2) == cursor.holes()[:2]
+        assert cursor.hole_count == len(cursor.gaps())
+        assert cursor.gaps(2) == cursor.gaps()[:2]
 
 
 @given(st.sets(SEQUENCES))
@@ -51,7 +51,7 @@ def test_holes_are_apart_and_not_empty(retained: set[int]):
     cursor = Cursor()
     for sequence in retained:
         cursor = cursor.retaining(sequence)
-    holes = cursor.holes()
+    holes = cursor.gaps()
     assert all(first <= last for first, last in holes)
     assert all(last + 1 < first for (_, last), (first, _) in pairwise(holes))
 

@@ -56,7 +56,7 @@ def test_nothing_holds_a_key_that_was_never_used_or_is_done_with(state: KeyState
     [
         (Use("apollo", LONG_AGO + MOMENT, GONE.kept_until, has_holes=False), BlockerKind.WINDOW, NOW + MOMENT),
         (Use("apollo", LONG_AGO, GONE.kept_until + MOMENT, has_holes=False), BlockerKind.PAYLOAD, NOW + MOMENT),
-        (Use("apollo", LONG_AGO, GONE.kept_until, has_holes=True), BlockerKind.HOLES, None),
+        (Use("apollo", LONG_AGO, GONE.kept_until, has_holes=True), BlockerKind.GAPS, None),
     ],
 )
 def test_each_use_holds_alone(use: Use, kind: BlockerKind, until: datetime | None):
@@ -86,7 +86,7 @@ def test_all_holds_are_told_and_the_last_end_counts():
         BlockerKind.PAYLOAD,
     ]
     assert free_at(obstacles) == NOW + WINDOW + MAX_USE_LAG
-    assert free_at([*obstacles, Blocker(BlockerKind.HOLES, "zeus")]) is None
+    assert free_at([*obstacles, Blocker(BlockerKind.GAPS, "zeus")]) is None
     assert free_at([]) is None
 
 

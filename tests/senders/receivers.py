@@ -11,7 +11,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from postseal.delivery.push import Mail, Scheme, Secret
+from postseal.delivery.push import PushRequest, Scheme, Secret
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import make_secret
 from postseal.rules.delivery import AttemptResult
@@ -20,7 +20,7 @@ LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 PAIR = make_secret(Scheme.V1A)
-MAIL = Mail(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
+MAIL = PushRequest(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
 DELIVERED = AttemptResult()
 
 Script = bytes | Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -119,7 +119,7 @@ def local_sender(**options: Any) -> HttpSender:
     return HttpSender(**(defaults | options))
 
 
-def to(url: str, **changes: Any) -> Mail:
+def to(url: str, **changes: Any) -> PushRequest:
     return replace(MAIL, url=url, **changes)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.push import Mail, Scheme, Secret, Sender
+from postseal.delivery.push import PushRequest, Scheme, Secret, Sender
 from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import Targets, Worker, WorkerConfig
@@ -126,15 +126,15 @@ def make_all_due(access: Access) -> None:
 class FakeSender:
     """A sender without a network: what it was given, and what it answers."""
 
-    answer: Callable[[Mail], Awaitable[AttemptResult]]
-    begun: list[Mail] = field(default_factory=list[Mail])
-    ended: list[Mail] = field(default_factory=list[Mail])
-    cut: list[Mail] = field(default_factory=list[Mail])
+    answer: Callable[[PushRequest], Awaitable[AttemptResult]]
+    begun: list[PushRequest] = field(default_factory=list[PushRequest])
+    ended: list[PushRequest] = field(default_factory=list[PushRequest])
+    cut: list[PushRequest] = field(default_factory=list[PushRequest])
     now: Counter[str] = field(default_factory=Counter[str])
     """What is on its way, by destination."""
     most: Counter[str] = field(default_factory=Counter[str])
 
-    async def send(self, mail: Mail) -> AttemptResult:
+    async def send(self, mail: PushRequest) -> AttemptResult:
         """One attempt."""
         self.begun.append(mail)
         self.now[mail.destination] += 1
@@ -150,7 +150,7 @@ class FakeSender:
         return attempted
 
 
-async def _deliver(_mail: Mail) -> AttemptResult:
+async def _deliver(_mail: PushRequest) -> AttemptResult:
     return AttemptResult()
 
 
@@ -162,7 +162,7 @@ def at_once() -> FakeSender:
 def answering(attempted: AttemptResult) -> FakeSender:
     """Always answers so."""
 
-    async def answer(_mail: Mail) -> AttemptResult:
+    async def answer(_mail: PushRequest) -> AttemptResult:
         return attempted
 
     return FakeSender(answer)
@@ -171,7 +171,7 @@ def answering(attempted: AttemptResult) -> FakeSender:
 def while_closed(gate: asyncio.Event) -> FakeSender:
     """Delivers once the gate is open."""
 
-    async def answer(_mail: Mail) -> AttemptResult:
+    async def answer(_mail: PushRequest) -> AttemptResult:
         await gate.wait()
         return AttemptResult()
 

@@ -12,7 +12,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import schedule
-from postseal.delivery.push import Mail
+from postseal.delivery.push import PushRequest
 from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
@@ -68,7 +68,7 @@ async def run_cancelled_batch(
     box = make_box(access, f"box-{at}-{again}")
     fill(access, box, 6)
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         await asyncio.sleep(0.002 * (mail.attempt % 3))
         number = len(sender.begun) % 3
         return AttemptResult((None, Code.STATUS_5XX, Code.CONNECT_FAILED)[number])

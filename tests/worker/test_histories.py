@@ -22,7 +22,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule, worker
-from postseal.delivery.push import Mail
+from postseal.delivery.push import PushRequest
 from postseal.delivery.worker import BatchReport, Counts, Worker
 from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code
@@ -96,7 +96,7 @@ class Player:
     database: Frail
     turn: asyncio.Task[BatchReport | None]
     sender: FakeSender
-    out: list[tuple[Mail, asyncio.Future[AttemptResult]]] = field(default_factory=list)
+    out: list[tuple[PushRequest, asyncio.Future[AttemptResult]]] = field(default_factory=list)
 
     @property
     def rests(self) -> bool:
@@ -196,7 +196,7 @@ class History:
         # The look, the claim, the look-up of addresses, and then the settlements.
         frail = Frail(self.database, self.chance.choice([None, None, 1, 2, 2, 3]))
 
-        async def send(mail: Mail) -> AttemptResult:
+        async def send(mail: PushRequest) -> AttemptResult:
             self.model.sent[mail.delivery] += 1
             answer: asyncio.Future[AttemptResult] = asyncio.get_running_loop().create_future()
             player.out.append((mail, answer))

@@ -10,7 +10,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import worker
-from postseal.delivery.push import Mail
+from postseal.delivery.push import PushRequest
 from postseal.delivery.worker import OutageDetector, Reports
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
@@ -104,7 +104,7 @@ async def test_attempts_are_free_from_the_third_unreachable_host(access: Access,
     for box in boxes:
         fill(access, box, 1, limit=10)
 
-    async def refuse(_mail: Mail) -> AttemptResult:
+    async def refuse(_mail: PushRequest) -> AttemptResult:
         await asyncio.sleep(0)
         return AttemptResult(Code.CONNECT_TIMEOUT)
 

@@ -26,7 +26,7 @@ from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import schedule, worker
-from postseal.delivery.push import Mail
+from postseal.delivery.push import PushRequest
 from postseal.delivery.schedule import HasRoom, RoundRobin, Turn
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Code
@@ -90,7 +90,7 @@ async def assert_other_tenant_is_served(access: Access, rows: int) -> None:
     alive = make_box(access, "alive", tenant="globex")
     fill(access, alive, 1)
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.tenant == "acme":
             await asyncio.Event().wait()
         return AttemptResult()
@@ -131,7 +131,7 @@ async def test_hanging_receivers_do_not_block_a_healthy_receiver_of_the_same_ten
         fill(access, make_box(access, f"dead-{n}"), 20)
     alive = make_box(access, "alive")
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.destination != "alive":
             await asyncio.Event().wait()
         return AttemptResult()
@@ -149,7 +149,7 @@ async def test_a_tenant_that_fails_fast_gets_only_every_second_turn(access: Acce
 
     turns: list[int] = []
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.tenant == "acme":
             return AttemptResult(Code.STATUS_5XX)
         turns.append(one.turns)
@@ -166,7 +166,7 @@ async def test_many_hanging_tenants_leave_room_for_another(access: Access, datab
         fill(access, make_box(access, tenant=f"tenant-{n}"), 40)
     alive = make_box(access, tenant="zzz")
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.tenant != "zzz":
             await asyncio.Event().wait()
         return AttemptResult()

@@ -28,7 +28,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import schedule, worker
 from postseal.delivery.destinations import resume
-from postseal.delivery.push import Mail
+from postseal.delivery.push import PushRequest
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import Counts, Target, Targets
@@ -106,7 +106,7 @@ async def test_all_batches_share_the_concurrency_limit_of_a_destination(access: 
     for box in boxes:
         fill(access, box, 120)
 
-    async def after_a_moment(_mail: Mail) -> AttemptResult:
+    async def after_a_moment(_mail: PushRequest) -> AttemptResult:
         await asyncio.sleep(0.002)
         return AttemptResult()
 
@@ -167,7 +167,7 @@ async def test_one_slow_receiver_does_not_hold_up_the_settlement_of_others(acces
     fill(access, quick, 9)
     gate = asyncio.Event()
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.destination == "slow":
             await gate.wait()
         return AttemptResult()
@@ -476,7 +476,7 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: 
     fill(access, box, 1)
     answers = [AttemptResult(), AttemptResult(Code.RATE_LIMITED, 3600.0)]
 
-    async def answer(_mail: Mail) -> AttemptResult:
+    async def answer(_mail: PushRequest) -> AttemptResult:
         return answers.pop()
 
     told, other = make_worker(database, FakeSender(answer), clock=clock), make_worker(database, at_once())
@@ -552,7 +552,7 @@ async def test_a_faulty_sender_is_logged_without_its_message_and_retried(
     box = make_box(access)
     fill(access, box, 2)
 
-    async def fail(_mail: Mail) -> Any:
+    async def fail(_mail: PushRequest) -> Any:
         if raises:
             raise ValueError("canary-secret")
 
@@ -571,7 +571,7 @@ async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
     fill(access, slow, 3)
     fill(access, quick, 3)
 
-    async def answer(mail: Mail) -> AttemptResult:
+    async def answer(mail: PushRequest) -> AttemptResult:
         if mail.destination == "slow":
             await asyncio.Event().wait()
         return AttemptResult()
@@ -605,7 +605,7 @@ async def test_a_sender_that_ignores_cancellation_does_not_block_the_batch(
     fill(access, box, 1)
     gate, begun = asyncio.Event(), asyncio.Event()
 
-    async def deaf(_mail: Mail) -> AttemptResult:
+    async def deaf(_mail: PushRequest) -> AttemptResult:
         begun.set()
         while not gate.is_set():
             try:
@@ -669,7 +669,7 @@ async def test_a_refused_address_is_our_fault_for_three_days(access: Access, dat
     """A missing `allowed_cidrs` or `allow_http` made dead letters at once."""
 
     class Redirected(HttpSender):
-        async def send(self, mail: Mail) -> AttemptResult:
+        async def send(self, mail: PushRequest) -> AttemptResult:
             return await super().send(msgspec.structs.replace(mail, url=url))
 
     fill(access, make_box(access), 1, limit=1)

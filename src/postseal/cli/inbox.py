@@ -82,7 +82,7 @@ class _Printer:
 
     def _report_gap(self, stream: Stream) -> None:
         """Report the first gap once, because it hides the events after it."""
-        gaps = stream.cursor.holes()
+        gaps = stream.cursor.gaps()
         if gaps and self.reported_gaps.get(stream.producer) != gaps[0]:
             self.reported_gaps[stream.producer] = gaps[0]
             first, last = gaps[0]

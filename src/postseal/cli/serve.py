@@ -47,7 +47,7 @@ def serve(
 ) -> None:
     """Run the service until it is stopped."""
     from postseal.http.server import Supervisor, address_of, bind, run
-    from postseal.service.compose import connections_a_process
+    from postseal.service.compose import connections_per_process
 
     settings = session.settings
     settings = msgspec.structs.replace(
@@ -58,7 +58,7 @@ def serve(
         sweep=settings.sweep and not no_sweep,
     )
     # An external database is not checked, because it may be behind a connection pooler.
-    limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_a_process(settings)
+    limit = (MAX_CONNECTIONS - SPARE_CONNECTIONS) // connections_per_process(settings)
     if settings.database_url is None and processes > limit:
         raise StartupError(
             f"the embedded database has connections for {limit} processes with commit_connections "

@@ -22,7 +22,7 @@ from postseal.database.pool import Connection
 from postseal.delivery import dead_letters, deliveries, pending
 from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
-from postseal.delivery.push import PROBE, Mail, Scheme
+from postseal.delivery.push import PROBE, PushRequest, Scheme
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import http_sender
 from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, for_receiver, load_deployment_key, make_secret
@@ -858,4 +858,6 @@ async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
     except SecretUnusable:
         return AttemptResult(Code.SECRET_UNUSABLE)
     async with nullcontext(operator.sender) if operator.sender else http_sender(operator.settings, 1) as sender:
-        return await sender.send(Mail(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1))
+        return await sender.send(
+            PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1)
+        )

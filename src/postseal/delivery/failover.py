@@ -79,13 +79,13 @@ async def begin_timeline(connection: Connection, *, after: int | None = None) ->
     await connection.execute(BEGIN_TIMELINE, {"after": after})
 
 
-async def notice_return(connection: Connection) -> None:
+async def detect_rollback(connection: Connection) -> None:
     """Begin a new timeline if the database was rolled back."""
     seen = seen_positions()
     await check_timeline(connection, await (await connection.execute(READ_TIMELINE)).fetchone(), seen)
 
 
-async def last_return(connection: Connection) -> datetime | None:
+async def last_rollback(connection: Connection) -> datetime | None:
     """Return when a rollback was last detected, or None."""
     row = await (await connection.execute("SELECT max(began_at) FROM timelines WHERE timeline > 1")).fetchone()
     return row[0] if row else None
@@ -267,7 +267,7 @@ async def watched_database(database: Database, *, lease_s: float) -> AsyncGenera
         before, problem = problem, await find_durability_problem(connection)
         if problem not in (None, before):
             _log.error("durability_problem", why=problem)
-        await notice_return(connection)
+        await detect_rollback(connection)
         return await follow_clock(connection, scan, lease_s=lease_s)
 
     async def run() -> None:

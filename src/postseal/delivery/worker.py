@@ -25,7 +25,7 @@ from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destinations import read_fingerprint, read_targets
 from postseal.delivery.pending import expire, find_expired
-from postseal.delivery.push import Mail, Secret, Sender
+from postseal.delivery.push import PushRequest, Secret, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler, Turn
@@ -386,7 +386,7 @@ class Worker:
 
     async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
         url, body = target.url, dsse.wrap(lease.payload, lease.keyid, lease.signature)
-        request = Mail(
+        request = PushRequest(
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
         )
         try:

@@ -220,7 +220,7 @@ class _Background:
             try:
                 has_work = step()
                 backoff = Backoff()
-            except BaseException as error:  # noqa: BLE001 - nobody would notice a dead thread
+            except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
                 if self._draining.is_set():
                     return
                 has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.

@@ -2,7 +2,7 @@
 
 Streams are locked in id order, so two groups cannot deadlock. The reads are separate statements, so their snapshots are
 taken after the locks are held. The transaction allows only index scans and nested loops: each envelope costs a few
-index probes whatever the statistics say. A test checks the plans.
+index probes regardless of statistics. A test checks the plans.
 """
 
 from collections.abc import Sequence

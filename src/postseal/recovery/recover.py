@@ -13,7 +13,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.pool import Database, connect
 from postseal.database.transaction import Connection
-from postseal.delivery.failover import begin_timeline, last_return, notice_return
+from postseal.delivery.failover import begin_timeline, detect_rollback, last_rollback
 from postseal.recovery.verify import open_snapshot
 from postseal.registry.operation import record_event
 from postseal.registry.streams import COLUMNS, Stream, stream_of
@@ -147,11 +147,11 @@ async def recover(
         async with Database(admin_conninfo, prepare=False, size=1) as admin:
             await admin.transact(audit, tenant=None)
     if writes:
-        await delivery.transact(begin_timeline if skip else notice_return, tenant=None)
+        await delivery.transact(begin_timeline if skip else detect_rollback, tenant=None)
     async with await connect(admin_conninfo, prepare=False) as connection:
         await open_snapshot(connection)
         [[at]] = await (await connection.execute("SELECT now()")).fetchall()
-        went_back = await last_return(connection)
+        went_back = await last_rollback(connection)
         since = since or went_back
         leases = await _list(connection, LEASES, "destination", lambda row: Leases(*row))
         dead_letters = await _list(connection, DEAD_LETTERS, "destination, code", lambda row: DeadLetters(*row))

@@ -18,7 +18,7 @@ from postseal.database.migrate import listed_grants, migrations, read_grants, re
 from postseal.database.pool import connect
 from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
 from postseal.delivery.enqueue import PRODUCER
-from postseal.delivery.failover import last_return
+from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
 from postseal.recovery.invariants import CHECKS, Invariant
 from postseal.wire import dsse, ed25519
@@ -122,7 +122,7 @@ async def run_checks(
         return report
     for table in COUNTED:
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
-    report.went_back = await last_return(connection)
+    report.went_back = await last_rollback(connection)
     await _check_grants(connection, report)
     for name, query in CHECKS.items():
         progress(name, 0, 1)

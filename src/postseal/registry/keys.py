@@ -458,7 +458,7 @@ MESSAGES = {
     BlockerKind.RETIRING: "it is accepted until {until} (retire or revoke it to end that now)",
     BlockerKind.WINDOW: "its last envelope is too recent until {until}",
     BlockerKind.PAYLOAD: "payloads in project {place} that it signed are kept until {until}",
-    BlockerKind.HOLES: "its stream in project {place} has gaps (see `postseal stream show`)",
+    BlockerKind.GAPS: "its stream in project {place} has gaps (see `postseal stream show`)",
     BlockerKind.ON_HOLD: "its tenant has a legal hold (see `postseal hold list`)",
     BlockerKind.ENVELOPE: "envelopes for {place} that it signed are kept (see `postseal retention show`)",
 }

@@ -81,7 +81,7 @@ class Stream:
             cursor.highest,
             cursor.floor,
             cursor.highest + 1,
-            [Range(first, last) for first, last in cursor.holes(max_ranges)],
+            [Range(first, last) for first, last in cursor.gaps(max_ranges)],
             self.retired,
             cursor.hole_count if max_ranges is not None and cursor.hole_count > max_ranges else UNSET,
         )

@@ -60,7 +60,7 @@ class BlockerKind(StrEnum):
     RETIRING = "retiring"
     WINDOW = "window"  # the key was used too recently
     PAYLOAD = "payload"  # events that it signed are retained
-    HOLES = "holes"  # it may have signed events that are still missing
+    GAPS = "holes"  # it may have signed events that are still missing
     ENVELOPE = "envelope"  # deliveries that it signed are retained
     ON_HOLD = "on-hold"  # the tenant has a legal hold
 
@@ -92,7 +92,7 @@ def find_device_key_blockers(
     for use in uses:
         blockers += _unless_expired(Blocker(BlockerKind.PAYLOAD, use.project, use.kept_until + MAX_USE_LAG), now)
         if use.has_holes:
-            blockers.append(Blocker(BlockerKind.HOLES, use.project))
+            blockers.append(Blocker(BlockerKind.GAPS, use.project))
     return blockers
 
 

@@ -48,7 +48,7 @@ class Cursor(Struct, frozen=True, gc=False):
         """The number of gaps. Each run of set bits follows one gap."""
         return (self.above & ~(self.above << 1)).bit_count()
 
-    def holes(self, most: int | None = None) -> list[tuple[int, int]]:
+    def gaps(self, most: int | None = None) -> list[tuple[int, int]]:
         """Return the first `most` gaps, by default all, as inclusive ranges in order."""
         ranges: list[tuple[int, int]] = []
         first, bits = self.contiguous + 1, self.above

@@ -278,7 +278,7 @@ def worker_connections(settings: Settings) -> int:
     return min(settings.worker_concurrency + 3, MAX_WORKER_CONNECTIONS)
 
 
-def connections_a_process(settings: Settings) -> int:
+def connections_per_process(settings: Settings) -> int:
     """Return the maximum number of database connections that one `serve` process opens."""
     worker = worker_connections(settings) if settings.worker else 0
     sweep = SWEEP_CONNECTIONS if settings.sweep else 0

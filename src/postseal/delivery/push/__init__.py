@@ -29,7 +29,7 @@ class Secret:
     key: bytes = field(repr=False)
 
 
-class Mail(Struct, frozen=True):
+class PushRequest(Struct, frozen=True):
     """One attempt of a delivery. `body` is sent unchanged and signed with each of `secrets`, newest first."""
 
     delivery: UUID
@@ -42,13 +42,13 @@ class Mail(Struct, frozen=True):
     attempt: int
 
     def __repr__(self) -> str:
-        return f"Mail({self.delivery}, attempt {self.attempt})"  # Keeps the URL, body and secrets out of logs.
+        return f"PushRequest({self.delivery}, attempt {self.attempt})"  # Keeps the URL, body and secrets out of logs.
 
 
 class Sender(Protocol):
     """The transport for push deliveries."""
 
-    async def send(self, mail: Mail) -> AttemptResult:
+    async def send(self, request: PushRequest) -> AttemptResult:
         """Make one attempt in bounded time. A receiver's failure is returned, never raised.
 
         The result is `ours` if a local fault prevented sending. Cancellation must release all resources.

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.delivery.push import Mail, addresses, connections
+from postseal.delivery.push import PushRequest, addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
 from postseal.delivery.push.secrets import sign
@@ -89,12 +89,12 @@ class HttpSender:
         for connection in list(self._pool.open):
             connection.close()
 
-    async def send(self, mail: Mail) -> AttemptResult:
+    async def send(self, request: PushRequest) -> AttemptResult:
         """Make one attempt, as `Sender` specifies. Any 2xx status is success."""
-        if not mail.secrets:
+        if not request.secrets:
             return AttemptResult(Code.SECRET_UNUSABLE, ours=True)
         try:
-            origin, host, path = _parse_url(mail.url, self._allow_http)
+            origin, host, path = _parse_url(request.url, self._allow_http)
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
         proxy = self._pool.proxy
@@ -102,42 +102,44 @@ class HttpSender:
         try:
             async with asyncio.timeout(self._timeout_s):
                 if proxy and (not self._proxy_resolves or addresses.is_address(origin.host)):
-                    origin = origin._replace(address=(await self._resolve(mail, origin))[0])
+                    origin = origin._replace(address=(await self._resolve(request, origin))[0])
                 if connection := self._pool.take_idle(origin):
                     connected = sent = True
                     try:
-                        return await self._post(connection, mail, host, path)
+                        return await self._post(connection, request, host, path)
                     except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
                         connected = False
                 if proxy:
                     connection = await self._pool.connect_by_proxy(origin, proxy)
                 else:
-                    connection = await self._pool.connect(origin, await self._resolve(mail, origin))
+                    connection = await self._pool.connect(origin, await self._resolve(request, origin))
                 connected = sent = True
-                return await self._post(connection, mail, host, path)
+                return await self._post(connection, request, host, path)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
             if isinstance(error, TimeoutError) and await self._pool.is_proxy_hanging():
                 return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
             if isinstance(error, socket.gaierror) and proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            return classify_error(error, mail.tenant, connected=connected, sent=sent)
+            return classify_error(error, request.tenant, connected=connected, sent=sent)
 
-    async def _resolve(self, mail: Mail, origin: Origin) -> list[str]:
+    async def _resolve(self, request: PushRequest, origin: Origin) -> list[str]:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
-        vetted = await self._resolver.resolve(mail.tenant, origin.host)
-        first = (mail.attempt - 1) % len(vetted)
+        vetted = await self._resolver.resolve(request.tenant, origin.host)
+        first = (request.attempt - 1) % len(vetted)
         return vetted[first:] + vetted[:first]
 
-    async def _post(self, connection: connections.Connection, mail: Mail, host: str, path: str) -> AttemptResult:
-        signature = sign(mail.secrets, mail.delivery, mail.body, self._now())
+    async def _post(
+        self, connection: connections.Connection, request: PushRequest, host: str, path: str
+    ) -> AttemptResult:
+        signature = sign(request.secrets, request.delivery, request.body, self._now())
         headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in signature.items()])
         is_relayed = self._pool.proxy is not None and not connection.origin.tls
         if is_relayed:
             path = f"http://{connection.origin.authority()}{path}"
             headers += self._pool.proxy_header
-        head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(mail.body)}\r\n\r\n"
-        response = await connection.request(head.encode() + mail.body)
+        head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
+        response = await connection.request(head.encode() + request.body)
         if is_relayed and (result := _classify_proxy_response(response, host)):
             return result
         return classify_response(response.status, response.headers, self._now())
