@@ -223,7 +223,7 @@ def _open_snapshot(access: Access) -> Generator[psycopg.Connection]:
 def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
     """Keep migrations from changing the tables. Uses only SET and LOCK, which take no snapshot.
 
-    COPY sees a table's current columns regardless of the snapshot, and a table rewritten after the snapshot looks empty.
+    COPY sees a table's current columns in every snapshot, and a table rewritten after the snapshot looks empty.
     """
     connection.execute(sql.SQL("SET LOCAL lock_timeout = {}; SET LOCAL statement_timeout = 0").format(LOCK_WAIT_MS))
     connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
