@@ -11,6 +11,6 @@ from postseal.settings import Settings
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server with the settings as they are by default, and one enrolled device."""
+    """A server with default settings and one enrolled device."""
     with running_site(shared_access, Settings()) as site:
         yield site

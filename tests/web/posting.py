@@ -1,4 +1,4 @@
-"""A server that can sign, and a tenant of one test's own on it."""
+"""A server with signing keys, and a separate tenant for each test."""
 
 import json
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def signing_site(access: Access, folder: Path, **settings: Any) -> Iterator[Site
 
 @dataclass(frozen=True, slots=True)
 class Mailer:
-    """A tenant with a signing key, a destination and a sender; its name is this test's own."""
+    """A per-test tenant with a signing key, a destination and a sender."""
 
     site: Site
     folder: Path
@@ -40,11 +40,11 @@ class Mailer:
     public_key: bytes = field(repr=False)
 
     def credential(self, role: str, *projects: str) -> str:
-        """A credential of that role, for apollo where no project is named."""
+        """Create a credential with this role, for project apollo by default."""
         return issue(self.site.access, self.tenant, None, list(projects or ["apollo"]), role).reveal()
 
     def also(self, name: str, **options: Any) -> Destination:
-        """A further destination."""
+        """Create another destination."""
         return new_destination(self.site.access, name, tenant=self.tenant, **options)
 
     def post(self, path: str, document: object, *, credential: str | None = None, **headers: str) -> Answer:
@@ -62,12 +62,12 @@ class Mailer:
         return self.site.ask(get(path, credential or self.sender))
 
     def send(self, document: dict[str, Any] | None = None, *, key: str | None = None, **options: Any) -> Answer:
-        """One delivery, under a fresh key where none is given."""
+        """Enqueue one delivery, with a new idempotency key by default."""
         wanted = delivery() if document is None else document
         return self.post(DELIVERIES, wanted, idempotency_key=key or str(uuid4()), **options)
 
     def shown(self, identity: str) -> dict[str, Any]:
-        """How a delivery stands."""
+        """Return the status of a delivery."""
         answer = self.read(f"{DELIVERIES}/{identity}")
         assert answer.status == 200, answer.body
         return answer.document
@@ -77,7 +77,7 @@ DELIVERIES = "/v1/projects/apollo/deliveries"
 
 
 def new_mailer(site: Site, folder: Path) -> Mailer:
-    """A tenant of its own on a server that signs with the keys in `folder`."""
+    """Create a tenant on a server that signs with the keys in `folder`."""
     tenant = f"tenant-{uuid4()}"
     destination = new_destination(site.access, tenant=tenant)
     public_key = ed25519.public_key(signing_key(site.access, folder / "signing", tenant))
@@ -86,6 +86,6 @@ def new_mailer(site: Site, folder: Path) -> Mailer:
 
 
 def delivery(destination: str = "orders", **members: Any) -> dict[str, Any]:
-    """The body of one delivery; `members` replaces what it has."""
+    """Build a delivery request body, with `members` as overrides."""
     data = decision()
     return {"destination": destination, "kind": data.pop("kind"), "data": data} | members

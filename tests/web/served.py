@@ -1,4 +1,4 @@
-"""A real server on a real socket, in a thread of its own, over a database of its own; shared by one module's tests."""
+"""A real server with its own thread and database, shared by the tests of a module."""
 
 import asyncio
 import threading
@@ -48,7 +48,7 @@ class Site:
 
 @contextmanager
 def running_site(access: Access, settings: Settings, *, device: Device | None = None) -> Iterator[Site]:
-    """Serve until the block ends; what the server raised fails the test."""
+    """Serve until the block ends. A server exception fails the test."""
     listener = bind("127.0.0.1", 0)
     port: int = listener.getsockname()[1]
     started, failures = threading.Event(), list[BaseException]()

@@ -1,4 +1,4 @@
-"""`/v1/admin/…`: an operator acts in its tenant, on its projects, and nowhere else; every act is in the trail."""
+"""`/v1/admin/…`: operations are audited and limited to the operator's tenant and projects."""
 
 import json
 import time
@@ -20,7 +20,7 @@ ADMIN = "/v1/admin"
 
 @pytest.fixture
 def tenant() -> str:
-    """A tenant of this test's own."""
+    """A new tenant for each test."""
     return f"tenant-{uuid4()}"
 
 
@@ -43,12 +43,10 @@ def operator_of(site: Site, tenant: str, *projects: str) -> str:
 
 
 def read(site: Site, operator: str, path: str) -> Answer:
-    """A GET."""
     return site.ask(get(ADMIN + path, operator))
 
 
 def act(site: Site, operator: str, path: str, document: object = None, **headers: str) -> Answer:
-    """A POST, with a document where there is one."""
     if document is None:
         return site.ask(request("POST", ADMIN + path, b"", credential=operator))
     body = document if isinstance(document, bytes) else json.dumps(document).encode()
@@ -57,7 +55,7 @@ def act(site: Site, operator: str, path: str, document: object = None, **headers
 
 
 def acts(site: Site, tenant: str) -> list[tuple[str, str | None, str, dict[str, Any]]]:
-    """Account, project, action and detail of the acts in a tenant's trail."""
+    """Return the account, project, action and detail of the tenant's audited operations."""
     with as_owner(site.access) as owner:
         query = (
             "SELECT account, project, action, detail FROM audit_events"
@@ -108,8 +106,8 @@ CALLS = [
 
 
 @pytest.mark.parametrize(("method", "path"), CALLS)
-def test_only_operators_are_let_in(site: Site, method: str, path: str) -> None:
-    """403 for every other role, 401 without a credential, before anything else of the request is looked at."""
+def test_admin_api_requires_the_operator_role(site: Site, method: str, path: str) -> None:
+    """The credential and role are checked before the rest of the request."""
     tokens = [issue(site.access, "acme", None, ["apollo"], role).reveal() for role in ("consumer", "sender")]
     for token in (site.device.token.reveal(), *tokens):
         answer = site.ask(request(method, ADMIN + path, credential=token))
@@ -117,15 +115,14 @@ def test_only_operators_are_let_in(site: Site, method: str, path: str) -> None:
     assert refusal(site.ask(request(method, ADMIN + path))) == (401, "unauthenticated")
 
 
-def test_projects(site: Site, operator: str) -> None:
-    """Those of the credential, though the tenant has more."""
+def test_only_the_credentials_projects_are_listed(site: Site, operator: str) -> None:
     answer = read(site, operator, "/projects")
     assert [item["project"] for item in answer.document["items"]] == ["apollo"]
     assert answer.headers["cache-control"] == "no-store"
 
 
-def test_an_invited_device_enrols(site: Site, operator: str, tenant: str) -> None:
-    """201 with a code that no cache keeps and no trail has; it makes a device that can write."""
+def test_invited_device_can_enrol_and_write(site: Site, operator: str, tenant: str) -> None:
+    """The enrolment code must not reach a cache or the audit log."""
     answer = act(site, operator, "/devices", {"device": "fresh", "projects": ["apollo"], "account": "ops-2"})
     assert answer.status == 201
     assert answer.headers["cache-control"] == "no-store"
@@ -144,8 +141,10 @@ def test_an_invited_device_enrols(site: Site, operator: str, tenant: str) -> Non
     assert code not in str(acts(site, tenant))
 
 
-def test_invitations_stay_within_the_projects(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """A foreign or unknown project is not found; ids are used once; a key is added only where all streams are ours."""
+def test_invitations_are_limited_to_the_operators_projects(
+    site: Site, operator: str, tenant: str, device: Device
+) -> None:
+    """Device ids cannot be reused. Adding a key requires access to all of the device's streams."""
     open_in(site, enrol(site.access, "shared", tenant=tenant), "zeus")
     before = acts(site, tenant)
     expected = [
@@ -164,8 +163,7 @@ def test_invitations_stay_within_the_projects(site: Site, operator: str, tenant:
     )
 
 
-def test_devices_are_listed_a_page_at_a_time(site: Site, operator: str, tenant: str) -> None:
-    """By id, each once, none that is only elsewhere, and of a shared one only the projects that are the operator's."""
+def test_device_list_is_paginated_and_hides_other_projects(site: Site, operator: str, tenant: str) -> None:
     for number in range(4):
         open_in(site, enrol(site.access, f"paged-{number}", tenant=tenant), "zeus")
     found: list[dict[str, Any]] = []
@@ -179,8 +177,7 @@ def test_devices_are_listed_a_page_at_a_time(site: Site, operator: str, tenant: 
     assert all(item["projects"] == ["apollo"] for item in found)
 
 
-def test_a_retired_device_brings_nothing_new(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """204, its stream refuses, once and for all."""
+def test_retired_device_cannot_send_new_envelopes(site: Site, operator: str, tenant: str, device: Device) -> None:
     assert act(site, operator, "/devices/device-01/retire").status == 204
     assert site.ask(post(device.token.reveal(), device.envelope(1))).reason == "stream_retired"
     assert refusal(act(site, operator, "/devices/device-01/retire")) == (409, "conflict")
@@ -189,8 +186,10 @@ def test_a_retired_device_brings_nothing_new(site: Site, operator: str, tenant: 
     assert acts(site, tenant) == [("owner-1", None, "device.retire", {"device": "device-01"})]
 
 
-def test_acts_do_not_reach_beyond_the_projects(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """What is elsewhere is not found; what is shared with another project is forbidden; a wider credential may."""
+def test_operations_are_limited_to_the_operators_projects(
+    site: Site, operator: str, tenant: str, device: Device
+) -> None:
+    """Resources of another project get 404. Resources shared with another project get 403."""
     shared = enrol(site.access, "shared", tenant=tenant)
     open_in(site, shared, "zeus")
     foreign = enrol(site.access, f"foreign-{uuid4()}", tenant=f"tenant-{uuid4()}")
@@ -232,8 +231,7 @@ def test_acts_do_not_reach_beyond_the_projects(site: Site, operator: str, tenant
     assert act(site, both, forbidden[0]).status == 204
 
 
-def test_a_created_credential_works(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """It reads what it was made for, is shown once, and is of an account that the maker names."""
+def test_created_credential_works_and_is_shown_once(site: Site, operator: str, tenant: str, device: Device) -> None:
     answer = act(site, operator, "/credentials", {"role": "consumer", "projects": ["apollo"], "account": "reader"})
     assert answer.status == 201
     assert answer.headers["cache-control"] == "no-store"
@@ -257,16 +255,14 @@ def test_a_created_credential_works(site: Site, operator: str, tenant: str, devi
         ({"role": "consumer", "projects": ["apollo"], "account": "Not An Id"}, (400, "request_invalid")),
     ],
 )
-def test_credentials_stay_within_the_operators_own(
+def test_created_credential_cannot_escalate_privileges(
     site: Site, operator: str, tenant: str, document: dict[str, Any], expected: tuple[int, str]
 ) -> None:
-    """No further project, and no role that could make more of them."""
     assert refusal(act(site, operator, "/credentials", document)) == expected
     assert acts(site, tenant) == []
 
 
-def test_credentials_are_listed_a_page_at_a_time(site: Site, operator: str, tenant: str) -> None:
-    """Oldest first, devices' included, each once; of a wider one only the projects that are the operator's."""
+def test_credential_list_is_paginated_and_hides_other_projects(site: Site, operator: str, tenant: str) -> None:
     wide = issue(site.access, tenant, None, ["apollo", "zeus"], "sender")
     issue(site.access, tenant, None, ["zeus"], "sender")
     found: list[dict[str, Any]] = []
@@ -280,8 +276,7 @@ def test_credentials_are_listed_a_page_at_a_time(site: Site, operator: str, tena
     assert all(item["projects"] == ["apollo"] for item in found)
 
 
-def test_a_revoked_credential_is_refused(site: Site, operator: str, tenant: str) -> None:
-    """204, then it opens nothing; a second time there is none to revoke."""
+def test_revoked_credential_is_refused(site: Site, operator: str, tenant: str) -> None:
     consumer = issue(site.access, tenant, None, ["apollo"], "consumer")
     path = f"/credentials/{consumer.credential_id}/revoke"
     assert act(site, operator, path).status == 204
@@ -291,8 +286,8 @@ def test_a_revoked_credential_is_refused(site: Site, operator: str, tenant: str)
     assert acts(site, tenant) == [("owner-1", None, "credential.revoke", detail)]
 
 
-def test_a_revoked_operator_is_out_at_once(site: Site, operator: str, tenant: str) -> None:
-    """Whoever is put out leaves no credential, code or key behind in the seconds for which others are remembered."""
+def test_operator_revocation_takes_effect_immediately(site: Site, operator: str, tenant: str) -> None:
+    """A cached credential would let the operator create credentials, codes or keys after the revocation."""
     other = issue(site.access, tenant, None, ["apollo"], "operator")
     assert read(site, other.reveal(), "/projects").status == 200
     assert act(site, operator, f"/credentials/{other.credential_id}/revoke").status == 204
@@ -302,10 +297,9 @@ def test_a_revoked_operator_is_out_at_once(site: Site, operator: str, tenant: st
 @pytest.mark.parametrize(
     ("verb", "reason", "state"), [("retire", "key_retired", "verify-only"), ("revoke", "key_revoked", "revoked")]
 )
-def test_a_key_brings_nothing_new(
+def test_deactivated_key_cannot_sign_new_envelopes(
     site: Site, operator: str, device: Device, tenant: str, verb: str, reason: str, state: str
 ) -> None:
-    """204, and its next envelope is refused; a second time is a conflict."""
     assert act(site, operator, f"/keys/{device.keyid}/{verb}").status == 204
     assert site.ask(post(device.token.reveal(), device.envelope(1))).reason == reason
     assert refusal(act(site, operator, f"/keys/{device.keyid}/{verb}")) == (409, "conflict")
@@ -315,8 +309,7 @@ def test_a_key_brings_nothing_new(
     assert (account, action) == ("owner-1", f"key.{verb}")
 
 
-def test_an_operator_speaks_for_a_key(site: Site, operator: str, device: Device, tenant: str) -> None:
-    """201, and it signs; with an overlap the others retire; nobody speaks for a device of another project."""
+def test_operator_registers_and_rotates_device_keys(site: Site, operator: str, device: Device, tenant: str) -> None:
     first, second = ed25519.generate(), ed25519.generate()
     added = act(site, operator, "/keys", {"device": "device-01", "publicKey": base64url(ed25519.public_key(first))})
     keyid = ed25519.thumbprint(ed25519.public_key(first))
@@ -337,8 +330,7 @@ def test_an_operator_speaks_for_a_key(site: Site, operator: str, device: Device,
     assert [action for _, _, action, _ in acts(site, tenant)] == ["key.register", "key.rotate"]
 
 
-def test_a_key_is_removed_once_nothing_holds_it(site: Site, operator: str, device: Device, tenant: str) -> None:
-    """409 names what holds it, and so does the list; then 204, and its envelopes are `key_unknown`."""
+def test_key_is_removed_only_without_blockers(site: Site, operator: str, device: Device, tenant: str) -> None:
     token = device.token.reveal()
     assert site.ask(post(token, device.envelope(1))).status == 201
     refused = act(site, operator, f"/keys/{device.keyid}/remove")
@@ -362,8 +354,7 @@ def test_a_key_is_removed_once_nothing_holds_it(site: Site, operator: str, devic
     assert item["state"] == "removed"
 
 
-def test_keys_are_listed_a_page_at_a_time(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """By device; of one device where it is named; none of a device that is only elsewhere."""
+def test_key_list_is_paginated_and_filtered_by_device(site: Site, operator: str, tenant: str, device: Device) -> None:
     others = [enrol(site.access, f"keyed-{number}", tenant=tenant) for number in range(3)]
     found: list[str] = []
     after: str | None = ""
@@ -376,8 +367,8 @@ def test_keys_are_listed_a_page_at_a_time(site: Site, operator: str, tenant: str
     assert item["keyid"] == others[1].keyid
 
 
-def test_a_floor_is_raised(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """With a reason that the trail keeps; above the highest sequence only by force."""
+def test_raising_the_replay_floor_is_audited(site: Site, operator: str, tenant: str, device: Device) -> None:
+    """Raising it above the highest sequence requires force."""
     token = device.token.reveal()
     for sequence in (1, 4):
         site.ask(post(token, device.envelope(sequence)))
@@ -400,8 +391,8 @@ def test_a_floor_is_raised(site: Site, operator: str, tenant: str, device: Devic
     assert (second["from"], second["to"], second["forced"]) == (3, 9, True)
 
 
-def test_the_trail_of_the_operators_projects(site: Site, operator: str, tenant: str, device: Device) -> None:
-    """Events of its projects alone; those of no project only for who has all that the tenant has."""
+def test_audit_log_is_limited_to_the_operators_projects(site: Site, operator: str, tenant: str, device: Device) -> None:
+    """Events without a project require access to all of the tenant's projects."""
     token = device.token.reveal()
     for sequence in (1, 2, 2):
         site.ask(post(token, device.envelope(sequence)))
@@ -458,23 +449,20 @@ GOOD = {"role": "consumer", "projects": ["apollo"]}
     ],
     ids=range(13),
 )
-def test_bodies_are_strict(site: Site, operator: str, tenant: str, document: object) -> None:
-    """400 that says which rule is broken, and nothing of what was sent."""
+def test_invalid_body_gets_400_without_echoing_input(site: Site, operator: str, tenant: str, document: object) -> None:
     answer = act(site, operator, "/credentials", document if document != b"" else b" ")
     assert refusal(answer) == (400, "request_invalid")
     assert SECRET not in answer.body.decode().lower()
     assert acts(site, tenant) == []
 
 
-def test_bodies_have_bounds(site: Site, operator: str) -> None:
-    """16 KiB of plain JSON."""
+def test_body_is_limited_to_16_kib_of_json(site: Site, operator: str) -> None:
     assert act(site, operator, "/credentials", b" " * (MAX_BODY_BYTES + 1)).status == 413
     assert act(site, operator, "/credentials", GOOD, content_type="text/json").status == 415
     assert act(site, operator, "/credentials", GOOD, content_encoding="gzip").status == 415
 
 
-def test_two_methods_of_one_path(site: Site, operator: str) -> None:
-    """Another one is told both."""
+def test_405_lists_both_methods_of_a_path(site: Site, operator: str) -> None:
     answer = site.ask(request("DELETE", f"{ADMIN}/devices", credential=operator))
     assert refusal(answer) == (405, "method_not_allowed")
     assert set(answer.headers["allow"].split(", ")) == {"GET", "HEAD", "POST"}

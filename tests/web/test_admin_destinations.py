@@ -1,4 +1,4 @@
-"""Operators over HTTP: destinations and their secrets, and what was given up. Real requests to a real receiver."""
+"""The admin API for destinations, secrets and dead letters, with a real receiver."""
 
 import os
 import socket
@@ -31,7 +31,6 @@ RECEIVED_S = 10.0
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
@@ -44,7 +43,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def mailer(site: Site, folder: Path) -> Mailer:
-    """A tenant of this test's own; zeus is there too."""
+    """A new tenant that also has project zeus."""
     mailer = new_mailer(site, folder)
     mailer.also("elsewhere", project="zeus")
     return mailer
@@ -58,7 +57,7 @@ def operator(mailer: Mailer) -> str:
 
 @dataclass
 class Receiver:
-    """An HTTP server that keeps what it gets and answers with `status`."""
+    """An HTTP server that records requests and responds with `status`."""
 
     url: str
     status: int = 204
@@ -88,7 +87,7 @@ def receiving(protocol: str = "HTTP/1.0") -> Iterator[Receiver]:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress logging."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     receiver = Receiver(f"http://127.0.0.1:{server.server_port}/hook")
@@ -122,7 +121,7 @@ def listed(mailer: Mailer, operator: str) -> dict[str, dict[str, Any]]:
 
 
 def acts(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
-    """Account, project, action and detail of the acts in the tenant's trail."""
+    """Return the account, project, action and detail of the tenant's audited operations."""
     with as_owner(mailer.site.access) as owner:
         return owner.execute(
             "SELECT account, project, action, detail FROM audit_events"
@@ -131,8 +130,7 @@ def acts(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
         ).fetchall()
 
 
-def test_a_new_destination_shows_its_secrets_once(mailer: Mailer, operator: str) -> None:
-    """201 with what its receiver has to know; afterwards it is in no list, no trail and no column."""
+def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: str) -> None:
     document = made(mailer, operator, scheme="both", maxPending=5)
     secrets = {secret["scheme"]: secret["receiver"] for secret in document.pop("secrets")}
     assert document == {
@@ -170,8 +168,9 @@ BAD: dict[str, tuple[dict[str, Any], tuple[int, str]]] = {
 
 
 @pytest.mark.parametrize(("changes", "expected"), BAD.values(), ids=BAD)
-def test_what_is_not_made(mailer: Mailer, operator: str, changes: dict[str, Any], expected: tuple[int, str]) -> None:
-    """Nothing is left, and no address is repeated."""
+def test_invalid_destination_is_refused_without_echoing_its_url(
+    mailer: Mailer, operator: str, changes: dict[str, Any], expected: tuple[int, str]
+) -> None:
     document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | changes
     wanted = {name: value for name, value in document.items() if value is not ...}
     answer = mailer.post(DESTINATIONS, wanted, credential=operator)
@@ -181,8 +180,7 @@ def test_what_is_not_made(mailer: Mailer, operator: str, changes: dict[str, Any]
     assert acts(mailer) == []
 
 
-def test_a_device_that_has_none_can_get_one(mailer: Mailer, operator: str) -> None:
-    """To pull from; it has no secrets and nothing is sent there."""
+def test_pull_destination_can_be_created_for_a_device(mailer: Mailer, operator: str) -> None:
     with as_owner(mailer.site.access) as owner:
         owner.execute("INSERT INTO streams (tenant, project, producer) VALUES (%s, 'apollo', 'd1')", [mailer.tenant])
     document = {"destination": "d1", "mode": "pull"}
@@ -192,8 +190,7 @@ def test_a_device_that_has_none_can_get_one(mailer: Mailer, operator: str) -> No
     assert refusal(mailer.post(f"{DESTINATIONS}/d1/rotate-secret", {}, credential=operator)) == (409, "conflict")
 
 
-def test_a_destination_is_changed(mailer: Mailer, operator: str) -> None:
-    """What is pushed goes to the new URL under the same secret, and the room is the new one; the rest stays."""
+def test_update_changes_url_and_limit_but_keeps_the_secret(mailer: Mailer, operator: str) -> None:
     with receiving() as old, receiving() as new:
         [secret] = made(mailer, operator, url=old.url, maxPending=1)["secrets"]
         change, test = f"{DESTINATIONS}/bills/change", f"{DESTINATIONS}/bills/test"
@@ -221,8 +218,8 @@ def test_a_destination_is_changed(mailer: Mailer, operator: str) -> None:
     ]
 
 
-def test_disabled_mail_is_held(mailer: Mailer, operator: str) -> None:
-    """All of it, what was there and what comes; enabling lets all of it go; again is the same, and is told once."""
+def test_disabling_a_destination_pauses_its_deliveries(mailer: Mailer, operator: str) -> None:
+    """Enabling resumes all of them. A repeated request is audited only once."""
     for _ in range(3):
         mailer.send()
     disable, enable = (f"{DESTINATIONS}/orders/{act}" for act in ("disable", "enable"))
@@ -241,8 +238,7 @@ def test_disabled_mail_is_held(mailer: Mailer, operator: str) -> None:
     ]
 
 
-def test_an_operator_sends_what_waits_now(mailer: Mailer, operator: str) -> None:
-    """One delivery, or all of a filter; those of projects that are not the operator's go on waiting."""
+def test_send_now_affects_only_the_operators_projects(mailer: Mailer, operator: str) -> None:
     zeus = mailer.also("bills", project="zeus")
     sender = mailer.credential("sender", "zeus")
     mailer.post("/v1/projects/zeus/deliveries", delivery("bills"), credential=sender, idempotency_key=str(uuid4()))
@@ -263,7 +259,7 @@ def test_an_operator_sends_what_waits_now(mailer: Mailer, operator: str) -> None
     assert mailer.post(of_zeus, {}, credential=both).document == {"dueNow": 1}
 
 
-def test_an_operators_acts_end_a_pause(mailer: Mailer, operator: str) -> None:
+def test_operator_actions_end_a_pause(mailer: Mailer, operator: str) -> None:
     """A paused destination is listed among those that fail, with the end of the pause."""
     identity = mailer.send().document["delivery"]
     mailer.send()
@@ -286,8 +282,7 @@ def test_an_operators_acts_end_a_pause(mailer: Mailer, operator: str) -> None:
         assert listed(mailer, operator)["orders"]["pausedUntilMs"] is None
 
 
-def test_an_operator_sees_all_their_projects_at_once(mailer: Mailer, operator: str) -> None:
-    """What fails and what died, in pages, and never that of other projects; then all of it is dismissed."""
+def test_failures_are_listed_and_dismissed_across_the_operators_projects(mailer: Mailer, operator: str) -> None:
     zeus = mailer.also("orders", project="zeus")
     sender = mailer.credential("sender", "zeus")
     path = "/v1/projects/zeus/deliveries"
@@ -326,8 +321,8 @@ LISTS = (
 )
 
 
-def test_pages_of_any_size_have_what_the_whole_list_has(mailer: Mailer) -> None:
-    """None is left out where one project, destination or device ends and the next one begins."""
+def test_pagination_is_complete_for_any_page_size(mailer: Mailer) -> None:
+    """No item is skipped at a project, destination or device boundary."""
     projects = ("apollo", "borealis", "zeus")
     # The project that comes last by name has the oldest dead letters.
     for project in reversed(projects):
@@ -357,8 +352,7 @@ def test_pages_of_any_size_have_what_the_whole_list_has(mailer: Mailer) -> None:
             assert found == whole["items"], (path, limit)
 
 
-def test_a_retired_devices_mail_is_held(mailer: Mailer, operator: str) -> None:
-    """It gets nothing more, whoever sends; `why` says so, and nobody enables its destination again."""
+def test_retiring_a_device_pauses_its_deliveries_permanently(mailer: Mailer, operator: str) -> None:
     device = enrol(mailer.site.access, "d1", tenant=mailer.tenant)
     mailer.also("d1", mode="pull")
     first = delivery("d1")
@@ -386,8 +380,7 @@ def test_a_retired_devices_mail_is_held(mailer: Mailer, operator: str) -> None:
     ]
 
 
-def test_a_test_goes_the_way_of_all_deliveries(mailer: Mailer, operator: str) -> None:
-    """One signed request, which is no delivery; what it comes to is told and changes nothing; a disabled one too."""
+def test_destination_test_sends_one_signed_request_and_changes_nothing(mailer: Mailer, operator: str) -> None:
     with receiving() as receiver:
         [secret] = made(mailer, operator, url=receiver.url)["secrets"]
         test = f"{DESTINATIONS}/bills/test"
@@ -409,8 +402,8 @@ def test_a_test_goes_the_way_of_all_deliveries(mailer: Mailer, operator: str) ->
     assert [action for _, _, action, _ in acts(mailer)].count("destination.test") == 6
 
 
-def test_tests_share_one_sender(mailer: Mailer, operator: str) -> None:
-    """A second test goes over the first one's connection: however many are made, threads and sockets are bounded."""
+def test_destination_tests_share_one_sender(mailer: Mailer, operator: str) -> None:
+    """Reusing the connection bounds the number of threads and sockets."""
     with receiving("HTTP/1.1") as receiver:
         made(mailer, operator, url=receiver.url)
         for _ in range(2):
@@ -439,15 +432,13 @@ def test_concurrent_tests_are_limited_per_tenant(mailer: Mailer, operator: str, 
     assert mailer.order(test, credential=operator).status == 200
 
 
-def test_a_test_is_refused_special_addresses(mailer: Mailer, operator: str) -> None:
-    """No operator reaches what the deployment did not open."""
+def test_destination_test_refuses_disallowed_addresses(mailer: Mailer, operator: str) -> None:
     made(mailer, operator, url="http://169.254.169.254/latest/meta-data/")
     answer = mailer.order(f"{DESTINATIONS}/bills/test", credential=operator)
     assert answer.document == {"delivered": False, "code": "address_refused"}
 
 
-def test_a_new_secret_signs_beside_the_old_one(mailer: Mailer, operator: str) -> None:
-    """Both hold for the time of overlap; without one only the new; the receivers' halves are shown once."""
+def test_old_and_new_secrets_both_sign_during_the_overlap(mailer: Mailer, operator: str) -> None:
     with receiving() as receiver:
         old = {
             secret["scheme"]: secret for secret in made(mailer, operator, url=receiver.url, scheme="both")["secrets"]
@@ -472,8 +463,7 @@ def test_a_new_secret_signs_beside_the_old_one(mailer: Mailer, operator: str) ->
     assert refusal(mailer.post(rotate, {"overlapS": 2_592_001}, credential=operator)) == (400, "request_invalid")
 
 
-def test_destinations_are_listed_a_page_at_a_time(mailer: Mailer, operator: str) -> None:
-    """By name, each once, none of another project."""
+def test_destination_list_is_paginated_and_hides_other_projects(mailer: Mailer, operator: str) -> None:
     for name in ("a1", "a2", "z9"):
         mailer.also(name)
     found: list[str] = []
@@ -488,8 +478,7 @@ def test_destinations_are_listed_a_page_at_a_time(mailer: Mailer, operator: str)
 SKIP = {"through": 7, "reason": "restored"}
 
 
-def test_a_destination_goes_on_behind_what_its_receiver_knows(mailer: Mailer, operator: str) -> None:
-    """The next delivery has the sequence behind it, and as much is pending as before."""
+def test_skip_advances_the_sequence_and_keeps_pending_deliveries(mailer: Mailer, operator: str) -> None:
     skip, before = f"{DESTINATIONS}/orders/skip", listed(mailer, operator)["orders"]
     answer = mailer.post(skip, SKIP, credential=operator)
     assert (answer.status, answer.document) == (200, before | {"highest": 7})
@@ -522,8 +511,9 @@ DEAD_CALLS = [
     [(method, DESTINATIONS + path) for method, path in CALLS]
     + [(method, DEAD_LETTERS + path) for method, path in DEAD_CALLS],
 )
-def test_only_operators_of_the_project(mailer: Mailer, operator: str, method: str, path: str) -> None:
-    """Other roles are forbidden; another project's operator, and another tenant's, finds nothing."""
+def test_destination_calls_require_an_operator_of_the_project(
+    mailer: Mailer, operator: str, method: str, path: str
+) -> None:
     documents = {DESTINATIONS: {"destination": "bills", "mode": "pull"}, f"{DESTINATIONS}/orders/skip": SKIP}
     document = {"maxPending": 1} if path.endswith("/change") else documents.get(path, {})
     bodyless = path.endswith(("able", "/test"))
@@ -544,15 +534,15 @@ def test_only_operators_of_the_project(mailer: Mailer, operator: str, method: st
 
 
 def give_up(mailer: Mailer, codes: dict[int, str]) -> list[str]:
-    """Let these deliveries, by their sequence, be dead; returns the ids of all."""
+    """Dead-letter the deliveries with these sequences. Return the ids of all deliveries."""
     ids = [mailer.send().document["delivery"] for _ in codes]
     for sequence, code in codes.items():
         mailer.destination.end(sequence, "dead", code, attempts=8)
     return ids
 
 
-def test_dead_letters_are_listed_a_page_at_a_time(mailer: Mailer, operator: str) -> None:
-    """The earliest given up first, narrowed by code and destination, counted; no payload, no answer of a receiver."""
+def test_dead_letter_list_is_paginated_and_filtered(mailer: Mailer, operator: str) -> None:
+    """The list contains neither payloads nor receiver responses."""
     ids = give_up(mailer, {1: "status_5xx", 2: "status_4xx", 3: "status_5xx", 4: "send_timeout", 5: "status_5xx"})
     mailer.send()
     found: list[dict[str, Any]] = []
@@ -597,8 +587,7 @@ def test_dead_letters_are_listed_a_page_at_a_time(mailer: Mailer, operator: str)
     assert refusal(mailer.read(f"{DEAD_LETTERS}?after=1.2", credential=operator)) == (400, "request_invalid")
 
 
-def test_one_is_redriven(mailer: Mailer, operator: str) -> None:
-    """It waits again with further attempts, its history kept, under the same id; only a dead one can be."""
+def test_redrive_keeps_the_id_and_history_of_a_dead_letter(mailer: Mailer, operator: str) -> None:
     [identity] = give_up(mailer, {1: "status_5xx"})
     redrive = f"{DEAD_LETTERS}/{identity}/redrive"
     answer = mailer.post(redrive, {"budget": 3}, credential=operator)
@@ -611,8 +600,8 @@ def test_one_is_redriven(mailer: Mailer, operator: str) -> None:
     ]
 
 
-def test_all_of_a_filter_are_redriven(mailer: Mailer, operator: str) -> None:
-    """And no others; with as many attempts as a new delivery gets where no budget is given."""
+def test_bulk_redrive_affects_only_matching_dead_letters(mailer: Mailer, operator: str) -> None:
+    """The attempt budget defaults to that of a new delivery."""
     ids = give_up(mailer, {1: "status_5xx", 2: "status_4xx", 3: "status_5xx"})
     early = mailer.post(f"{DEAD_LETTERS}/redrive", {"untilMs": 1}, credential=operator)
     assert early.document == {"redriven": 0}
@@ -629,7 +618,9 @@ def test_all_of_a_filter_are_redriven(mailer: Mailer, operator: str) -> None:
     ]
 
 
-def test_commands_tell_the_receiver_from_the_service(mailer: Mailer, operator: str, site: Site) -> None:
+def test_url_option_means_receiver_or_service_depending_on_the_command(
+    mailer: Mailer, operator: str, site: Site
+) -> None:
     """In `create`, --url is the receiver. In commands without a receiver, it is the service."""
 
     def run(verb: str, *options: str) -> str:

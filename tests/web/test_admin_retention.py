@@ -1,4 +1,4 @@
-"""`/v1/admin/retention` and `/v1/admin/holds`: an operator's projects, and the tenant's for an operator of all."""
+"""`/v1/admin/retention` and `/v1/admin/holds`. Tenant-wide changes require access to all projects."""
 
 from uuid import uuid4
 
@@ -12,7 +12,7 @@ from fleet import enrol
 
 @pytest.fixture
 def tenant(site: Site) -> str:
-    """A tenant of this test's own with the projects apollo and zeus."""
+    """A new tenant with the projects apollo and zeus."""
     name = f"tenant-{uuid4()}"
     enrol(site.access, "one", tenant=name)
     enrol(site.access, "two", tenant=name, project="zeus")
@@ -20,14 +20,13 @@ def tenant(site: Site) -> str:
 
 
 def days(answer: Answer) -> tuple[int | None, list[tuple[str, int | None]]]:
-    """The tenant's, and each project's."""
+    """Return the retention days of the tenant and of each project."""
     assert answer.status == 200
     assert answer.document["defaultDays"] == 90
     return answer.document["days"], [(row["project"], row["days"]) for row in answer.document["projects"]]
 
 
-def test_a_projects_operator_sets_its_retention(site: Site, tenant: str) -> None:
-    """Its own project's, audited under the operator's account; another's is not found, the tenant's is forbidden."""
+def test_project_operator_sets_only_that_projects_retention(site: Site, tenant: str) -> None:
     operator = operator_of(site, tenant, "apollo")
     assert days(read(site, operator, "/retention")) == (None, [("apollo", None)])
     assert days(act(site, operator, "/projects/apollo/retention", {"days": 7})) == (None, [("apollo", 7)])
@@ -40,8 +39,7 @@ def test_a_projects_operator_sets_its_retention(site: Site, tenant: str) -> None
     ]
 
 
-def test_an_operator_of_all_projects_sets_the_tenants(site: Site, tenant: str) -> None:
-    """And sees all of them; days are 1 to 36,500, and must be said."""
+def test_operator_of_all_projects_sets_tenant_retention(site: Site, tenant: str) -> None:
     operator = operator_of(site, tenant, "apollo", "zeus")
     assert days(act(site, operator, "/retention", {"days": 30})) == (30, [("apollo", None), ("zeus", None)])
     for wrong in ({}, {"days": 0}, {"days": 36_501}, {"days": "7"}, {"days": 7, "project": "apollo"}):
@@ -49,8 +47,7 @@ def test_an_operator_of_all_projects_sets_the_tenants(site: Site, tenant: str) -
     assert days(read(site, operator, "/retention"))[0] == 30
 
 
-def test_holds_are_for_operators_of_all_projects(site: Site, tenant: str) -> None:
-    """Placed once, listed, released with a reason; each act is in the trail."""
+def test_legal_holds_require_an_operator_of_all_projects(site: Site, tenant: str) -> None:
     operator, of_one = operator_of(site, tenant, "apollo", "zeus"), operator_of(site, tenant, "apollo")
     wanted = {"hold": "case-17", "reason": "a claim"}
     placed = act(site, operator, "/holds", wanted)

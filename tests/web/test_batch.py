@@ -21,7 +21,7 @@ BURST = 200
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server whose devices have 200 permits and hardly any more to come."""
+    """A server that gives each device 200 permits with a negligible refill rate."""
     with running_site(shared_access, Settings(sync_burst=BURST, sync_permits_per_s=0.01)) as site:
         yield site
 

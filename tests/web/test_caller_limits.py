@@ -1,4 +1,4 @@
-"""What a known caller may ask for, by what it costs, and which refusals leave an audit event."""
+"""Cost-based rate limits for authenticated callers, and auditing of refusals."""
 
 import time
 from collections.abc import Iterator
@@ -20,13 +20,12 @@ from until import until
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access, folder: Path) -> Iterator[Site]:
-    """A server on which a caller has 50 permits, and refusals are summed up for half a second."""
+    """A server that gives each caller 50 permits and aggregates refusals for half a second."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=50))
         patch.setattr(receive, "WINDOW_S", 0.5)
@@ -36,7 +35,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def mailer(site: Site, folder: Path) -> Mailer:
-    """A tenant of this test's own."""
+    """A new tenant for each test."""
     return new_mailer(site, folder)
 
 
@@ -49,8 +48,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
-def test_each_credential_has_its_limit(mailer: Mailer, role: str) -> None:
-    """Ten calls of five permits each, then 429; another credential of the same tenant goes on."""
+def test_rate_limit_is_per_credential(mailer: Mailer, role: str) -> None:
     first, second = mailer.credential(role), mailer.credential(role)
     answers = [mailer.read(CALLS[role], credential=first) for _ in range(11)]
     assert [answer.status for answer in answers] == [200] * 10 + [429]
@@ -60,22 +58,21 @@ def test_each_credential_has_its_limit(mailer: Mailer, role: str) -> None:
     assert mailer.read(CALLS[role], credential=second).status == 200
 
 
-def test_a_device_has_its_limit_too(site: Site) -> None:
-    """For its reads; envelopes have their own."""
+def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
     token = site.device.token.reveal()
     statuses = [site.ask(get(CALLS["device"], token)).status for _ in range(11)]
     assert statuses == [200] * 10 + [429]
 
 
 def test_a_large_request_costs_more(mailer: Mailer) -> None:
-    """It is refused before its body is read; a small one still has its permits."""
+    """The request is refused before its body is read, and leaves the permits for a small request."""
     large = {"deliveries": [delivery() | {"idempotencyKey": "order:0001"}] * 1200}
     assert mailer.post(DELIVERIES, large).status == 429
     assert mailer.send().status == 201
 
 
 def audited(mailer: Mailer) -> list[tuple[Any, ...]]:
-    """The refusals in the tenant's trail."""
+    """Return the refusals in the tenant's audit log."""
     with as_owner(mailer.site.access) as owner:
         return owner.execute(
             "SELECT action, reason, occurrences FROM audit_events WHERE tenant = %s AND outcome = 'refused'"
@@ -85,7 +82,7 @@ def audited(mailer: Mailer) -> list[tuple[Any, ...]]:
 
 
 def test_many_refusals_leave_two_audit_events(mailer: Mailer) -> None:
-    """One for the first, and one with the number of the others; each reason and each caller has its own."""
+    """For each reason and caller, one event records the first refusal and another counts the rest."""
     consumer = mailer.credential("consumer")
     for _ in range(6):
         assert mailer.send(delivery("nowhere")).status == 404
@@ -98,8 +95,7 @@ def test_many_refusals_leave_two_audit_events(mailer: Mailer) -> None:
     until(lambda: audited(mailer) == expected)
 
 
-def test_refused_deliveries_of_a_batch_are_audited(mailer: Mailer) -> None:
-    """As if each had been sent alone."""
+def test_refused_deliveries_of_a_batch_are_audited_like_single_ones(mailer: Mailer) -> None:
     wanted = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
     assert mailer.post(DELIVERIES, {"deliveries": wanted}).status == 200
     until(lambda: audited(mailer) == [("request", "not_found", 1), ("request", "not_found", 2)])

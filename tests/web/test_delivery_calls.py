@@ -1,4 +1,4 @@
-"""Senders over HTTP: a delivery is sealed before its answer, once for each key, and tells why it was not sent yet."""
+"""The delivery API for senders: signing, idempotency, status and cancellation."""
 
 import json
 from collections.abc import Iterator
@@ -22,7 +22,6 @@ DATA = decision()
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
@@ -35,7 +34,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def mailer(site: Site, folder: Path) -> Mailer:
-    """A tenant of this test's own, with a sender of project apollo."""
+    """A new tenant with a sender for project apollo."""
     return new_mailer(site, folder)
 
 
@@ -45,8 +44,7 @@ def refusal(answer: Answer) -> tuple[int, str]:
     return answer.status, answer.reason
 
 
-def test_a_delivery_is_sealed_before_its_answer(mailer: Mailer) -> None:
-    """201 with its names, which are the database's; the envelope says what was asked for."""
+def test_delivery_is_signed_and_stored_before_the_response(mailer: Mailer) -> None:
     wanted = delivery(attemptLimit=3, expiresAtMs=4_000_000_000_000)
     answer = mailer.send(wanted, key="order:0001")
     [row] = require_whole(mailer.destination, mailer.public_key)
@@ -65,8 +63,8 @@ def test_a_delivery_is_sealed_before_its_answer(mailer: Mailer) -> None:
     assert (row.idempotency_key, row.attempt_limit) == ("order:0001", 3)
 
 
-def test_the_same_again_is_the_original(mailer: Mailer) -> None:
-    """200 and the same names, whatever has become of it; other content under its key is a conflict."""
+def test_repeated_request_returns_the_original_delivery(mailer: Mailer) -> None:
+    """Different content under the same idempotency key is a conflict."""
     wanted = delivery()
     first = mailer.send(wanted, key="order:0001").document
     again = mailer.send(wanted | {"expiresAtMs": NOW_MS}, key="order:0001")
@@ -78,8 +76,7 @@ def test_the_same_again_is_the_original(mailer: Mailer) -> None:
     assert len(require_whole(mailer.destination, mailer.public_key)) == 1
 
 
-def test_one_delivery_needs_its_key(mailer: Mailer) -> None:
-    """There, once, and within its rule; many have their own."""
+def test_single_delivery_requires_one_valid_idempotency_key(mailer: Mailer) -> None:
     assert refusal(mailer.post(DELIVERIES, delivery())) == (400, "idempotency_key_missing")
     for key in ("short", "with space", "x" * 129, "ünïcödé-ünïcödé".encode().decode("latin-1")):
         assert refusal(mailer.post(DELIVERIES, delivery(), idempotency_key=key)) == (400, "request_invalid")
@@ -133,19 +130,18 @@ BAD: dict[str, tuple[object, tuple[int, str]]] = {
 
 
 @pytest.mark.parametrize(("document", "expected"), BAD.values(), ids=BAD)
-def test_what_is_not_taken(mailer: Mailer, document: object, expected: tuple[int, str]) -> None:
-    """Each has its reason, shows nothing that was sent, and uses no number."""
+def test_refused_delivery_uses_no_sequence_and_echoes_no_input(
+    mailer: Mailer, document: object, expected: tuple[int, str]
+) -> None:
     assert refusal(mailer.post(DELIVERIES, document, idempotency_key="order:0001")) == expected
     assert mailer.destination.highest() == 0
 
 
-def test_kind_may_stand_in_the_data_too(mailer: Mailer) -> None:
-    """If it is the same."""
+def test_data_may_contain_a_matching_kind(mailer: Mailer) -> None:
     assert mailer.send(delivery(data=DATA)).status == 201
 
 
-def test_a_full_destination_says_when_to_come_again(mailer: Mailer) -> None:
-    """429 with how much there is room for, until something leaves."""
+def test_full_destination_gets_429_until_it_has_capacity(mailer: Mailer) -> None:
     small = mailer.also("small", max_pending=1)
     assert mailer.send(delivery("small")).status == 201
     answer = mailer.send(delivery("small"))
@@ -157,8 +153,7 @@ def test_a_full_destination_says_when_to_come_again(mailer: Mailer) -> None:
     assert mailer.send(delivery("small")).status == 201
 
 
-def test_without_a_signing_key_nothing_is_sealed(site: Site) -> None:
-    """503, to be tried again: what an operator mends makes the same request succeed."""
+def test_missing_signing_key_gets_a_retryable_503(site: Site) -> None:
     tenant = f"tenant-{uuid4()}"
     destination = new_destination(site.access, tenant=tenant)
     mailer = Mailer(
@@ -170,8 +165,7 @@ def test_without_a_signing_key_nothing_is_sealed(site: Site) -> None:
     assert destination.highest() == 0
 
 
-def test_many(mailer: Mailer) -> None:
-    """200, and for each in order what it would have been answered alone; each refusal has a correlation id."""
+def test_batch_returns_one_result_per_item_in_order(mailer: Mailer) -> None:
     mailer.also("small", max_pending=1)
     known = delivery()
     first = mailer.send(known, key="order:0001").document
@@ -220,8 +214,7 @@ def test_invalid_data_refuses_only_its_item_of_a_batch(mailer: Mailer, data: obj
     assert mailer.destination.highest() == 2
 
 
-def test_a_hundred_large_ones(site: Site, folder: Path) -> None:
-    """The largest call that there is is taken whole; one more is refused whole."""
+def test_batch_is_limited_to_100_large_deliveries(site: Site, folder: Path) -> None:
     mailer = new_mailer(site, folder)
     wanted = [delivery() | {"idempotencyKey": f"{number:0128}"} for number in range(101)]
     assert refusal(mailer.post(DELIVERIES, {"deliveries": wanted})) == (400, "request_invalid")
@@ -232,7 +225,7 @@ def test_a_hundred_large_ones(site: Site, folder: Path) -> None:
 
 
 def test_large_data_is_refused_before_it_is_parsed(mailer: Mailer) -> None:
-    """By its length alone, however many members it has; the deliveries around it are taken."""
+    """Only the length is checked. The other deliveries in the batch are accepted."""
     wanted = [delivery() | {"idempotencyKey": f"order:{number}"} for number in range(1000, 1004)]
     wanted[1]["data"] = {"a": [{}] * 100_000}
     wanted[2]["data"] = {"a": [{}] * 1400}
@@ -245,8 +238,7 @@ def test_large_data_is_refused_before_it_is_parsed(mailer: Mailer) -> None:
     ]
 
 
-def test_nothing_crosses(mailer: Mailer, site: Site, folder: Path) -> None:
-    """Another tenant's or project's destinations and deliveries are not there; other roles may not even ask."""
+def test_deliveries_are_isolated_by_tenant_project_and_role(mailer: Mailer, site: Site, folder: Path) -> None:
     other = new_mailer(site, folder)
     theirs = other.send().document["delivery"]
     mine = mailer.send().document["delivery"]
@@ -272,8 +264,7 @@ def test_nothing_crosses(mailer: Mailer, site: Site, folder: Path) -> None:
     assert mailer.shown(mine)["state"] == "pending"
 
 
-def test_deliveries_are_found(mailer: Mailer, site: Site, folder: Path) -> None:
-    """By key, state and destination, in pages; of another tenant or project nothing, whoever asks."""
+def test_deliveries_are_found_by_key_state_and_destination(mailer: Mailer, site: Site, folder: Path) -> None:
     other = new_mailer(site, folder)
     for each in (mailer, other):
         each.send(key="order:0001")
@@ -302,8 +293,7 @@ def test_deliveries_are_found(mailer: Mailer, site: Site, folder: Path) -> None:
         assert refusal(mailer.read(f"{DELIVERIES}?{wrong}")) == (400, "request_invalid")
 
 
-def test_what_is_shown_of_a_new_one(mailer: Mailer) -> None:
-    """All its names and times; it waits for its turn."""
+def test_new_delivery_shows_its_identifiers_and_timestamps(mailer: Mailer) -> None:
     made = mailer.send(delivery(expiresAtMs=4_000_000_000_000), key="order:0001").document
     shown = mailer.shown(made["delivery"])
     assert shown == {
@@ -346,10 +336,9 @@ WAITS: dict[str, tuple[str | None, dict[str, Any], str, str | None]] = {
 
 
 @pytest.mark.parametrize(("changes", "options", "state", "code"), WAITS.values(), ids=WAITS)
-def test_why_it_was_not_sent_yet(
+def test_status_explains_why_a_delivery_is_unsent(
     mailer: Mailer, changes: str | None, options: dict[str, Any], state: str, code: str | None
 ) -> None:
-    """A stable word and a sentence; nothing once it has ended."""
     other = mailer.also("other", **options)
     identity = mailer.send(delivery("other")).document["delivery"]
     if changes is not None:
@@ -360,8 +349,7 @@ def test_why_it_was_not_sent_yet(
 
 
 @pytest.mark.parametrize(("reason", "words"), [("operator", "by an operator"), ("gone", "it is gone")])
-def test_a_disabled_destination_is_named(mailer: Mailer, reason: str, words: str) -> None:
-    """Before all else: nothing moves until it is enabled."""
+def test_disabled_destination_takes_precedence_as_the_reason(mailer: Mailer, reason: str, words: str) -> None:
     identity = mailer.send().document["delivery"]
     mailer.destination.disable(reason)
     why = mailer.shown(identity)["why"]
@@ -370,8 +358,7 @@ def test_a_disabled_destination_is_named(mailer: Mailer, reason: str, words: str
 
 
 @pytest.mark.parametrize("state", ["delivered", "dead", "expired", "cancelled"])
-def test_what_has_ended(mailer: Mailer, state: str) -> None:
-    """How, when, and after which attempts; it cannot be cancelled then, and is not if it was."""
+def test_finished_delivery_shows_its_outcome_and_attempts(mailer: Mailer, state: str) -> None:
     identity = mailer.send().document["delivery"]
     mailer.destination.end(1, state, "status_5xx" if state == "dead" else None, attempts=2)
     shown = mailer.shown(identity)
@@ -384,8 +371,8 @@ def test_what_has_ended(mailer: Mailer, state: str) -> None:
     assert mailer.shown(identity)["state"] == state
 
 
-def test_cancelling(mailer: Mailer) -> None:
-    """204, again too; it is never sent, makes room, and stands in the trail once; what is out cannot be taken back."""
+def test_cancel_is_idempotent_and_frees_capacity(mailer: Mailer) -> None:
+    """A delivery in flight cannot be cancelled."""
     identity = mailer.send().document["delivery"]
     out = mailer.send().document["delivery"]
     mailer.destination.queued(2, LEASED)
@@ -405,8 +392,7 @@ def test_cancelling(mailer: Mailer) -> None:
     assert settled == [(1,)]
 
 
-def test_intents_are_shown_and_cancelled(mailer: Mailer) -> None:
-    """What an application left and nobody sealed yet is `unsealed`, says why, and can be cancelled."""
+def test_unpublished_intent_can_be_shown_and_cancelled(mailer: Mailer) -> None:
     fresh, stuck, lost = str(uuid4()), str(uuid4()), str(uuid4())
     with as_owner(mailer.site.access) as owner:
         for identity, code, due_at in (

@@ -1,4 +1,4 @@
-"""`/v1/device/…`: a device renews its key and its credential, and nobody else does with its credential alone."""
+"""`/v1/device/…`: key rotation and credential renewal. Both require the device's key."""
 
 import json
 import time
@@ -26,14 +26,14 @@ JSON = "application/json"
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server on which what was replaced goes on for two hours."""
+    """A server with a rotation overlap of two hours."""
     with running_site(shared_access, Settings(rotation_overlap_hours=OVERLAP_H)) as site:
         yield site
 
 
 @pytest.fixture
 def device(site: Site) -> Device:
-    """A device of this test's own."""
+    """A new device for each test."""
     return enrol(site.access, f"device-{uuid4()}")
 
 
@@ -49,7 +49,10 @@ def ask(
 def further(
     device: Device, seed: bytes, *, by: bytes | None = None, names: dict[str, str] | None = None
 ) -> dict[str, str]:
-    """The body that brings the key of `seed`, in a request that `by` or the first key signs; `names` are signed."""
+    """Build the body that adds the key of `seed`.
+
+    `by` signs the request and defaults to the first key. The proof covers `names`.
+    """
     public_key = ed25519.public_key(seed)
     signed = {
         "code": ed25519.thumbprint(ed25519.public_key(by or device.seed)),
@@ -73,14 +76,13 @@ def in_keys(site: Site, device: Device, change: str) -> None:
 
 
 def acts(site: Site, device: Device) -> list[tuple[str, str, dict[str, Any]]]:
-    """Account, action and detail of what the device did."""
+    """Return the account, action and detail of the device's audit events."""
     with as_owner(site.access) as owner:
         query = "SELECT account, action, detail FROM audit_events WHERE device = %s AND outcome = 'done' ORDER BY id"
         return owner.execute(query, [device.name]).fetchall()
 
 
-def test_a_device_rotates_its_key(site: Site, device: Device) -> None:
-    """The new key is active, the one that signed the request retires: both are accepted, the old one for its time."""
+def test_key_rotation_accepts_both_keys_during_the_overlap(site: Site, device: Device) -> None:
     seed = ed25519.generate()
     assert send(site, device, 1, device.seed) == "accepted"
     answer = ask(site, device, KEYS, further(device, seed))
@@ -98,8 +100,8 @@ def test_a_device_rotates_its_key(site: Site, device: Device) -> None:
     ]
 
 
-def test_a_key_whose_answer_was_lost_is_brought_again(site: Site, device: Device) -> None:
-    """By the old key, or by itself once the old one's time is over. Nothing happens twice."""
+def test_key_rotation_can_be_retried_after_a_lost_response(site: Site, device: Device) -> None:
+    """The old key signs the retry, or the new key does after the overlap."""
     seed = ed25519.generate()
     first = ask(site, device, KEYS, further(device, seed))
     assert ask(site, device, KEYS, further(device, seed)).document == first.document
@@ -111,16 +113,15 @@ def test_a_key_whose_answer_was_lost_is_brought_again(site: Site, device: Device
     assert ask(site, device, KEYS, further(device, seed, by=seed), by=seed).reason == "key_revoked"
 
 
-def test_a_retiring_key_adds_no_further_one(site: Site, device: Device) -> None:
-    """Though it still brings envelopes."""
+def test_retiring_key_can_send_envelopes_but_cannot_add_keys(site: Site, device: Device) -> None:
     second, third = ed25519.generate(), ed25519.generate()
     assert ask(site, device, KEYS, further(device, second)).status == 200
     assert ask(site, device, KEYS, further(device, third)).reason == "enrolment_refused"
     assert ask(site, device, KEYS, further(device, third, by=second), by=second).status == 200
 
 
-def test_a_key_is_added_only_with_its_own_proof(site: Site, device: Device) -> None:
-    """For this device and tenant, by the key that signs the request."""
+def test_new_key_requires_proof_of_possession(site: Site, device: Device) -> None:
+    """The proof is bound to the device, the tenant and the key that signs the request."""
     seed, stranger = ed25519.generate(), ed25519.generate()
     neighbour = enrol(site.access, f"neighbour-{uuid4()}")
     good, other = further(device, seed), further(device, stranger)
@@ -141,8 +142,7 @@ def test_a_key_is_added_only_with_its_own_proof(site: Site, device: Device) -> N
     assert ask(site, device, KEYS, good).status == 200
 
 
-def test_a_device_has_a_bounded_number_of_keys(site: Site, device: Device) -> None:
-    """The one beyond is a conflict."""
+def test_keys_per_device_are_limited(site: Site, device: Device) -> None:
     for _ in range(MAX_KEYS - 1):
         add_key(site.access, device, ed25519.generate())
     answer = ask(site, device, KEYS, further(device, ed25519.generate()))
@@ -163,15 +163,15 @@ def renew(site: Site, device: Device, *, credential: str | None = None) -> str:
 
 
 def lifetimes(site: Site, device: Device) -> dict[UUID, float]:
-    """For how many hours more the device's valid credentials are valid."""
+    """Return the remaining hours of each valid credential of the device."""
     with as_owner(site.access) as owner:
         query = """SELECT credential_id, extract(epoch FROM expires_at - now())::float / 3600 FROM credentials
                    WHERE device = %s AND revoked_at IS NULL"""
         return dict(owner.execute(query, [device.name]).fetchall())
 
 
-def test_a_renewal_leaves_the_old_credential_as_it_was(site: Site, device: Device) -> None:
-    """Also when the new one is used: the device may have lost what it wrote down. The trail names both by id."""
+def test_renewal_keeps_the_old_credential_valid(site: Site, device: Device) -> None:
+    """The old credential works even after the new credential is used, because the device may lose its stored copy."""
     before = lifetimes(site, device)[device.token.credential_id]
     token = generate_credential()
     answer = ask(site, device, CREDENTIAL, next_of(token))
@@ -189,8 +189,7 @@ def test_a_renewal_leaves_the_old_credential_as_it_was(site: Site, device: Devic
     ]
 
 
-def test_a_renewal_whose_answer_was_lost_is_asked_for_again(site: Site, device: Device) -> None:
-    """The same request brings the same answer, with the old credential or with the new one, and makes nothing more."""
+def test_renewal_is_idempotent_with_either_credential(site: Site, device: Device) -> None:
     token = generate_credential()
     answers = [
         ask(site, device, CREDENTIAL, next_of(token), credential=credential)
@@ -200,8 +199,7 @@ def test_a_renewal_whose_answer_was_lost_is_asked_for_again(site: Site, device: 
     assert lifetimes(site, device).keys() == {device.token.credential_id, token.credential_id}
 
 
-def test_a_device_takes_no_credential_of_another(site: Site, device: Device) -> None:
-    """An id that is in use, or was revoked, is a conflict, and what it stands for does not change."""
+def test_renewal_refuses_a_used_or_revoked_credential_id(site: Site, device: Device) -> None:
     neighbour = enrol(site.access, f"neighbour-{uuid4()}")
     answer = ask(site, device, CREDENTIAL, next_of(neighbour.token))
     assert (answer.status, answer.reason) == (409, "conflict")
@@ -213,8 +211,7 @@ def test_a_device_takes_no_credential_of_another(site: Site, device: Device) -> 
     assert ask(site, device, CREDENTIAL, next_of(token)).reason == "conflict"
 
 
-def test_a_credential_without_the_key_changes_nothing(site: Site, device: Device) -> None:
-    """Whoever has it cannot renew, replace or add anything of the device's."""
+def test_credential_without_the_key_changes_nothing(site: Site, device: Device) -> None:
     thief = ed25519.generate()
     credential = device.token.reveal()
     for path, document in ((CREDENTIAL, next_of(generate_credential())), (KEYS, further(device, thief, by=thief))):
@@ -230,14 +227,14 @@ def test_a_credential_without_the_key_changes_nothing(site: Site, device: Device
 
 
 def revoke(site: Site, device: Device, credential_id: UUID) -> None:
-    """What an operator does."""
+    """Revoke as an operator."""
     operator = issue(site.access, device.tenant, None, [device.project], "operator").reveal()
     path = f"/v1/admin/credentials/{credential_id}/revoke"
     assert site.ask(request("POST", path, b"", credential=operator)).status == 204
 
 
-def test_a_thief_does_not_outrun_an_operator(site: Site, device: Device) -> None:
-    """With a credential ends all that was renewed from it, however quickly and in whatever order."""
+def test_revocation_covers_all_renewals_of_a_credential(site: Site, device: Device) -> None:
+    """A thief must not escape revocation by renewing quickly."""
     line = [device.token.reveal()]
     for _ in range(3):
         line.append(renew(site, device, credential=line[-1]))
@@ -247,7 +244,7 @@ def test_a_thief_does_not_outrun_an_operator(site: Site, device: Device) -> None
     assert {ask(site, device, CREDENTIAL, body, credential=each).status for each in line} <= {401, 404}
 
 
-def test_a_device_does_not_go_on_with_the_credential_before(site: Site, device: Device) -> None:
+def test_revocation_covers_the_previous_credential(site: Site, device: Device) -> None:
     """An operator revokes the newest credential and expects that the device is locked out."""
     token = generate_credential()
     assert ask(site, device, CREDENTIAL, next_of(token)).status == 200
@@ -255,8 +252,8 @@ def test_a_device_does_not_go_on_with_the_credential_before(site: Site, device: 
     assert ask(site, device, CREDENTIAL, next_of(generate_credential())).status in {401, 404}
 
 
-def test_a_credential_that_ended_takes_none_along(site: Site, device: Device) -> None:
-    """Whoever tidies up keeps no device from sending."""
+def test_revoking_an_expired_credential_does_not_cascade(site: Site, device: Device) -> None:
+    """Cleaning up old credentials must not lock a device out."""
     renewed = renew(site, device)
     with as_owner(site.access) as owner:
         owner.execute(
@@ -266,8 +263,8 @@ def test_a_credential_that_ended_takes_none_along(site: Site, device: Device) ->
     renew(site, device, credential=renewed)
 
 
-def test_what_is_over_renews_nothing(site: Site, device: Device) -> None:
-    """A credential that was revoked, though the authenticator still knows it; and a device that is retired."""
+def test_revoked_credential_or_retired_device_cannot_renew(site: Site, device: Device) -> None:
+    """Renewal fails even while the authenticator has the credential cached."""
     assert site.ask(get("/v1/projects/apollo/streams", device.token.reveal())).status == 200
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE device = %s", [device.name])
@@ -282,16 +279,15 @@ def test_what_is_over_renews_nothing(site: Site, device: Device) -> None:
 
 
 @pytest.mark.parametrize("path", [KEYS, CREDENTIAL])
-def test_only_devices(site: Site, path: str) -> None:
-    """No other role has a key or renews by itself."""
+def test_renewals_require_the_device_role(site: Site, path: str) -> None:
     for role in ("consumer", "sender", "operator"):
         credential = issue(site.access, "acme", None, ["apollo"], role).reveal()
         answer = ask(site, site.device, path, {}, credential=credential)
         assert (answer.status, answer.reason) == (403, "role_forbidden")
 
 
-def test_a_device_has_few_permits(site: Site, device: Device) -> None:
-    """Every key and credential is a row that stays; another device's calls go on."""
+def test_renewals_are_rate_limited_per_device(site: Site, device: Device) -> None:
+    """Every key and credential adds a permanent row."""
     body = next_of(generate_credential())
     answers = [ask(site, device, CREDENTIAL, body) for _ in range(RATE.burst + 2)]
     limited = answers[-1]

@@ -1,4 +1,4 @@
-"""`POST /v1/enrolments`: a code, a key and its proof become a credential that works."""
+"""`POST /v1/enrolments`: exchanging a code, a key and a proof for a credential."""
 
 import base64
 import hashlib
@@ -23,7 +23,7 @@ BURST = 8
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server behind a proxy on this host, so that each test can be a peer of its own, with eight tries."""
+    """A server that allows eight attempts per peer. It trusts a local proxy, so each test can be a separate peer."""
     settings = Settings(trusted_proxies=("127.0.0.1/32",), peer_burst=BURST, peer_permits_per_s=0.01)
     with running_site(shared_access, settings) as site:
         yield site
@@ -47,21 +47,20 @@ def base64url(raw: bytes) -> str:
 
 
 def wanted(code: str, device: str, seed: bytes) -> dict[str, Any]:
-    """The body of a good enrolment."""
+    """Build a valid enrolment body."""
     public_key = ed25519.public_key(seed)
     proof = prove(seed, code=code, device=device, keyid=ed25519.thumbprint(public_key), tenant="acme")
     return {"code": code, "publicKey": base64url(public_key), "proof": base64url(proof)}
 
 
 def enrol(site: Site, document: object, *, peer: str, **headers: str) -> Answer:
-    """One try."""
+    """Send one enrolment request."""
     body = document if isinstance(document, bytes) else json.dumps(document).encode()
     headers = {"content_type": "application/json", "x_forwarded_for": peer, **headers}
     return site.ask(request("POST", "/v1/enrolments", body, **headers))
 
 
-def test_a_device_enrols_and_its_credential_works(site: Site) -> None:
-    """The answer names the device, what it may write to, and a credential until it expires; no cache keeps it."""
+def test_enrolment_returns_a_working_credential(site: Site) -> None:
     seed = ed25519.generate()
     code = invite(site, "fresh")
     answer = enrol(site, wanted(code, "fresh", seed), peer="192.0.2.1")
@@ -79,8 +78,8 @@ def test_a_device_enrols_and_its_credential_works(site: Site) -> None:
     assert site.ask(get("/v1/projects/apollo/streams/fresh", document["credential"])).status == 200
 
 
-def test_a_lost_answer_can_be_had_again(site: Site) -> None:
-    """The same code, key and proof bring another credential. The first may have arrived, and stays valid."""
+def test_enrolment_can_be_retried_after_a_lost_response(site: Site) -> None:
+    """The first credential stays valid because the device may have received it."""
     seed = ed25519.generate()
     document = wanted(invite(site, "again"), "again", seed)
     first = enrol(site, document, peer="192.0.2.2").document["credential"]
@@ -89,8 +88,7 @@ def test_a_lost_answer_can_be_had_again(site: Site) -> None:
     assert [site.ask(get(path, token, x_forwarded_for="192.0.2.2")).status for token in (first, second)] == [200, 200]
 
 
-def test_a_wrong_proof_is_refused(site: Site) -> None:
-    """403, and the code stays good for the right one."""
+def test_wrong_proof_gets_403_and_keeps_the_code_valid(site: Site) -> None:
     code, seed = invite(site, "proved"), ed25519.generate()
     wrong = wanted(code, "proved", seed) | {"proof": base64url(bytes(64))}
     answer = enrol(site, wrong, peer="192.0.2.3")
@@ -121,22 +119,19 @@ NO_ENROLMENTS: list[object] = [
 
 
 @pytest.mark.parametrize("number", range(len(NO_ENROLMENTS)))
-def test_a_body_that_is_none_is_invalid(site: Site, number: int) -> None:
-    """Exactly three members, the keys in base64url without padding."""
+def test_malformed_body_is_refused(site: Site, number: int) -> None:
     answer = enrol(site, NO_ENROLMENTS[number], peer=f"192.0.2.{100 + number}")
     assert (answer.status, answer.reason) == (400, "request_invalid")
 
 
-def test_the_body_has_bounds(site: Site) -> None:
-    """4 KiB of plain JSON."""
+def test_body_is_limited_to_4_kib_of_json(site: Site) -> None:
     large = GOOD | {"code": "x" * 4096}
     assert enrol(site, large, peer="192.0.2.4").status == 413
     assert enrol(site, GOOD, peer="192.0.2.4", content_type="text/json").status == 415
     assert enrol(site, GOOD, peer="192.0.2.4", content_encoding="gzip").status == 415
 
 
-def test_tries_are_limited_by_peer(site: Site) -> None:
-    """Wrong tries use the peer's limit up; welcome ones give it back."""
+def test_failed_enrolments_are_limited_per_peer(site: Site) -> None:
     for number in range(BURST + 1):
         name = f"welcome-{number}"
         assert enrol(site, wanted(invite(site, name), name, ed25519.generate()), peer="192.0.2.5").status == 200
@@ -147,8 +142,8 @@ def test_tries_are_limited_by_peer(site: Site) -> None:
     assert int(answer.headers["retry-after"]) >= 1
 
 
-def test_a_code_used_again_keeps_its_permit(site: Site) -> None:
-    """Whoever has a spent code and its key cannot have credentials made for as long as the code lives."""
+def test_reusing_a_code_consumes_a_permit(site: Site) -> None:
+    """Otherwise a used code and its key could create unlimited credentials until the code expires."""
     document = wanted(invite(site, "greedy"), "greedy", ed25519.generate())
     assert enrol(site, document, peer="192.0.2.6").status == 200
     answers = [enrol(site, document, peer="192.0.2.6") for _ in range(BURST + 1)]

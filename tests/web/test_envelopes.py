@@ -21,12 +21,11 @@ def send(site: Site, device: Device, body: bytes) -> Answer:
 
 
 def undecodable(body: bytes) -> bytes:
-    """The name under which audit knows a body that is no envelope."""
+    """Return the audit identity of an undecodable body."""
     return hashlib.sha256(b"postseal-undecodable\0" + body).digest()
 
 
-def test_every_outcome(site: Site) -> None:
-    """accepted, duplicate, gap and reordered, each with its status and the stream's cursors."""
+def test_each_outcome_returns_its_status_and_cursors(site: Site) -> None:
     device = enrol(site.access, "outcomes")
     bodies = {sequence: device.envelope(sequence) for sequence in (1, 2, 3, 4)}
     expected = [
@@ -57,7 +56,7 @@ def test_every_outcome(site: Site) -> None:
 
 
 def forged(device: Device) -> bytes:
-    """A good envelope under a signature of nobody's."""
+    """Build a well-formed envelope with an invalid signature."""
     whole = dsse.unwrap(device.envelope(3))
     return dsse.wrap(whole.payload, whole.keyid, bytes(64))
 
@@ -83,7 +82,7 @@ REFUSED: list[tuple[str, int, bool, Callable[[Device], bytes]]] = [
 def test_every_refusal_is_a_problem_and_is_audited(
     site: Site, reason: str, status: int, retryable: bool, body: Callable[[Device], bytes]
 ) -> None:
-    """A refusal is an RFC 9457 problem whose audit event is there by the time it is answered."""
+    """The audit event is committed before the RFC 9457 response is sent."""
     device = enrol(site.access, f"refused-{reason.replace('_', '-')}")
     first = device.envelope(1, eventId=TAKEN, idempotencyKey="taken-key")
     assert send(site, device, first).status == 201
@@ -185,7 +184,7 @@ def test_full_database_gets_503_before_authentication(site: Site, monkeypatch: p
 
 @pytest.fixture
 def forgetful(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    """A server that remembers no caller, as one does whose answer took longer than it remembers callers."""
+    """A server that caches no callers, which simulates a request that outlasts the cache entry."""
     monkeypatch.setattr("postseal.registry.authentication.CACHE_TTL_S", 0.0)
     limits = Settings(sync_burst=3, sync_permits_per_s=0.001)
     with running_site(site.access, limits, device=site.device) as forgetful:
@@ -220,7 +219,7 @@ def test_credential_revoked_during_upload_is_refused(forgetful: Site) -> None:
     with forgetful.client() as client:
         request = post(device.token.reveal(), body, expect="100-continue")
         client.send(request[: -len(body)])
-        assert client.answer().status == 100  # the caller is known, and the body awaited
+        assert client.answer().status == 100  # authenticated and waiting for the body
         with as_owner(forgetful.access) as owner:
             owner.execute("UPDATE credentials SET revoked_at = clock_timestamp() WHERE device = %s", [device.name])
         client.send(body)

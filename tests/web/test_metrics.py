@@ -37,14 +37,14 @@ LOG_LINES_PER_S = 2
 
 @pytest.fixture(autouse=True)
 def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each scrape is made anew, and reads the database."""
+    """Disable caching so that each scrape reads the database."""
     monkeypatch.setattr(health, "CACHE_S", 0.0)
     monkeypatch.setattr("postseal.service.status.BACKLOG_FOR_S", 0.0)
 
 
 @pytest.fixture
 def fresh(access: Access, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    """A server that has done nothing yet, and remembers callers for longer than any test takes."""
+    """An unused server whose caller cache outlasts any test."""
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 1000.0)
     limits = Settings(sync_burst=100, sync_permits_per_s=0.001, peer_burst=5, peer_permits_per_s=0.001)
     with running_site(access, limits) as site:
@@ -52,7 +52,7 @@ def fresh(access: Access, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 
 def scrape(port: int) -> Series:
-    """Every series by its name and labels, as they stand in the text."""
+    """Return all series, keyed by name and labels."""
     with Client(port) as client:
         answer = client.ask(get("/metrics"))
     assert answer.status == 200
@@ -60,7 +60,7 @@ def scrape(port: int) -> Series:
 
 
 def scraped_until(port: int, name: str, value: float) -> Series:
-    """The first scrape in which a series has come to a value: each process remembers its last one for a second."""
+    """Scrape until a series reaches a value. Each process caches its output for a second."""
     found: Series = {}
 
     def has_come() -> bool:
@@ -81,7 +81,7 @@ def series_of(answer: Answer) -> Series:
 
 
 def moved(before: Series, after: Series, prefix: str) -> Series:
-    """By how much the series of one name moved, where they did."""
+    """Return the nonzero changes in the series of one metric."""
     return {
         name.removeprefix(prefix): after[name] - before.get(name, 0)
         for name in after
@@ -148,7 +148,7 @@ def test_counters_are_exact(fresh: Site) -> None:
     }
     commits = after["postseal_commit_seconds_count"]
     assert moved(before, after, "postseal_commits_total") == {"{result=certain}": commits}
-    # Six lines, three single ones, and the audit event of the limit, which is off the request's path.
+    # Six batch lines, three single envelopes, and the rate limit's asynchronous audit event.
     assert after["postseal_group_entries_sum"] in {9, 10}
     assert after["postseal_group_entries_count"] == after["postseal_group_wait_seconds_count"]
     assert after["postseal_processes"] == after["postseal_accepting"] == 1

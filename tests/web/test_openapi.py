@@ -1,6 +1,6 @@
-"""/openapi.json tells the truth: every call is in it, and a real server answers as it says, to good and bad requests.
+"""/openapi.json describes every call and matches the responses of a real server.
 
-The requests are made by schemathesis out of the document itself, and the run's seed is theirs.
+Schemathesis generates requests from the document, using the seed of the test run.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ schemathesis.serializer.alias(NDJSON, "text/plain")
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """A server, its calls as its own document describes them, and what can be asked for."""
+    """A server, its OpenAPI operations and the test data."""
 
     site: Site
     operations: dict[str, APIOperation]
@@ -89,13 +89,12 @@ class World:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access, folder: Path) -> Iterator[Site]:
-    """A server that can sign, and that takes any number of calls and wrong credentials."""
+    """A server with signing keys and no effective rate limits."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(authentication, "CALLS", Rate(per_s=1e6, burst=10**9))
         with signing_site(shared_access, folder, peer_burst=100_000) as site:
@@ -104,7 +103,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def document(site: Site) -> dict[str, Any]:
-    """The description as it is served."""
+    """The served OpenAPI document."""
     answer = site.ask(get("/openapi.json"))
     assert answer.headers["content-type"] == "application/json"
     return answer.document
@@ -112,7 +111,7 @@ def document(site: Site) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def world(site: Site, document: dict[str, Any], folder: Path) -> World:
-    """A stream with a hole, an event to read, destinations to push to and to pull from, a credential of each role."""
+    """A stream with a gap, an event, push and pull destinations, and a credential for each role."""
     schema = from_dict(document)
     found = [result.ok() for result in schema.get_all_operations()]
     credentials = {
@@ -122,15 +121,14 @@ def world(site: Site, document: dict[str, Any], folder: Path) -> World:
     for sequence in (1, 2, 4):
         assert site.ask(post(credentials["device"], site.device.envelope(sequence))).status == 201
     seed = signing_key(site.access, folder / "signing")
-    # To which nothing is ever sent.
+    # Nothing is ever sent to this destination.
     destination = new_destination(site.access, url="https://127.0.0.1:9/")
     new_destination(site.access, site.device.name, mode="pull")
     mailer = Mailer(site, folder, "acme", destination, credentials["sender"], ed25519.public_key(seed))
     return World(site, {f"{op.method.upper()} {op.path}": op for op in found}, credentials, site.device, mailer)
 
 
-def test_the_document_is_openapi_3_1(document: dict[str, Any]) -> None:
-    """It has what is asked of one; names are unique, every reference leads somewhere, schemas are schemas."""
+def test_document_is_valid_openapi_3_1(document: dict[str, Any]) -> None:
     assert document["openapi"] == "3.1.0"
     assert {"title", "version"} <= set(document["info"])
     operations = [operation for item in document["paths"].values() for operation in item.values()]
@@ -151,8 +149,8 @@ def test_the_document_is_openapi_3_1(document: dict[str, Any]) -> None:
         Draft202012Validator.check_schema(schema)
 
 
-def test_every_reason_is_in_the_problem(document: dict[str, Any]) -> None:
-    """A client can tell all of them apart; each stands in the answers of some call, but for a wrong method."""
+def test_problem_schema_lists_every_reason(document: dict[str, Any]) -> None:
+    """Each reason, except for a wrong method, also appears in the responses of some call."""
     schemas = document["components"]["schemas"]
     assert schemas["Problem"]["properties"]["reason"] == {"$ref": "#/components/schemas/Reason"}
     assert set(schemas["Reason"]["enum"]) == {str(reason) for reason in Reason}
@@ -161,7 +159,7 @@ def test_every_reason_is_in_the_problem(document: dict[str, Any]) -> None:
 
 
 async def calls_of(access: Access) -> set[tuple[str, str]]:
-    """Method and path of all that a service answers."""
+    """Return the method and path of every route."""
     async with running_service(Settings(), access) as service:
         app = App(service)
         routed = {route.path: route.app for route in app._router.routes if isinstance(route, Route)}
@@ -169,15 +167,13 @@ async def calls_of(access: Access) -> set[tuple[str, str]]:
         return {(method, path) for path, methods in (routed | exact).items() for method in methods._handlers}
 
 
-def test_the_document_has_every_call_and_no_other(access: Access, document: dict[str, Any]) -> None:
-    """The routes of the application are the paths of the document; HEAD goes with GET."""
+def test_documented_paths_match_the_routes(access: Access, document: dict[str, Any]) -> None:
     described = {(method.upper(), path) for path, item in document["paths"].items() for method in item}
     routed = asyncio.run(calls_of(access))
     assert routed == described | {("HEAD", path) for method, path in described if method == "GET"}
 
 
-def test_the_protocol_lists_every_call_and_no_other(document: dict[str, Any]) -> None:
-    """So does the table of section 10, with the roles."""
+def test_protocol_section_10_matches_the_routes_and_roles(document: dict[str, Any]) -> None:
     section = (Path(__file__).parents[2] / "docs/protocol.md").read_text().split("## 10. HTTP")[1].split("## 11.")[0]
     listed: dict[str, str] = {}
     for cells in (line.split("|") for line in section.splitlines() if line.startswith("| `")):
@@ -243,13 +239,13 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
 
 
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
-    """The same for what a device renews by itself."""
+    """Valid requests for device renewals."""
     yield "POST /v1/device/keys", "device", {"body": further(world.device, ed25519.generate())}
     yield "POST /v1/device/credential", "device", {"body": next_of(generate_credential())}
 
 
 def good_deliveries(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
-    """The same for what is sent and pulled."""
+    """Valid requests for sending and pulling deliveries."""
     mailer, path = world.mailer, "/v1/projects/{project}/deliveries"
     sent = mailer.send().document["delivery"]
     mailer.send(delivery(world.device.name))
@@ -276,7 +272,7 @@ def good_deliveries(world: World) -> Iterator[tuple[str, str | None, dict[str, A
 
 
 def good_destinations(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
-    """The same for where it is sent, and for what was given up."""
+    """Valid requests for destinations and dead letters."""
     path, project = "/v1/admin/projects/{project}/destinations", {"path_parameters": {"project": "apollo"}}
     orders = {"path_parameters": {"project": "apollo", "destination": "orders"}}
     push = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/"}
@@ -308,8 +304,7 @@ def good_destinations(world: World) -> Iterator[tuple[str, str | None, dict[str,
     yield f"POST {path}/{{destination}}/delete", "operator", bills
 
 
-def test_a_good_request_of_each_call(world: World) -> None:
-    """Its success has a status, a type and a document as described, for every call that is described."""
+def test_success_responses_match_the_document(world: World) -> None:
     asked: set[str] = set()
     for name, role, parts in good_requests(world):
         operation = world.operations[name]
@@ -392,7 +387,7 @@ ODD_VALUES = (
 def odd_requests(
     world: World, operation: dict[str, Any], name: str, credential: str | None, parts: dict[str, Any]
 ) -> Iterator[tuple[str, bytes]]:
-    """Requests of a good one's call with a single odd value each, and which it is."""
+    """Labelled variants of a valid request, each with one edge-case value."""
     method, path = name.split(" ")
     in_path, headers = parts.get("path_parameters", {}), parts.get("headers", {})
     media_type, *_ = operation.get("requestBody", {}).get("content", [None])
@@ -428,7 +423,7 @@ def odd_requests(
 
 
 def members(document: Any, outer: tuple[str | int, ...] = ()) -> Iterator[tuple[str | int, ...]]:
-    """The place of each member, at any depth."""
+    """The path of each member, at any depth."""
     inner = (
         document.items() if isinstance(document, dict) else enumerate(document) if isinstance(document, list) else ()
     )
@@ -438,7 +433,7 @@ def members(document: Any, outer: tuple[str | int, ...] = ()) -> Iterator[tuple[
 
 
 def put(document: Any, place: tuple[str | int, ...], value: Any) -> Any:
-    """The document with another value at one place."""
+    """Return the document with the value at one path replaced."""
     copy = deepcopy(document)
     inner = copy
     for name in place[:-1]:
@@ -448,7 +443,7 @@ def put(document: Any, place: tuple[str | int, ...], value: Any) -> Any:
 
 
 def check_odd_values(world: World, document: dict[str, Any], share: float, seed: int) -> None:
-    """Ask with that share of all odd values, one in each request: none is answered as a fault of the service."""
+    """Send a share of the edge-case values, one per request, and assert that none causes a server error."""
     print(f"{seed=}")
     chance, faults = random.Random(seed), list[tuple[str, str, int, bytes]]()
     with world.site.client() as client:
@@ -465,19 +460,17 @@ def check_odd_values(world: World, document: dict[str, Any], share: float, seed:
     assert not faults, "\n".join(map(str, faults))
 
 
-def test_odd_values_are_the_callers_fault(world: World, document: dict[str, Any], seed: int) -> None:
-    """A newline behind a name, a NUL, half a surrogate pair, a number beyond all bounds: never a 5xx."""
+def test_sampled_edge_case_values_cause_no_5xx(world: World, document: dict[str, Any], seed: int) -> None:
     check_odd_values(world, document, 0.05, seed)
 
 
 @pytest.mark.soak
-def test_all_odd_values_are_the_callers_fault(world: World, document: dict[str, Any], seed: int) -> None:
-    """The same with each value at each place."""
+def test_no_edge_case_value_in_any_position_causes_a_5xx(world: World, document: dict[str, Any], seed: int) -> None:
     check_odd_values(world, document, 1, seed)
 
 
 def bad_requests(world: World, method: str, path: str, operation: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
-    """Requests of one call that are refused, and the status that says so."""
+    """Invalid requests for one call, with their expected statuses."""
     made_up = {"keyid": "A" * 43, "credential": str(uuid4()), "delivery": str(uuid4())}
     path = re.sub(r"\{(keyid|credential|delivery)\}", lambda found: made_up[found[1]], path)
     path = re.sub(r"\{\w+\}", "nobody", path)
@@ -503,8 +496,7 @@ def bad_requests(world: World, method: str, path: str, operation: dict[str, Any]
                 yield 404, request(method, f"{path}?{parameter['name']}=nobody", credential=credential)
 
 
-def test_refusals_are_described(world: World, document: dict[str, Any]) -> None:
-    """Each has the status that it must have, and the document names the reason under it."""
+def test_refusals_match_the_documented_status_and_reason(world: World, document: dict[str, Any]) -> None:
     for path, item in document["paths"].items():
         for method, operation in item.items():
             for status, raw in bad_requests(world, method.upper(), path, operation):
@@ -514,7 +506,7 @@ def test_refusals_are_described(world: World, document: dict[str, Any]) -> None:
 
 
 def check_random_requests(world: World, seed: int, examples: int) -> None:
-    """Answer random requests of every call, valid and not, half of them about what is there, by all callers."""
+    """Send random valid and invalid requests to every call as every caller. Half refer to existing resources."""
     print(f"{seed=}")
     spare = enrol(world.site.access, f"spare-{uuid4()}")
     token = issue(world.site.access, "acme", spare.name, ["apollo"])
@@ -536,7 +528,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
 
 
 def answered(world: World, operation: APIOperation, there: dict[str, str], seed: int, examples: int) -> set[int]:
-    """The statuses with which random requests of one call were answered, each as it is described."""
+    """Send random requests to one call, validate the responses and return their statuses."""
     own = st.sampled_from([world.credentials[role] for role in roles_of(operation.definition.raw)] or [None])
     others = st.sampled_from([*world.credentials.values(), "nonsense", None])
     takes_something = operation.body or operation.query or operation.path_parameters
@@ -555,7 +547,7 @@ def answered(world: World, operation: APIOperation, there: dict[str, str], seed:
             case.path_parameters.update({name: there[name] for name in case.path_parameters})
         for parts in (case.query, case.body):
             if isinstance(parts, dict) and str(parts.get("wait")).isdecimal():
-                parts["wait"] = 0  # a wait that is granted would take its time
+                parts["wait"] = 0  # a long poll would slow the test down
         statuses.add(world.ask(case, credential).status_code)
 
     answer()
@@ -567,20 +559,17 @@ random_module = pytest.mark.filterwarnings("ignore:Do not use the `random` modul
 
 
 @random_module
-def test_random_requests(world: World, seed: int) -> None:
-    """No answer is a fault of ours, or has a status, type, header or document that is not described."""
+def test_random_requests_get_documented_responses(world: World, seed: int) -> None:
     check_random_requests(world, seed, EXAMPLES)
 
 
 @random_module
 @pytest.mark.soak
-def test_many_random_requests(world: World, seed: int) -> None:
-    """The same, many times as many."""
+def test_many_random_requests_get_documented_responses(world: World, seed: int) -> None:
     check_random_requests(world, seed, SOAK_EXAMPLES)
 
 
-def test_the_page_needs_nothing_from_elsewhere(site: Site, document: dict[str, Any]) -> None:
-    """Its policy allows its one style and nothing else, it has no script, and it names every call."""
+def test_docs_page_is_self_contained_and_lists_every_call(site: Site, document: dict[str, Any]) -> None:
     answer = site.ask(get("/docs"))
     assert answer.headers["content-type"] == "text/html; charset=utf-8"
     policy = answer.headers["content-security-policy"]

@@ -1,7 +1,6 @@
-"""Operators reach what is theirs alone, though everybody's things have the same names, and hold nobody else up.
+"""Operators are isolated from each other, even when their resources have the same names.
 
-Each call of operators is made, as /openapi.json lists them, with every id that anybody has. Who adds one says in
-`BODIES` what it takes.
+Every operator call in /openapi.json is made with every existing id. Add the body of a new call to `BODIES`.
 """
 
 import json
@@ -65,7 +64,6 @@ Row = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
@@ -99,7 +97,7 @@ class Tables:
 
     @classmethod
     def read(cls, site: Site) -> "Tables":
-        """As they are now."""
+        """Read the current rows."""
         with as_owner(site.access) as owner:
             return cls(
                 [
@@ -110,11 +108,11 @@ class Tables:
             )
 
     def ids(self, table: str, column: str) -> set[str]:
-        """What anybody has."""
+        """Return the ids of all tenants' resources."""
         return {row[column] for row in self.rows if row["table"] == table}
 
     def of_others(self, tenant: str) -> set[str]:
-        """All that is not of the tenant's project apollo alone."""
+        """Return the rows that do not belong exclusively to the tenant's project apollo."""
         streams = {
             row["stream"]
             for row in self.rows
@@ -134,8 +132,7 @@ class Tables:
         return {json.dumps(row, sort_keys=True) for row in self.rows if not is_own(row)}
 
 
-def test_every_call_with_everybodys_ids(site: Site, folder: Path) -> None:
-    """No answer tells of another tenant or project, and none of their rows is changed, added or gone."""
+def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: Path) -> None:
     tenant, other = f"tenant-{uuid4()}", f"tenant-{uuid4()}"
     with as_owner(site.access) as owner:
         for each in (tenant, other):
@@ -176,7 +173,7 @@ def test_every_call_with_everybodys_ids(site: Site, folder: Path) -> None:
 
 
 def calls(site: Site) -> list[tuple[str, str]]:
-    """Method and path of all calls of operators: reads first, and last those that leave nothing to act on."""
+    """Return the method and path of all operator calls, with reads first and destructive calls last."""
     paths = site.ask(get("/openapi.json")).document["paths"]
     found = [
         (method, path.removeprefix(ADMIN))
@@ -190,7 +187,7 @@ def calls(site: Site) -> list[tuple[str, str]]:
 
 
 def requests(method: str, path: str, place: str, credential: str) -> list[bytes]:
-    """All that are made to one place."""
+    """All requests for one endpoint."""
     if method == "get":
         return [get(place, credential)]
     if path not in BODIES:
@@ -202,8 +199,7 @@ def requests(method: str, path: str, place: str, credential: str) -> list[bytes]
     ]
 
 
-def test_a_tenants_locks_hold_up_no_other_operator(site: Site) -> None:
-    """However many acts of one tenant wait for each other, another one's operator can revoke a key meanwhile."""
+def test_one_tenants_locks_do_not_block_other_operators(site: Site) -> None:
     busy, other = (enrol(site.access, tenant=f"tenant-{uuid4()}") for _ in range(2))
     with ExitStack() as held, as_owner(site.access) as owner:
         clients = [held.enter_context(site.client()) for _ in range(24)]

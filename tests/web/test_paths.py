@@ -1,4 +1,4 @@
-"""Paths that name nothing, whatever they try; health; the published schema."""
+"""Unknown paths, health checks and the published schema."""
 
 import json
 
@@ -41,8 +41,8 @@ TRICKS = [
 
 @pytest.mark.parametrize("path", TRICKS)
 @pytest.mark.parametrize("role", ["device", "consumer"])
-def test_what_is_not_there_is_not_found(site: Site, path: str, role: str) -> None:
-    """404 with a problem for whatever is no path of ours, or not the caller's; a consumer's role comes first."""
+def test_unknown_or_inaccessible_path_gets_404(site: Site, path: str, role: str) -> None:
+    """The consumer role is checked first."""
     device = site.device.name if role == "device" else None
     token = issue(site.access, "acme", device, ["apollo"], role).reveal()
     answer = site.ask(get(path, token))
@@ -65,21 +65,18 @@ def test_what_is_not_there_is_not_found(site: Site, path: str, role: str) -> Non
         ("OPTIONS", "/readyz", {"GET", "HEAD"}),
     ],
 )
-def test_a_wrong_method_names_the_right_ones(site: Site, method: str, path: str, allow: set[str]) -> None:
-    """405 with Allow."""
+def test_wrong_method_gets_405_with_allowed_methods(site: Site, method: str, path: str, allow: set[str]) -> None:
     answer = site.ask(request(method, path))
     assert (answer.status, answer.reason) == (405, "method_not_allowed")
     assert set(answer.headers["allow"].split(", ")) == allow
 
 
-def test_health_and_readiness(site: Site) -> None:
-    """The process is up, and commits work."""
+def test_health_and_readiness_checks_succeed(site: Site) -> None:
     assert site.ask(get("/healthz")).document == {"status": "ok"}
     assert site.ask(get("/readyz")).document == {"status": "ready"}
 
 
-def test_the_schema_is_served(site: Site) -> None:
-    """Byte for byte as it is published with the package."""
+def test_served_schema_equals_the_packaged_schema(site: Site) -> None:
     answer = site.ask(get("/schemas/payload.v1.schema.json"))
     assert answer.headers["content-type"] == "application/schema+json"
     assert answer.body == payload_schema()

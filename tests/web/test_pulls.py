@@ -1,4 +1,4 @@
-"""Devices over HTTP: they lease their own deliveries, verify them with the served keys, and settle behind a fence."""
+"""Pull deliveries over HTTP: claims, signature verification and fenced settlement."""
 
 import json
 import queue
@@ -32,7 +32,6 @@ CLAIM, SETTLE = "/v1/deliveries/claim", "/v1/deliveries/settle"
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the server's keys lie."""
     return tmp_path_factory.mktemp("keys")
 
 
@@ -45,7 +44,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 @dataclass(frozen=True, slots=True)
 class Puller:
-    """A device and its mail in project apollo."""
+    """A device that pulls deliveries in project apollo."""
 
     mailer: Mailer
     device: Device
@@ -63,14 +62,14 @@ class Puller:
         return self.device.token.reveal()
 
     def claim(self, **wanted: int) -> list[dict[str, Any]]:
-        """What it gets."""
+        """Claim deliveries and return them."""
         answer = self.ask(CLAIM, wanted)
         assert answer.status == 200, answer.body
         assert answer.headers["cache-control"] == "no-store"
         return answer.document["items"]
 
     def settle(self, *items: dict[str, Any]) -> list[bool]:
-        """Whether each was fenced."""
+        """Settle deliveries and return whether each was fenced."""
         answer = self.ask(SETTLE, {"items": items})
         assert answer.status == 200, answer.body
         told = [(item["project"], item["sequence"]) for item in answer.document["items"]]
@@ -82,19 +81,19 @@ class Puller:
         return self.mailer.site.ask(self.request(path, document))
 
     def request(self, path: str, document: dict[str, Any]) -> bytes:
-        """The bytes of such a POST; a claim has the next number."""
+        """Build a signed POST as bytes. A claim uses the next claim number."""
         numbered = {"number": next(self.numbers)} | document if path == CLAIM else document
         body = json.dumps(numbered).encode()
         fields = {"content_type": JSON, **self.device.sign(path, body)}
         return request("POST", path, body, credential=self.credential, **fields)
 
     def get_mail(self, count: int = 1) -> list[str]:
-        """So many deliveries for it; returns their ids."""
+        """Enqueue deliveries for the device and return their ids."""
         return [self.mailer.send(delivery(self.name)).document["delivery"] for _ in range(count)]
 
 
 def settlement(item: dict[str, Any], verdict: str, **members: Any) -> dict[str, Any]:
-    """What becomes of a claimed delivery."""
+    """Build the settlement of a claimed delivery."""
     return {name: item[name] for name in ("project", "sequence", "attempt", "token")} | {"verdict": verdict} | members
 
 
@@ -105,12 +104,11 @@ def new_puller(mailer: Mailer, name: str = "device-01") -> Puller:
 
 @pytest.fixture
 def puller(site: Site, folder: Path) -> Puller:
-    """A device of a tenant of this test's own."""
+    """A device in a new tenant."""
     return new_puller(new_mailer(site, folder))
 
 
-def test_what_is_claimed_verifies(puller: Puller) -> None:
-    """In order, each whole, under the tenant's key as the service publishes it; a second claim finds nothing."""
+def test_claimed_deliveries_are_ordered_and_verify_with_the_published_key(puller: Puller) -> None:
     ids = puller.get_mail(3)
     items = puller.claim()
     assert [(item["delivery"], item["sequence"], item["attempt"]) for item in items] == [
@@ -138,8 +136,7 @@ def test_what_is_claimed_verifies(puller: Puller) -> None:
     assert puller.claim() == []
 
 
-def test_settlements(puller: Puller) -> None:
-    """Delivered and rejected ones have ended; one to be tried again waits at least as long as was asked."""
+def test_settlement_finishes_a_delivery_or_schedules_a_retry(puller: Puller) -> None:
     puller.get_mail(3)
     first, second, third = puller.claim()
     told = [
@@ -159,8 +156,7 @@ def test_settlements(puller: Puller) -> None:
     assert puller.settle(*told) == [True, True, True]
 
 
-def test_the_fence(puller: Puller) -> None:
-    """Another attempt, token, project or sequence changes nothing, and neither does another device."""
+def test_mismatched_settlement_is_fenced(puller: Puller) -> None:
     puller.get_mail()
     [item] = puller.claim()
     good = settlement(item, "delivered")
@@ -172,8 +168,7 @@ def test_the_fence(puller: Puller) -> None:
     assert puller.settle(good, good) == [False, True]
 
 
-def test_a_lease_that_ended_is_claimed_anew(puller: Puller) -> None:
-    """With the next attempt; the first holder is fenced then, and the second settles."""
+def test_expired_lease_is_reclaimed_and_fences_the_first_holder(puller: Puller) -> None:
     puller.get_mail()
     [first] = puller.claim()
     puller.destination.queued(1, "due_at = now() - interval '1 second'")
@@ -183,8 +178,7 @@ def test_a_lease_that_ended_is_claimed_anew(puller: Puller) -> None:
     assert puller.settle(settlement(second, "delivered")) == [False]
 
 
-def test_a_device_gets_its_own_alone(puller: Puller, site: Site, folder: Path) -> None:
-    """Not what is pushed, another device's, disabled, or of a project that its credential is not for."""
+def test_device_claims_only_its_own_enabled_pull_deliveries(puller: Puller, site: Site, folder: Path) -> None:
     mailer = puller.mailer
     mailer.send()
     other = new_puller(mailer, "device-02")
@@ -203,29 +197,29 @@ def test_a_device_gets_its_own_alone(puller: Puller, site: Site, folder: Path) -
     assert puller.claim() == []
 
 
-def test_how_many(puller: Puller) -> None:
-    """As many as were asked for, and 100 at most."""
+def test_claim_returns_the_requested_count_up_to_100(puller: Puller) -> None:
     puller.get_mail(5)
     assert [item["sequence"] for item in puller.claim(limit=2)] == [1, 2]
     assert len(puller.claim(limit=100)) == 3
 
 
-def test_a_claim_that_waits_is_woken(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By what is enqueued in the same process, where it looks for itself only after a minute."""
+def test_enqueue_in_the_same_process_wakes_a_waiting_claim(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The poll interval is a minute, so polling cannot make this test pass."""
     monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
         waiting.send(puller.request(CLAIM, {"wait": 30}))
-        time.sleep(0.2)  # whether it waits already or not yet, it gets what comes
+        time.sleep(0.2)  # works whether or not the claim is waiting yet
         ids = puller.get_mail()
         assert [item["delivery"] for item in waiting.answer().document["items"]] == ids
 
 
 @pytest.mark.parametrize("requests", [1, 2], ids=["one request", "with another one behind it"])
-def test_a_device_that_left_claims_nothing(
+def test_disconnected_device_claims_nothing(
     access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch, requests: int
 ) -> None:
-    """Its claim ends with its connection, and what comes then is leased to the next claim, at the first attempt."""
     monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
     looked, look = queue.Queue[PullQueue](), PullQueue._claim
 
@@ -246,15 +240,15 @@ def test_a_device_that_left_claims_nothing(
         assert [item["attempt"] for item in puller.claim()] == [1]
 
 
-def test_an_empty_claim_waits_as_long_as_it_was_told(puller: Puller) -> None:
-    """And then comes empty."""
+def test_empty_claim_waits_for_the_requested_time(puller: Puller) -> None:
     began_s = time.monotonic()
     assert puller.claim(wait=1) == []
     assert time.monotonic() - began_s > 0.9
 
 
-def test_who_was_revoked_gets_nothing(access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A credential that is revoked while its claim waits is told so, and shown no mail."""
+def test_credential_revoked_during_a_claim_gets_nothing(
+    access: Access, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
     with signing_site(access, folder) as site, site.client() as waiting:
         puller = new_puller(new_mailer(site, folder))
@@ -269,8 +263,7 @@ def test_who_was_revoked_gets_nothing(access: Access, folder: Path, monkeypatch:
     assert (answer.status, answer.reason) == (401, "unauthenticated")
 
 
-def test_a_credential_without_the_key_takes_no_mail(puller: Puller) -> None:
-    """Neither unsigned nor with a key of the thief's or a neighbour's; what the device has claimed stays its own."""
+def test_credential_without_the_key_cannot_take_deliveries(puller: Puller) -> None:
     puller.get_mail(2)
     [item] = puller.claim(limit=1)
     neighbour = new_puller(puller.mailer, "device-02")
@@ -284,8 +277,8 @@ def test_a_credential_without_the_key_takes_no_mail(puller: Puller) -> None:
     assert len(puller.claim()) == 1
 
 
-def test_a_recorded_claim_takes_nothing(puller: Puller) -> None:
-    """Neither the last one nor an older one; the refusal tells where the numbers stand. A settlement can come twice."""
+def test_replayed_claim_is_refused(puller: Puller) -> None:
+    """The refusal reports the current claim number. Settlements can be repeated."""
     recorded = [puller.request(CLAIM, {}) for _ in range(2)]
     for each in recorded:
         assert puller.mailer.site.ask(each).status == 200
@@ -298,8 +291,7 @@ def test_a_recorded_claim_takes_nothing(puller: Puller) -> None:
     assert [puller.mailer.site.ask(settled).document["items"][0]["fenced"] for _ in range(2)] == [False, True]
 
 
-def test_a_claim_costs_a_permit(puller: Puller) -> None:
-    """However much it brings; nothing is leased once there is none, and another device has its own."""
+def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
     puller.get_mail()
     statuses = [puller.ask(CLAIM, {"limit": 1}).status for _ in range(101)]
     assert statuses == [200] * 100 + [429]
@@ -322,14 +314,13 @@ def test_a_claim_costs_a_permit(puller: Puller) -> None:
         (SETTLE, {"items": [{"project": "apollo"}]}),
     ],
 )
-def test_what_is_not_valid(puller: Puller, path: str, document: dict[str, Any]) -> None:
-    """The length of a lease is not the device's to choose."""
+def test_invalid_requests_are_refused(puller: Puller, path: str, document: dict[str, Any]) -> None:
+    """A device cannot choose the lease duration."""
     answer = puller.ask(path, document)
     assert (answer.status, answer.reason) == (400, "request_invalid")
 
 
-def test_a_hundred_settlements(puller: Puller) -> None:
-    """The greatest call, of whatever numbers, is answered."""
+def test_largest_settlement_request_is_handled(puller: Puller) -> None:
     one = {"project": "a" * 63, "sequence": 2**53 - 1, "attempt": 2**31 - 1, "token": str(uuid4()), "verdict": "retry"}
     puller.get_mail()
     [item] = puller.claim()
@@ -341,16 +332,14 @@ def test_a_hundred_settlements(puller: Puller) -> None:
 
 
 @pytest.mark.parametrize("path", [CLAIM, SETTLE])
-def test_only_devices(puller: Puller, path: str) -> None:
-    """No other role has mail to pull."""
+def test_pulling_requires_the_device_role(puller: Puller, path: str) -> None:
     for role in ("consumer", "sender", "operator"):
         answer = puller.mailer.post(path, {}, credential=puller.mailer.credential(role))
         assert (answer.status, answer.reason) == (403, "role_forbidden")
     assert puller.mailer.site.ask(request("POST", path, b"{}", content_type=JSON)).status == 401
 
 
-def test_keys_that_are_to_be_believed(puller: Puller) -> None:
-    """Every role that receives or sends sees them, oldest first; a revoked or removed key is not among them."""
+def test_published_keys_exclude_revoked_and_removed_keys(puller: Puller) -> None:
     mailer = puller.mailer
     for state in ("retiring", "verify-only", "revoked", "removed"):
         register(mailer.site.access, ed25519.generate(), mailer.tenant, state)
@@ -371,8 +360,9 @@ def lock_waits(access: Access) -> int:
     return row[0]
 
 
-def test_senders_that_wait_for_one_lock_leave_connections_to_others(puller: Puller, site: Site, folder: Path) -> None:
-    """Eight enqueue for a destination that somebody has locked; another tenant's device is answered meanwhile."""
+def test_senders_waiting_for_a_lock_leave_connections_for_other_tenants(
+    puller: Puller, site: Site, folder: Path
+) -> None:
     other = new_puller(new_mailer(site, folder))
     other.get_mail()
     body = json.dumps(delivery(puller.name)).encode()

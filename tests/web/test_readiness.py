@@ -39,7 +39,7 @@ def fault(site: Site) -> str:
     return site.ask(get("/readyz")).document.get("detail", "")
 
 
-def test_a_table_that_is_locked_against_writes(site: Site) -> None:
+def test_write_locked_table_fails_readiness(site: Site) -> None:
     """CREATE INDEX takes this lock. The locks that requests take do not count."""
     with as_owner(site.access) as owner, owner.transaction():
         owner.execute("LOCK queue, intents IN ROW EXCLUSIVE MODE")
@@ -49,7 +49,7 @@ def test_a_table_that_is_locked_against_writes(site: Site) -> None:
     assert not fault(site)
 
 
-def test_a_missing_signing_folder(site: Site, tmp_path: Path) -> None:
+def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
     """An empty mount point counts too. One tenant's missing file does not."""
     folder = tmp_path / "signing"
     signing_key(site.access, folder)
@@ -62,7 +62,7 @@ def test_a_missing_signing_folder(site: Site, tmp_path: Path) -> None:
     assert not fault(site)
 
 
-def test_a_missing_or_wrong_deployment_key(site: Site, tmp_path: Path) -> None:
+def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: Path) -> None:
     """The embedded database gets no new key once a fingerprint is recorded."""
     file, right = tmp_path / "deployment.key", tmp_path / "right.key"
     with as_owner(site.access) as owner:
@@ -77,7 +77,7 @@ def test_a_missing_or_wrong_deployment_key(site: Site, tmp_path: Path) -> None:
     assert not fault(site)
 
 
-def test_durability_that_is_turned_off_after_the_start(site: Site) -> None:
+def test_disabling_durability_after_startup_fails_readiness(site: Site) -> None:
     """The check at the start does not see later changes."""
     with as_owner(site.access) as owner:
         owner.execute("RESET ROLE")

@@ -1,4 +1,4 @@
-"""What devices and consumers read, and that nothing is skipped silently."""
+"""Stream reads by devices and consumers. No sequence is skipped silently."""
 
 import base64
 import threading
@@ -25,12 +25,12 @@ def consumer(site: Site) -> str:
 
 @pytest.fixture
 def device(site: Site) -> Device:
-    """A device of this test's own."""
+    """A new device for each test."""
     return enrol(site.access, f"device-{uuid4()}")
 
 
 def fill(site: Site, device: Device, *sequences: int) -> dict[int, bytes]:
-    """Have envelopes of these sequences accepted."""
+    """Ingest envelopes with these sequences."""
     bodies = {sequence: device.envelope(sequence) for sequence in sequences}
     with site.client() as client:
         for body in bodies.values():
@@ -43,8 +43,7 @@ def read(site: Site, device: Device, consumer: str, query: str = "") -> Answer:
     return site.ask(get(f"{STREAMS}/{device.name}/envelopes{query}", consumer))
 
 
-def test_where_a_stream_stands(site: Site, device: Device, consumer: str) -> None:
-    """Cursors, holes and the next number, the same for the device and a consumer."""
+def test_stream_status_shows_cursors_gaps_and_next_sequence(site: Site, device: Device, consumer: str) -> None:
     fill(site, device, 1, 2, 4, 7, 8)
     expected = {
         "project": "apollo",
@@ -64,7 +63,7 @@ def test_where_a_stream_stands(site: Site, device: Device, consumer: str) -> Non
 
 
 def test_a_list_has_the_first_100_missing_ranges(site: Site, device: Device) -> None:
-    """And how many there are, if there are more; the stream by itself has all of them."""
+    """The list also gives the total if there are more. Reading a single stream returns all ranges."""
     with as_owner(site.access) as owner:
         owner.execute(
             "UPDATE streams SET above = decode(repeat('aa', 40), 'hex'), highest = 320"
@@ -80,8 +79,7 @@ def test_a_list_has_the_first_100_missing_ranges(site: Site, device: Device) -> 
     assert listed == alone | {"missing": missing[:100], "missingRanges": 160}
 
 
-def test_a_page_of_streams_has_a_bounded_number_of_ranges() -> None:
-    """However many streams have holes: 2,000 in all, and of each stream how many there are."""
+def test_stream_page_is_limited_to_2000_ranges() -> None:
     holes = Cursor(highest=320, above=int("10" * 160, 2))
     streams = [
         Stream(StreamKey("acme", number), "apollo", f"d{number}", retired=False, cursor=holes) for number in range(30)
@@ -91,8 +89,7 @@ def test_a_page_of_streams_has_a_bounded_number_of_ranges() -> None:
     assert {item.missing_ranges for item in page.items} == {160}
 
 
-def test_a_consumer_pages_through_all_streams_of_its_project(site: Site, consumer: str) -> None:
-    """In the order of producers, each once."""
+def test_consumer_pages_through_all_streams_in_producer_order(site: Site, consumer: str) -> None:
     names = {enrol(site.access, f"paged-{number}").name for number in range(5)}
     enrol(site.access, "elsewhere", project="zeus")
     found: list[str] = []
@@ -106,8 +103,7 @@ def test_a_consumer_pages_through_all_streams_of_its_project(site: Site, consume
     assert "elsewhere" not in found
 
 
-def test_nobody_reads_what_is_not_theirs(site: Site, device: Device, consumer: str) -> None:
-    """Another device's stream, another tenant's and another project's are not there; roles come before that."""
+def test_reads_are_isolated_by_device_project_and_tenant(site: Site, device: Device, consumer: str) -> None:
     other = enrol(site.access, "other-tenants", tenant="umbrella")
     sibling = enrol(site.access, f"sibling-{uuid4()}")
     foreign = issue(site.access, "umbrella", None, ["apollo"], "consumer").reveal()
@@ -130,8 +126,9 @@ def test_nobody_reads_what_is_not_theirs(site: Site, device: Device, consumer: s
     assert [site.ask(raw).status for raw, _ in expected] == [status for _, status in expected]
 
 
-def test_envelopes_come_as_they_were_signed(site: Site, device: Device, consumer: str) -> None:
-    """Each is a DSSE envelope with the same signed bytes and signature, in order, through the contiguous cursor."""
+def test_envelopes_are_returned_unchanged_up_to_the_contiguous_cursor(
+    site: Site, device: Device, consumer: str
+) -> None:
     bodies = fill(site, device, 1, 2, 4)
     page = read(site, device, consumer).document
     assert (page["contiguousThrough"], page["next"]) == (2, 2)
@@ -146,8 +143,7 @@ def test_envelopes_come_as_they_were_signed(site: Site, device: Device, consumer
         assert (signature["keyid"], base64.b64decode(signature["sig"])) == (device.keyid, sent.signature)
 
 
-def test_pages_follow_one_another(site: Site, device: Device, consumer: str) -> None:
-    """`next` leads on, and past the end stays where it is."""
+def test_next_cursor_advances_and_stops_at_the_end(site: Site, device: Device, consumer: str) -> None:
     fill(site, device, *range(1, 8))
     seen: list[int] = []
     after = 0
@@ -159,8 +155,7 @@ def test_pages_follow_one_another(site: Site, device: Device, consumer: str) -> 
     assert read(site, device, consumer, "?after=99").document == {"items": [], "contiguousThrough": 7, "next": 99}
 
 
-def test_what_expired_and_what_was_closed_stand_in_their_place(site: Site, device: Device, consumer: str) -> None:
-    """Deleted or only over its time, a payload reads as expired; holes below the floor read as closed ranges."""
+def test_expired_payloads_and_closed_ranges_appear_in_sequence(site: Site, device: Device, consumer: str) -> None:
     fill(site, device, 1, 2, 4, 8)
     stream = [device.tenant, device.stream]
     with as_owner(site.access) as owner:
@@ -194,10 +189,9 @@ def test_what_expired_and_what_was_closed_stand_in_their_place(site: Site, devic
     assert inside[0] == {"from": 6, "to": 7, "closed": True}
 
 
-def test_a_page_ends_where_it_becomes_heavy(
+def test_page_is_limited_in_bytes_but_holds_at_least_one_item(
     site: Site, device: Device, consumer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A page is bounded in bytes too, and always holds something."""
     fill(site, device, *range(1, 6))
     monkeypatch.setattr(reading, "PAGE_PAYLOAD_BYTES", 1)
     page = read(site, device, consumer).document
@@ -208,8 +202,7 @@ def test_a_page_ends_where_it_becomes_heavy(
     assert page["next"] == page["items"][-1]["sequence"]
 
 
-def test_a_waiting_reader_gets_what_arrives(site: Site, device: Device, consumer: str) -> None:
-    """With `wait` an empty page is held back until there is something."""
+def test_long_poll_returns_a_new_envelope(site: Site, device: Device, consumer: str) -> None:
     with site.client() as reader:
         reader.send(get(f"{STREAMS}/{device.name}/envelopes?wait=30", consumer))
         sender = threading.Thread(target=fill, args=(site, device, 1))
@@ -219,8 +212,7 @@ def test_a_waiting_reader_gets_what_arrives(site: Site, device: Device, consumer
     assert [item["sequence"] for item in page["items"]] == [1]
 
 
-def test_a_wait_ends(site: Site, device: Device, consumer: str) -> None:
-    """With nothing to read the page comes empty once the time is over."""
+def test_long_poll_times_out_with_an_empty_page(site: Site, device: Device, consumer: str) -> None:
     assert read(site, device, consumer, "?wait=1").document == {"items": [], "contiguousThrough": 0, "next": 0}
 
 
@@ -239,15 +231,14 @@ def test_a_wait_ends(site: Site, device: Device, consumer: str) -> None:
         "?after=%D9%A1",
     ],
 )
-def test_parameters_have_bounds(site: Site, device: Device, consumer: str, query: str) -> None:
-    """400 that names the parameter."""
+def test_out_of_range_parameter_gets_400_with_its_name(site: Site, device: Device, consumer: str, query: str) -> None:
     answer = read(site, device, consumer, query)
     assert (answer.status, answer.reason) == (400, "request_invalid")
     assert query[1:].split("=", maxsplit=1)[0] in answer.document["detail"]
 
 
-def test_the_keys_of_a_producer(site: Site, device: Device, consumer: str) -> None:
-    """All that verify its envelopes, tombstones included, so that a consumer can verify for itself."""
+def test_producer_keys_include_tombstones(site: Site, device: Device, consumer: str) -> None:
+    """A consumer needs all keys to verify envelopes itself."""
     second = ed25519.public_key(bytes(range(1, 33)))
     with as_owner(site.access) as owner:
         owner.execute(

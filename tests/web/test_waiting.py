@@ -1,4 +1,4 @@
-"""Reads that wait: woken by a hint, right without one, bounded, and ended when they must be."""
+"""Long polls: notifications, fallback polling, limits and termination."""
 
 import contextlib
 import queue
@@ -35,7 +35,7 @@ READERS = 200
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """When the database had been asked, and of which streams."""
+    """The time of a database poll and the streams that it covered."""
 
     at_s: float
     streams: list[int]
@@ -46,7 +46,7 @@ Looks = queue.Queue[Look]
 
 @pytest.fixture
 def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
-    """Each look into the database, when it has been done."""
+    """Record each completed database poll."""
     done = Looks()
 
     async def look(connection: Connection, wanted: Sequence[StreamKey]) -> dict[int, int]:
@@ -60,36 +60,36 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
 
 @pytest.fixture
 def rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Looking for oneself takes too long to help."""
+    """Make polling too infrequent to wake a reader during the test."""
     monkeypatch.setattr(notify, "POLL_S", POLL_S)
 
 
 @pytest.fixture
 def consumer(access: Access) -> str:
     """The credential of a consumer of project apollo."""
-    enrol(access, "another")  # which makes the tenant and the project
+    enrol(access, "another")  # creates the tenant and the project
     return issue(access, "acme", None, ["apollo"], "consumer").reveal()
 
 
 def send(site: Site, device: Device, sequence: int) -> None:
-    """Have one envelope accepted there."""
+    """Ingest one envelope on the given server."""
     assert site.ask(post(device.token.reveal(), device.envelope(sequence))).status == 201
 
 
 def ask(reader: Client, device: Device, consumer: str, *, after: int = 0) -> None:
-    """Begin to wait for what comes behind `after`."""
+    """Start a long poll for sequences above `after`."""
     reader.send(get(f"/v1/projects/apollo/streams/{device.name}/envelopes?wait=30&after={after}", consumer))
 
 
 def sequences(reader: Client) -> list[int]:
-    """What came at last."""
+    """Return the sequences in the response."""
     answer = reader.answer()
     assert answer.status == 200
     return [item["sequence"] for item in answer.document["items"]]
 
 
 def listeners(access: Access) -> list[int]:
-    """The sessions that listen for hints."""
+    """The sessions that listen for notifications."""
     with as_owner(access) as owner:
         rows = owner.execute(
             "SELECT pid FROM pg_stat_activity"
@@ -99,21 +99,21 @@ def listeners(access: Access) -> list[int]:
 
 
 def wait_for_look(looks: Looks, device: Device) -> None:
-    """Wait until the database was asked of the device's stream, as it is when a reader begins to wait for it."""
+    """Wait for a poll of the device's stream, which shows that a reader has started waiting."""
     while device.stream not in looks.get(timeout=DEADLINE_S).streams:
         pass
 
 
 @contextmanager
 def soon() -> Generator[None]:
-    """What the block waits for must come soon."""
+    """Assert that the block finishes quickly."""
     began_s = time.monotonic()
     yield
     assert time.monotonic() - began_s < SOON_S
 
 
-def test_an_answer_has_the_time_of_the_answer(access: Access, consumer: str, looks: Looks) -> None:
-    """A device takes the service's clock from it, and would find its own clock wrong after each long poll."""
+def test_long_poll_response_is_dated_when_it_is_sent(access: Access, consumer: str, looks: Looks) -> None:
+    """Devices read the server time from the response. A stale time would look like clock skew."""
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)
         wait_for_look(looks, site.device)
@@ -128,8 +128,8 @@ def test_an_answer_has_the_time_of_the_answer(access: Access, consumer: str, loo
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_what_the_same_process_accepts_wakes_a_reader(access: Access, consumer: str, looks: Looks) -> None:
-    """At once, even where no session can listen; who waits for more than that goes on waiting."""
+def test_ingest_in_the_same_process_wakes_a_reader(access: Access, consumer: str, looks: Looks) -> None:
+    """The reader wakes without LISTEN. Readers of later sequences keep waiting."""
     settings = Settings(prepared_statements=False)
     with running_site(access, settings) as site, site.client() as reader, site.client() as further:
         ask(further, site.device, consumer, after=1)
@@ -145,8 +145,8 @@ def test_what_the_same_process_accepts_wakes_a_reader(access: Access, consumer: 
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_what_another_process_accepts_wakes_a_reader(access: Access, consumer: str, looks: Looks) -> None:
-    """Soon; also after somebody wrote nonsense on the channel, and after the listening session was lost."""
+def test_ingest_in_another_process_wakes_a_reader(access: Access, consumer: str, looks: Looks) -> None:
+    """The reader also wakes after a malformed notification and after the listening session is lost."""
 
     def pass_on(device: Device) -> None:
         ask(reader, device, consumer)
@@ -174,8 +174,7 @@ def test_what_another_process_accepts_wakes_a_reader(access: Access, consumer: s
         pass_on(enrol(access, "fourth"))
 
 
-def test_a_reader_needs_no_hint(access: Access, consumer: str, looks: Looks) -> None:
-    """Where no session can listen, it gets what another process accepted by looking."""
+def test_reader_falls_back_to_polling_without_notifications(access: Access, consumer: str, looks: Looks) -> None:
     settings = Settings(prepared_statements=False)
     with running_site(access, settings) as here, running_site(access, settings, device=here.device) as there:
         with here.client() as reader:
@@ -186,17 +185,16 @@ def test_a_reader_needs_no_hint(access: Access, consumer: str, looks: Looks) -> 
         assert listeners(access) == []
 
 
-def test_readers_of_one_stream_cost_one_look(
+def test_readers_of_one_stream_share_one_poll(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However many wait for a stream, the database is asked once every poll; and all of them are woken."""
     monkeypatch.setattr(notify, "POLL_S", 0.4)
     with running_site(access, Settings()) as site, contextlib.ExitStack() as stack:
         readers = [stack.enter_context(site.client()) for _ in range(READERS)]
         for reader in readers:
             ask(reader, site.device, consumer)
         latest, give_up_s = deque[Look](maxlen=5), time.monotonic() + DEADLINE_S
-        # A reader that begins to wait causes a look of its own. A late look makes the next gap shorter.
+        # Each new reader triggers a poll. A late poll shortens the next interval.
         while len(latest) < 5 or latest[-1].at_s - latest[0].at_s < 2 * 0.2:
             assert time.monotonic() < give_up_s
             latest.append(looks.get(timeout=DEADLINE_S))
@@ -205,8 +203,7 @@ def test_readers_of_one_stream_cost_one_look(
         assert [sequences(reader) for reader in readers] == [[1]] * READERS
 
 
-def test_no_more_wait_than_may(access: Access, consumer: str, looks: Looks) -> None:
-    """A read beyond the setting is answered at once, as it would be without `wait`; a place that is left is free."""
+def test_long_polls_above_the_limit_return_immediately(access: Access, consumer: str, looks: Looks) -> None:
     settings = Settings(max_waiting_reads=1)
     with running_site(access, settings) as site, site.client() as reader, site.client() as beyond:
         for device in (site.device, enrol(access, "second")):
@@ -218,8 +215,7 @@ def test_no_more_wait_than_may(access: Access, consumer: str, looks: Looks) -> N
             assert sequences(reader) == [1]
 
 
-def test_a_stop_ends_waits_at_once(access: Access, consumer: str, looks: Looks) -> None:
-    """The reader gets its empty page, and the stop does not take as long as the wait."""
+def test_shutdown_ends_long_polls_with_an_empty_page(access: Access, consumer: str, looks: Looks) -> None:
     with contextlib.ExitStack() as stack:
         with running_site(access, Settings()) as site:
             reader = stack.enter_context(site.client())
@@ -230,10 +226,9 @@ def test_a_stop_ends_waits_at_once(access: Access, consumer: str, looks: Looks) 
         assert sequences(reader) == []
 
 
-def test_a_revoked_credential_ends_a_wait(
+def test_revocation_ends_a_long_poll_within_the_cache_lifetime(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Within the seconds for which a credential is remembered, and nothing that comes later is shown."""
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
     monkeypatch.setattr(streams, "AUTHENTICATE_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
@@ -246,14 +241,12 @@ def test_a_revoked_credential_ends_a_wait(
 
 
 @pytest.mark.parametrize("hint", ["x", "1", "1:", "1:2:3", "1:2,", "9" * 5000 + ":1"])
-def test_a_hint_that_is_none(hint: str) -> None:
-    """Another text than ours is told from a hint."""
+def test_malformed_notification_is_detected(hint: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         notify.decode_hint(hint)
 
 
-def test_a_hint_holds_what_a_notice_can() -> None:
-    """Positions come back as they were; of too many, which do not fit, nothing stands in it."""
+def test_notification_carries_positions_only_if_they_fit() -> None:
     few = {1: 5, 7_000_000_000: 9_007_199_254_740_991}
     assert notify.decode_hint(notify.encode_hint(few)) == few
     assert notify.decode_hint(notify.encode_hint(dict.fromkeys(range(1000), 1 << 50))) == {}

@@ -1,4 +1,4 @@
-"""HTTP by hand, over a raw socket: what no well-behaved client would let a test say."""
+"""A raw-socket HTTP client for requests that a normal client cannot send."""
 
 import json
 import socket
@@ -13,7 +13,7 @@ ANSWER_S = 15.0
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One answer as it came."""
+    """An HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -36,7 +36,7 @@ class Answer:
 
 
 class Client:
-    """One connection. `buffer_bytes` is how much the system takes in before the test reads it."""
+    """One connection. `buffer_bytes` is the size of the socket's receive buffer."""
 
     def __init__(self, port: int, buffer_bytes: int | None = None) -> None:
         self._socket = socket.socket()
@@ -55,7 +55,7 @@ class Client:
         self._socket.close()
 
     def fileno(self) -> int:
-        """For `select`, to know who is answered first."""
+        """Return the file descriptor, for `select`."""
         return self._socket.fileno()
 
     def send(self, raw: bytes) -> None:
@@ -63,11 +63,11 @@ class Client:
         self._socket.sendall(raw)
 
     def end(self) -> None:
-        """Say that nothing more comes."""
+        """Shut down the sending side."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def answer(self) -> Answer:
-        """The next answer."""
+        """Read the next response."""
         head, _, rest = self._until(b"\r\n\r\n").partition(b"\r\n\r\n")
         status, *fields = head.decode("latin-1").split("\r\n")
         headers = {name.lower(): value for name, _, value in (field.partition(": ") for field in fields)}
@@ -87,16 +87,16 @@ class Client:
             return True
 
     def is_ended(self) -> bool:
-        """The same of an end that is no reset; a reset raises."""
+        """Like `is_closed`, but raise on a connection reset."""
         return not self._received and self._socket.recv(65536) == b""
 
     def ask(self, raw: bytes) -> Answer:
-        """Send a request, take its answer."""
+        """Send a request and return the response."""
         self.send(raw)
         return self.answer()
 
     def head(self) -> bytes:
-        """The head of the next answer, which has no body."""
+        """Read a response that has no body."""
         head, _, self._received = self._until(b"\r\n\r\n").partition(b"\r\n\r\n")
         return head
 
@@ -115,7 +115,7 @@ class Client:
 def request(
     method: str, path: str, body: bytes | None = None, *, credential: str | None = None, **headers: str
 ) -> bytes:
-    """A request's bytes; `headers` have underscores for hyphens, and win over what is made up here."""
+    """Build a request as bytes. `headers` use underscores for hyphens and override the defaults."""
     fields = {"host": "test"}
     if credential is not None:
         fields["authorization"] = f"Bearer {credential}"
@@ -127,17 +127,14 @@ def request(
 
 
 def post(credential: str | None, body: bytes, **headers: str) -> bytes:
-    """A single envelope."""
     headers = {"content_type": ENVELOPE, **headers}
     return request("POST", "/v1/envelopes", body, credential=credential, **headers)
 
 
 def post_batch(credential: str | None, body: bytes, **headers: str) -> bytes:
-    """A batch."""
     headers = {"content_type": NDJSON, **headers}
     return request("POST", "/v1/envelopes/batch", body, credential=credential, **headers)
 
 
 def get(path: str, credential: str | None = None, **headers: str) -> bytes:
-    """A read."""
     return request("GET", path, credential=credential, **headers)
