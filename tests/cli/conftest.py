@@ -14,10 +14,10 @@ from postseal.database.access import Access
 
 @pytest.fixture
 def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
-    """Runs `postseal` with arguments; the environment says nothing of a database."""
+    """Run `postseal` with no database configured in the environment."""
     for variable in ("CONFIG", "DATABASE_URL", "ROLES_FILE"):
         monkeypatch.delenv(f"POSTSEAL_{variable}", raising=False)
-    # As wide as it gets: no help text breaks in the middle of what a test looks for.
+    # A wide terminal keeps help text from wrapping inside an expected string.
     monkeypatch.setenv("COLUMNS", "200")
     handlers, level = logging.root.handlers[:], logging.root.level
 
@@ -37,7 +37,7 @@ def cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cli]:
 
 @pytest.fixture
 def on_database(cli: Cli, access: Access, monkeypatch: pytest.MonkeyPatch) -> Cli:
-    """The same, on this test's database."""
+    """Run `postseal` on this test's database."""
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", access.owner)
     monkeypatch.setenv("POSTSEAL_ROLES_FILE", str(access.passfile))
     return cli

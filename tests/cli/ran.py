@@ -1,4 +1,4 @@
-"""How a command ended, and what it said."""
+"""The exit code and output of a command."""
 
 import json
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Ran:
-    """The end of one command."""
+    """The result of one command."""
 
     code: int
     out: str
@@ -16,13 +16,13 @@ class Ran:
 
     @property
     def text(self) -> str:
-        """What it printed for people."""
+        """The human-readable output."""
         assert (self.code, self.err) == (0, "")
         return self.out
 
     @property
     def lines(self) -> list[Any]:
-        """The JSON documents that it printed, one a line."""
+        """The output parsed as one JSON document per line."""
         assert (self.code, self.err) == (0, "")
         return [json.loads(line) for line in self.out.splitlines()]
 
@@ -34,7 +34,7 @@ class Ran:
 
     @property
     def why(self) -> str:
-        """The one line with which it failed."""
+        """The one-line error message."""
         assert (self.code, self.out) == (1, "")
         assert self.err.startswith("postseal: ")
         assert self.err.count("\n") == 1

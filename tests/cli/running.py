@@ -1,4 +1,4 @@
-"""A `postseal` that runs: its lines, its signals, its children."""
+"""Helpers for a running `postseal` process and its children."""
 
 import os
 import queue
@@ -32,19 +32,19 @@ class Lines:
         self._queue.put(None)
 
     def next(self) -> str:
-        """The next line, waited for while there can be one."""
+        """Wait for the next line while the stream is open."""
         line = self._queue.get(timeout=DEADLINE_S)
         assert line is not None, "the program ended"
         return line
 
     def until(self, text: str) -> str:
-        """The next line that contains `text`, waited for."""
+        """Wait for the next line that contains `text`."""
         while text not in (line := self.next()):
             pass
         return line
 
     def rest(self) -> list[str]:
-        """What is left once the stream has ended."""
+        """Return the remaining output after the stream ends."""
         self._reader.join(DEADLINE_S)
         return [line for _ in range(self._queue.qsize()) if (line := self._queue.get_nowait()) is not None]
 
@@ -78,18 +78,18 @@ def on(access: Access) -> dict[str, str]:
 
 
 def is_open(port: int) -> bool:
-    """Whether somebody takes connections there."""
+    """Whether the port accepts connections."""
     with socket.socket() as client:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
 def children_of(process: subprocess.Popen[str]) -> list[int]:
-    """The process ids of the children that live."""
+    """Return the process ids of the running children."""
     pids = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
     return [int(pid) for pid in pids if lives(int(pid))]
 
 
 def lives(pid: int) -> bool:
-    """Whether a process is there and no zombie."""
+    """Whether a process exists and is not a zombie."""
     fields = stat_of(pid)
     return bool(fields) and fields[0] not in "ZX"

@@ -62,10 +62,9 @@ def test_backup_and_restore_round_trip(
             owner.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
-def test_an_inconsistent_archive(
+def test_inconsistent_archive_requires_allow_violations(
     on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is restored only with --allow-violations, which lists the violations and exits with 3."""
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 5")

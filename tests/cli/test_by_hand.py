@@ -1,4 +1,4 @@
-"""What somebody does by hand, and the slips that they make."""
+"""Interactive use of the command line, and common mistakes."""
 
 import json
 import subprocess
@@ -23,7 +23,7 @@ main()
 
 
 def run_light(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `postseal` where nothing of the server extra is installed but what reads arguments."""
+    """Run `postseal` without the server extra, except for the argument parser."""
     command = [sys.executable, "-c", WITHOUT_THE_SERVERS_HALF, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
@@ -39,7 +39,7 @@ def key_with_a_hyphen() -> bytes:
 
 @pytest.mark.parametrize("act", ["retire", "revoke"])
 def test_a_key_id_may_begin_with_a_hyphen(on_database: Cli, access: Access, act: str):
-    """In the emergency of a stolen key nobody has to know how options are told from arguments."""
+    """Revoking a stolen key must not require knowledge of option parsing."""
     device = enrol(access)
     keyid = add_key(access, device, key_with_a_hyphen())
     assert keyid.startswith("-")
@@ -47,8 +47,8 @@ def test_a_key_id_may_begin_with_a_hyphen(on_database: Cli, access: Access, act:
     assert on_database("key", act, device.tenant, keyid, "--no-such-option").code == 2
 
 
-def test_an_envelope_is_sealed_without_the_servers_half(tmp_path: Path):
-    """It needs no library of a database's; the other commands say in one line what is missing."""
+def test_signing_an_envelope_needs_no_server_extra(tmp_path: Path):
+    """The other commands report the missing extra in one line."""
     seed = ed25519.generate()
     key = tmp_path / "key.pem"
     key.write_bytes(ed25519.seed_to_pem(seed))
@@ -67,8 +67,7 @@ def test_an_envelope_is_sealed_without_the_servers_half(tmp_path: Path):
     assert lacking.stderr == "postseal: tenant list needs the server extra: pip install 'postseal[server]'\n"
 
 
-def test_what_cannot_be_sealed_is_one_line(cli: Cli, tmp_path: Path):
-    """A key that is none, and data that is no object, are told as such."""
+def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path):
     key = tmp_path / "key.pem"
     key.write_text("no key")
     assert "not an Ed25519 private key" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1).why
@@ -79,15 +78,14 @@ def test_what_cannot_be_sealed_is_one_line(cli: Cli, tmp_path: Path):
     )
 
 
-def test_a_setting_that_is_none_is_named(cli: Cli, tmp_path: Path):
-    """A slip in the settings file is told by its name."""
+def test_error_names_the_unknown_setting(cli: Cli, tmp_path: Path):
     file = tmp_path / "settings.toml"
     file.write_text("prot = 99\n")
     assert cli("tenant", "list", "--config", file).why == ("postseal: unknown setting 'prot': correct or remove it\n")
 
 
-def test_a_word_that_the_trail_does_not_know_is_wrong_usage(on_database: Cli, access: Access):
-    """A slip in a filter does not look as if nothing had happened."""
+def test_unknown_audit_filter_value_is_a_usage_error(on_database: Cli, access: Access):
+    """A typo must not look like an empty audit log."""
     device = enrol(access)
     for option, known in (("--outcome", "accepted"), ("--reason", "key_revoked")):
         wrong = on_database("audit", "list", device.tenant, option, "wrong")
@@ -96,8 +94,7 @@ def test_a_word_that_the_trail_does_not_know_is_wrong_usage(on_database: Cli, ac
         assert on_database("audit", "list", device.tenant, option, known).code == 0
 
 
-def test_what_waits_behind_a_hole_is_told(on_database: Cli, access: Access):
-    """An inbox that shows nothing because its first envelope is missing says so."""
+def test_inbox_reports_envelopes_blocked_by_a_gap(on_database: Cli, access: Access):
     device = enrol(access)
     with_hole = "UPDATE streams SET highest = 5, above = '\\x10' WHERE producer = %s"
     with as_owner(access) as owner:

@@ -1,4 +1,4 @@
-"""Each command, run for real on a database: what it does, and what it prints for people and for programs."""
+"""The effects and the text and JSON output of commands, on a real database."""
 
 import asyncio
 import json
@@ -37,12 +37,11 @@ def send(access: Access, device: Device, *sequences: int) -> None:
 
 
 def near_ms(ahead_ms: int) -> Any:
-    """A time in milliseconds, that far from now, to a minute."""
+    """Match a time in milliseconds at this offset from now, within a minute."""
     return pytest.approx(time.time() * SECOND_MS + ahead_ms, abs=60 * SECOND_MS)
 
 
-def test_tenants_and_projects(on_database: Cli) -> None:
-    """Create tells what was made; list shows it by name."""
+def test_tenants_and_projects_are_created_and_listed(on_database: Cli) -> None:
     assert on_database("tenant", "create", "acme").text == "tenant acme created\n"
     assert on_database("tenant", "create", "beta", "--json").document == {"tenant": "beta"}
     assert on_database("project", "create", "acme", "apollo").text == "project apollo of tenant acme created\n"
@@ -62,8 +61,7 @@ def test_tenants_and_projects(on_database: Cli) -> None:
     assert on_database("project", "list", "beta").text.split() == ["project", "createdAt"]
 
 
-def test_what_exists_is_a_conflict(on_database: Cli) -> None:
-    """Creating it again fails with exit code 1 and says so."""
+def test_duplicate_create_is_a_conflict(on_database: Cli) -> None:
     assert on_database("tenant", "create", "acme").code == 0
     assert "tenant 'acme' exists already: " in on_database("tenant", "create", "acme").why
     assert on_database("project", "create", "acme", "apollo").code == 0
@@ -71,8 +69,7 @@ def test_what_exists_is_a_conflict(on_database: Cli) -> None:
     assert again.why.startswith("postseal: tenant 'acme' has a project 'apollo' already: ")
 
 
-def test_an_invitation(on_database: Cli, access: Access) -> None:
-    """A code with the time at which it ends, an hour from now."""
+def test_invitation_code_expires_in_an_hour(on_database: Cli, access: Access) -> None:
     enrol(access, "d0", project="apollo")
     invitation = on_database("device", "invite", "acme", "d1", "--project", "apollo", "--json").document
     assert invitation == {
@@ -97,8 +94,9 @@ def test_an_invitation(on_database: Cli, access: Access) -> None:
         assert code not in on_database("audit", "list", "acme", "--json").out
 
 
-def test_enrolling_on_this_machine(on_database: Cli, access: Access, tmp_path: Path) -> None:
-    """The key is in a new file of the owner's alone; keyid, credential and projects are told; the device works."""
+def test_local_enrolment_creates_a_device_and_a_private_key_file(
+    on_database: Cli, access: Access, tmp_path: Path
+) -> None:
     enrol(access, "d0", project="apollo")
     on_database("project", "create", "acme", "gemini")
     file = tmp_path / "d1.pem"
@@ -123,8 +121,7 @@ def test_enrolling_on_this_machine(on_database: Cli, access: Access, tmp_path: P
     assert enrolled["credential"] not in on_database("audit", "list", "acme", "--json").out
 
 
-def test_a_key_file_is_never_overwritten(on_database: Cli, access: Access, tmp_path: Path) -> None:
-    """What is in the way stays as it is, and nobody is enrolled."""
+def test_existing_key_file_is_kept_and_prevents_enrolment(on_database: Cli, access: Access, tmp_path: Path) -> None:
     enrol(access, "d0", project="apollo")
     file = tmp_path / "key.pem"
     file.write_text("precious")
@@ -136,8 +133,9 @@ def test_a_key_file_is_never_overwritten(on_database: Cli, access: Access, tmp_p
     assert on_database(*words, missing).why == f"postseal: {missing}: No such file or directory\n"
 
 
-def test_a_key_that_may_be_enrolled_is_kept(on_database: Cli, access: Access, tmp_path: Path) -> None:
-    """Where nothing is known of the commit its file stays, and the one line says how to go on."""
+def test_key_file_is_kept_when_the_enrolment_outcome_is_unknown(
+    on_database: Cli, access: Access, tmp_path: Path
+) -> None:
     on_database("tenant", "create", "acme")
     on_database("project", "create", "acme", "apollo")
     file = tmp_path / "d1.pem"
@@ -152,8 +150,7 @@ def test_a_key_that_may_be_enrolled_is_kept(on_database: Cli, access: Access, tm
     assert on_database(*words, tmp_path / "third.pem", "--add-key", "--json").document["device"] == "d1"
 
 
-def test_a_key_that_was_not_enrolled_is_not_left_behind(on_database: Cli, access: Access, tmp_path: Path) -> None:
-    """Where enrolling fails, its file goes again."""
+def test_failed_enrolment_removes_the_key_file(on_database: Cli, access: Access, tmp_path: Path) -> None:
     enrol(access, "d0", project="apollo")
     file = tmp_path / "key.pem"
     words = ["device", "enroll", "acme", "d0", "--project", "apollo", "--generate", "--key-out"]
@@ -165,8 +162,7 @@ def test_a_key_that_was_not_enrolled_is_not_left_behind(on_database: Cli, access
     assert not file.exists()
 
 
-def test_retiring_a_device(on_database: Cli, access: Access) -> None:
-    """It is shown as retired, and so are its streams."""
+def test_retiring_a_device_retires_its_streams(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     enrol(access, "d2")
     assert on_database("device", "retire", "acme", "d1").text == "device d1 of tenant acme retired\n"
@@ -178,8 +174,7 @@ def test_retiring_a_device(on_database: Cli, access: Access) -> None:
     assert on_database("stream", "show", "acme", "apollo", "d1", "--json").document["retired"] is True
 
 
-def test_credentials(on_database: Cli, access: Access) -> None:
-    """Create shows the credential once; list never does; revoke takes its id."""
+def test_credential_is_shown_once_and_revoked_by_id(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     create = ["credential", "create", "acme", "--project", "apollo", "--role"]
     issued = on_database(*create, "consumer", "--account", "reader", "--json").document
@@ -208,8 +203,7 @@ def test_credentials(on_database: Cli, access: Access) -> None:
     assert on_database(*create, "device").code == 2
 
 
-def test_credentials_are_revoked_at_once(on_database: Cli, access: Access) -> None:
-    """Those of a role, for a project or of a device, or all of the tenant; nothing without a yes."""
+def test_bulk_revocation_applies_filters_and_needs_confirmation(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     for role in ("consumer", "sender", "sender"):
         assert on_database("credential", "create", "acme", "--project", "apollo", "--role", role).code == 0
@@ -221,8 +215,7 @@ def test_credentials_are_revoked_at_once(on_database: Cli, access: Access) -> No
     assert on_database(*revoke, "--all", "--project", "apollo", "--yes", "--json").document["revoked"] == 1
 
 
-def test_a_code_is_withdrawn(on_database: Cli, access: Access) -> None:
-    """It has expired; a device without an unused code has none to withdraw."""
+def test_withdrawing_an_unused_code_expires_it(on_database: Cli, access: Access) -> None:
     enrol(access, "d1")
     assert on_database("device", "invite", "acme", "d2", "--project", "apollo").code == 0
     assert on_database("device", "withdraw", "acme", "d2").text == "unused codes of device d2 withdrawn\n"
@@ -231,8 +224,7 @@ def test_a_code_is_withdrawn(on_database: Cli, access: Access) -> None:
         assert owner.execute("SELECT expires_at <= clock_timestamp() FROM invitations").fetchall() == [(True,)]
 
 
-def test_keys(on_database: Cli, access: Access) -> None:
-    """List shows state and age; retire and revoke tell the new state."""
+def test_keys_are_listed_retired_and_revoked(on_database: Cli, access: Access) -> None:
     device, other = enrol(access, "d1"), enrol(access, "d2")
     with as_owner(access) as owner:
         owner.execute("UPDATE keys SET registered_at = registered_at - interval '50 hours' WHERE device = 'd1'")
@@ -250,8 +242,7 @@ def test_keys(on_database: Cli, access: Access) -> None:
     assert on_database("key", "retire", "acme", other.keyid).why == "postseal: the key is revoked already\n"
 
 
-def test_streams(on_database: Cli, access: Access) -> None:
-    """List and show tell where streams stand and what is missing; raise-floor closes it with a reason."""
+def test_streams_show_gaps_and_raise_floor_closes_them(on_database: Cli, access: Access) -> None:
     device = enrol(access, "d1")
     enrol(access, "d2", project="gemini")
     send(access, device, 1, 4, 5, 9)
@@ -283,8 +274,7 @@ def test_streams(on_database: Cli, access: Access) -> None:
     assert "--reason" in unreasoned.err
 
 
-def test_the_audit_trail(on_database: Cli, access: Access) -> None:
-    """Envelopes and acts in one trail, the newest last, filtered and paged; acts name who ran the command."""
+def test_audit_log_is_ordered_filtered_and_paginated(on_database: Cli, access: Access) -> None:
     device = enrol(access, "d1")
     send(access, device, 1, 1)
     on_database("device", "retire", "acme", "d1")
@@ -318,8 +308,8 @@ def test_the_audit_trail(on_database: Cli, access: Access) -> None:
         assert on_database("audit", "list", "acme", *wrong).code == 2
 
 
-def test_the_inbox(on_database: Cli, access: Access) -> None:
-    """Through the contiguous cursor alone, in order; what expired and what the floor closed in its place."""
+def test_inbox_is_ordered_and_stops_at_the_contiguous_cursor(on_database: Cli, access: Access) -> None:
+    """Expired payloads and closed ranges appear in sequence."""
     device, other = enrol(access, "d1"), enrol(access, "d2")
     send(access, device, 1, 2, 5, 7)
     send(access, other, 1)
@@ -350,8 +340,9 @@ def test_the_inbox(on_database: Cli, access: Access) -> None:
     assert "not_found" in on_database("inbox", "tail", "acme", "apollo", "--producer", "d9").why
 
 
-def test_the_inbox_goes_on_over_pages(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is lost or shown twice where one page of streams or envelopes ends."""
+def test_inbox_pagination_neither_skips_nor_repeats(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("postseal.cli.inbox.PAGE_ENVELOPES", 2)
     monkeypatch.setattr("postseal.cli.inbox.PAGE_STREAMS", 1)
     for name in ("d1", "d2"):
@@ -362,8 +353,8 @@ def test_the_inbox_goes_on_over_pages(on_database: Cli, access: Access, monkeypa
     assert shown == [(name, sequence) for name in ("d1", "d2") for sequence in range(1, 6)]
 
 
-def test_a_data_folder_made_by_migrate_is_good_for_an_embedded_database(on_database: Cli, tmp_path: Path) -> None:
-    """It is open as one that `serve` makes, whose server runs as another account than root; what lies in it is not."""
+def test_data_folder_from_migrate_suits_the_embedded_database(on_database: Cli, tmp_path: Path) -> None:
+    """The database runs as a non-root user and needs access to the folder. The contents stay private."""
     data, served = tmp_path / "data", tmp_path / "served"
     on_database("migrate", "--data-dir", str(data))
     open_home(served)
@@ -371,8 +362,7 @@ def test_a_data_folder_made_by_migrate_is_good_for_an_embedded_database(on_datab
     assert stat.S_IMODE((data / "deployment.key").stat().st_mode) == 0o600
 
 
-def test_migrate(on_database: Cli, access: Access) -> None:
-    """--plan shows what would be applied, and which indexes are built beside the traffic; migrate applies it once."""
+def test_migrate_shows_a_plan_and_applies_it_once(on_database: Cli, access: Access) -> None:
     assert on_database("migrate", "--plan").text == "the database is up to date\n"
     with as_owner(access) as owner:
         owner.execute("DROP SCHEMA postseal CASCADE")

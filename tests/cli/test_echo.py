@@ -1,4 +1,4 @@
-"""`postseal echo` as it is installed: its lines, its refusals, its end."""
+"""Output, errors and shutdown of the installed `postseal echo`."""
 
 import asyncio
 import base64
@@ -32,7 +32,7 @@ def keys(tmp_path: Path) -> Path:
 
 
 def envelope() -> bytes:
-    """What the control plane has sealed for `erp`."""
+    """An envelope that the control plane signed for `erp`."""
     payload = {
         "protocol": "controlplane/v1",
         "schemaVersion": 1,
@@ -48,7 +48,7 @@ def envelope() -> bytes:
 
 
 def send(url: str, *times: int) -> list[Code | None]:
-    """Send it so often, and what each attempt became."""
+    """Send the envelope repeatedly and return the outcome of each attempt."""
 
     async def flow() -> list[Code | None]:
         allowed = read_networks("allowed_cidrs", ["127.0.0.0/8"])
@@ -62,8 +62,7 @@ def send(url: str, *times: int) -> list[Code | None]:
     return asyncio.run(flow())
 
 
-def test_json_output(keys: Path) -> None:
-    """A JSON document for the address and one a request; the first attempt fails where told; SIGTERM ends it with 0."""
+def test_json_output_has_the_address_and_one_document_per_request(keys: Path) -> None:
     arguments = ["--public-key", for_receiver(PAIR), "--keys", str(keys), "--fail-first", "1", "--json"]
     with started("echo", "--port", "0", *arguments) as (process, out, err):
         url = json.loads(out.next())["url"]
@@ -77,8 +76,7 @@ def test_json_output(keys: Path) -> None:
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_text_output(keys: Path, tmp_path: Path) -> None:
-    """A line each, which says that both signatures verified; the secret may stand in a file, and nobody sees it."""
+def test_text_output_reports_both_signatures_and_hides_the_secret(keys: Path, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(for_receiver(SHARED) + "\n")
     with started("echo", "--secret", str(secret), "--keys", str(keys)) as (process, out, err):
@@ -92,16 +90,16 @@ def test_text_output(keys: Path, tmp_path: Path) -> None:
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_secret_from_the_environment(keys: Path) -> None:
-    """ECHO_SECRET serves where no file is named; another secret than the sender's verifies nothing."""
+def test_secret_defaults_to_the_environment(keys: Path) -> None:
     other = for_receiver(make_secret(Scheme.V1))
     with started("echo", "--keys", str(keys), ECHO_SECRET=other) as (_, out, _):
         assert send(out.next().split()[-1], 1) == [Code.STATUS_4XX]
         assert out.next().startswith("401  -  no valid signature")
 
 
-def test_invalid_options_fail_at_startup(cli: Cli, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing to verify with, a secret or keys that are none: one line, and the secret is not in it."""
+def test_invalid_options_fail_at_startup_without_printing_the_secret(
+    cli: Cli, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("ECHO_SECRET", raising=False)
     assert cli("echo", "--keys", keys).code == 2
     assert cli("echo").code == 2
@@ -115,8 +113,7 @@ def test_invalid_options_fail_at_startup(cli: Cli, keys: Path, tmp_path: Path, m
     assert "not a valid JWK Set" in cli("echo", "--keys", bad, "--public-key", for_receiver(PAIR)).why
 
 
-def test_port_in_use(cli: Cli, keys: Path) -> None:
-    """One line says so."""
+def test_port_in_use_is_reported_in_one_line(cli: Cli, keys: Path) -> None:
     with started("echo", "--keys", str(keys), "--public-key", for_receiver(PAIR)) as (_, out, _):
         port = out.next().rstrip("/\n").rpartition(":")[2]
         assert "in use" in cli("echo", "--port", port, "--keys", keys, "--public-key", for_receiver(PAIR)).why

@@ -1,4 +1,4 @@
-"""Whatever hinders a command is one line that says what to do, exit code 1, and repeats no secret."""
+"""A failed command exits with 1 and prints one actionable line without secrets."""
 
 import re
 import socket
@@ -20,7 +20,7 @@ CANARY = "c4nary-pa55word"
 
 
 def no_server(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """Nobody listens."""
+    """No server listens on the port."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     environment.setenv("POSTSEAL_DATABASE_URL", f"postgresql://u:{CANARY}@127.0.0.1:{port}/d")
@@ -34,7 +34,7 @@ def no_database(access: Access, environment: pytest.MonkeyPatch, folder: Path) -
 
 
 def wrong_password(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """The roles' file holds another password."""
+    """The roles file has the wrong password."""
     file = folder / "roles.pgpass"
     file.write_text("".join(f"*:*:*:postseal_{part}:{CANARY}\n" for part in ("ingest", "admin")))
     file.chmod(0o600)
@@ -43,13 +43,13 @@ def wrong_password(access: Access, environment: pytest.MonkeyPatch, folder: Path
 
 
 def malformed_url(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """No URL that libpq could read."""
+    """A URL that libpq cannot parse."""
     environment.setenv("POSTSEAL_DATABASE_URL", f"postgresql://u:{CANARY}@[host/d")
     return r"the database URL cannot be read; write postgresql://user@host/name"
 
 
 def no_roles(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """Nothing was migrated from here."""
+    """The roles file is missing because `migrate` never ran here."""
     environment.setenv("POSTSEAL_ROLES_FILE", str(folder / "none.pgpass"))
     return "none.pgpass has no passwords of the service's roles: run `postseal migrate`"
 
@@ -62,7 +62,7 @@ def older_schema(access: Access, environment: pytest.MonkeyPatch, folder: Path) 
 
 
 def newer_schema(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A later release was here."""
+    """A later release migrated the database."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO schema_migrations VALUES (9999, 'later')")
     return "the database's schema has version 9999, newer than .*: upgrade postseal"
@@ -77,7 +77,7 @@ def not_durable(access: Access, environment: pytest.MonkeyPatch, folder: Path) -
 
 
 def not_durable_for_a_part(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """The role that commits envelopes has a setting of its own."""
+    """Durability is off only for the role that commits envelopes."""
     database = sql.Identifier(str(conninfo_to_dict(access.owner)["dbname"]))
     role = sql.Identifier(f"{access.prefix}_ingest")
     with as_owner(access) as owner:
@@ -86,25 +86,25 @@ def not_durable_for_a_part(access: Access, environment: pytest.MonkeyPatch, fold
 
 
 def bad_setting(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A number where none can stand."""
+    """A setting has an invalid number."""
     environment.setenv("POSTSEAL_WINDOW", CANARY)
     return "setting window is not valid: expected a whole number"
 
 
 def turns_too_short(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """Pushes that take as long as they may would all be cut off."""
+    """The time limit is too short for a push that uses its full timeout."""
     environment.setenv("POSTSEAL_BATCH_TIMEOUT_S", str(Settings().send_timeout_s))
     return "setting batch_timeout_s is not valid: it must be more than send_timeout_s"
 
 
 def nobodys_folder(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A path below the home folder of nobody here."""
+    """A path in the home folder of an unknown user."""
     environment.setenv("POSTSEAL_KINDS_DIR", "~no-such-user/kinds")
     return "setting kinds_dir is not valid: there is no home folder for its `~`"
 
 
 def unknown_setting(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A member of the file that there is not."""
+    """The settings file has an unknown key."""
     file = folder / "postseal.toml"
     file.write_text(f'databaseurl = "{CANARY}"\n')
     environment.setenv("POSTSEAL_CONFIG", str(file))
@@ -112,19 +112,19 @@ def unknown_setting(access: Access, environment: pytest.MonkeyPatch, folder: Pat
 
 
 def misspelt_variable(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A variable that would be a setting but for a letter."""
+    """An environment variable has a typo."""
     environment.setenv("POSTSEAL_DATABSE_URL", CANARY)
     return "the variable POSTSEAL_DATABSE_URL is not a setting: correct or remove it"
 
 
 def no_settings_file(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A file that is not there."""
+    """The settings file is missing."""
     environment.setenv("POSTSEAL_CONFIG", str(folder / "none.toml"))
     return "cannot read the settings file .*none.toml: No such file or directory"
 
 
 def no_toml(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A file of another kind."""
+    """The settings file is not TOML."""
     file = folder / "postseal.toml"
     file.write_text(f"password {CANARY}")
     environment.setenv("POSTSEAL_CONFIG", str(file))
@@ -132,7 +132,7 @@ def no_toml(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> st
 
 
 def no_folder(access: Access, environment: pytest.MonkeyPatch, folder: Path) -> str:
-    """A folder where a file is in the way."""
+    """A file blocks the path of a folder."""
     environment.delenv("POSTSEAL_DATABASE_URL")
     (folder / "file").write_text("")
     environment.setenv("POSTSEAL_DATA_DIR", str(folder / "file" / "home"))
@@ -163,7 +163,7 @@ HINDRANCES = [
 
 @pytest.mark.parametrize("arguments", [("tenant", "list"), ("serve", "--port", "0")], ids=["tenant list", "serve"])
 @pytest.mark.parametrize("hindrance", HINDRANCES, ids=lambda hindrance: hindrance.__name__)
-def test_a_start_that_fails_is_one_clear_line(
+def test_startup_failure_is_one_line_without_passwords(
     on_database: Cli,
     access: Access,
     monkeypatch: pytest.MonkeyPatch,
@@ -171,7 +171,6 @@ def test_a_start_that_fails_is_one_clear_line(
     hindrance: Hindrance,
     arguments: tuple[str, ...],
 ) -> None:
-    """Commands and the service alike; no password is repeated, whatever holds it."""
     line = hindrance(access, monkeypatch, tmp_path)
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     ran = on_database(*arguments)
@@ -179,8 +178,7 @@ def test_a_start_that_fails_is_one_clear_line(
     assert re.search(line, ran.why)
 
 
-def test_a_port_that_is_taken_is_told(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With its number, before anything is started."""
+def test_port_in_use_is_reported_before_startup(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -188,10 +186,10 @@ def test_a_port_that_is_taken_is_told(on_database: Cli, monkeypatch: pytest.Monk
     assert why.startswith(f"postseal: cannot listen on 127.0.0.1 port {port}: Address already in use")
 
 
-def test_more_processes_than_the_embedded_database_has_connections_for(
+def test_too_many_processes_for_the_embedded_database_fail_startup(
     cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Told before anything is started; as many as it says do fit."""
+    """The number that the error suggests does fit."""
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(tmp_path / "home"))
     monkeypatch.setenv("POSTSEAL_LOG_LEVEL", "error")
     why = cli("serve", "--port", "0", "--processes", 64).why
@@ -201,24 +199,23 @@ def test_more_processes_than_the_embedded_database_has_connections_for(
     assert not (tmp_path / "home").exists()
 
 
-def test_a_password_in_the_url_that_is_wrong_is_not_repeated(cli: Cli, access: Access) -> None:
-    """Migrate connects as the owner of the URL."""
+def test_wrong_password_in_the_url_is_not_printed(cli: Cli, access: Access) -> None:
+    """`migrate` connects with the owner's login from the URL."""
     url = make_conninfo(access.owner, password=CANARY)
     ran = cli("migrate", "--database-url", url)
     assert "password authentication failed" in ran.why
     assert CANARY not in ran.err
 
 
-def test_a_database_that_blocks_is_told(on_database: Cli, access: Access) -> None:
-    """What cannot have its lock in time fails and says that the outcome is unknown."""
+def test_lock_timeout_reports_an_unknown_outcome(on_database: Cli, access: Access) -> None:
     on_database("tenant", "create", "acme")
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE projects")
         assert "The outcome is unknown" in on_database("project", "create", "acme", "apollo").why
 
 
-def test_an_error_of_the_database_is_told_without_its_rows(on_database: Cli, access: Access) -> None:
-    """The primary message alone: details quote whole rows."""
+def test_database_error_omits_row_data(on_database: Cli, access: Access) -> None:
+    """Only the primary message is printed, because the details quote whole rows."""
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE tenants ADD CONSTRAINT forbidden CHECK (tenant <> 'acme')")
     why = on_database("tenant", "create", "acme").why
@@ -227,8 +224,8 @@ def test_an_error_of_the_database_is_told_without_its_rows(on_database: Cli, acc
     assert "Failing row" not in why
 
 
-def test_what_was_typed_does_not_play_with_the_terminal(on_database: Cli, tmp_path: Path) -> None:
-    """It is repeated escaped, and cut where it is endless; bytes that are no text are refused at the start."""
+def test_echoed_input_is_escaped_and_truncated(on_database: Cli, tmp_path: Path) -> None:
+    """Undecodable arguments are refused at startup."""
     assert r"\x1b[31mred" in on_database("restore", "--from", "\x1b[31mred").why
     assert len(on_database("tenant", "create", "x" * 100_000).why) < 3_000
     archive = tmp_path / "\udcff"
@@ -250,8 +247,7 @@ def test_what_was_typed_does_not_play_with_the_terminal(on_database: Cli, tmp_pa
         ("serve", "--port", "70000"),
     ],
 )
-def test_wrong_usage_is_exit_code_2(cli: Cli, arguments: tuple[str, ...]) -> None:
-    """With a hint at --help on stderr and nothing on stdout; no database is looked for."""
+def test_usage_error_exits_with_2_before_connecting(cli: Cli, arguments: tuple[str, ...]) -> None:
     ran = cli(*arguments)
     assert (ran.code, ran.out) == (2, "")
     assert "--help" in ran.err

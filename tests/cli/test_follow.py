@@ -20,7 +20,7 @@ OUTAGE_S = 7.0
 
 
 def send(access: Access, device: Device, sequence: int) -> None:
-    """Have one envelope accepted."""
+    """Ingest one envelope."""
 
     async def receive() -> None:
         async with running_service(Settings(), access) as service:
@@ -30,8 +30,7 @@ def send(access: Access, device: Device, sequence: int) -> None:
 
 
 @pytest.mark.soak
-def test_the_inbox_is_followed_through_an_outage() -> None:
-    """The outage is told of once, and afterwards each envelope is shown that was not shown before."""
+def test_follow_reports_an_outage_once_and_resumes() -> None:
     with own_server() as server:
         device = enrol(server.access, "d1")
         send(server.access, device, 1)

@@ -1,4 +1,4 @@
-"""`postseal key`, run for real: the keys of devices and of tenants by the same words."""
+"""`postseal key` for device keys and tenant signing keys."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ DAY_MS = 86_400_000
 
 @pytest.fixture
 def commands(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
-    """The command line where tenant acme has a project and its signing keys a folder."""
+    """The command line, with tenant acme, a project and a signing key folder."""
     monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(tmp_path / "signing"))
     new_destination(access)
     return on_database
@@ -46,8 +46,7 @@ def new_key() -> tuple[str, str]:
             return text, ed25519.thumbprint(public_key)
 
 
-def test_a_device_rotates(commands: Cli, access: Access, device: Device) -> None:
-    """Register adds a key, rotate replaces the active ones; list tells who is taken until when."""
+def test_register_adds_a_device_key_and_rotate_replaces_it(commands: Cli, access: Access, device: Device) -> None:
     (added, added_id), (new, new_id) = new_key(), new_key()
     registered = commands("key", "register", "acme", "d1", "--public-key", added, "--json").document
     assert registered == {"tenant": "acme", "device": "d1", "keyid": added_id, "retiring": [], "acceptUntilMs": None}
@@ -73,8 +72,7 @@ def test_a_device_rotates(commands: Cli, access: Access, device: Device) -> None
     assert header.split()[:7] == ["keyid", "device", "state", "age", "lastAcceptedAt", "removable", "obstacles"]
 
 
-def test_a_removal(commands: Cli, access: Access, device: Device) -> None:
-    """--dry-run says what holds a key and changes nothing; then it goes, and its tombstone is listed."""
+def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, access: Access, device: Device) -> None:
     dry = ("key", "remove", "acme", device.keyid, "--dry-run")
     text = commands(*dry).text
     assert text.startswith(f"key {device.keyid} cannot be removed yet:\n  it is active")
@@ -101,10 +99,9 @@ def test_a_removal(commands: Cli, access: Access, device: Device) -> None:
     assert commands("key", "remove", "acme", device.keyid).why == "postseal: the key is removed already\n"
 
 
-def test_the_window_is_a_setting(
+def test_key_removal_window_is_configurable(
     commands: Cli, access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A shorter one lets a key go earlier."""
     commands("key", "retire", "acme", device.keyid)
     with as_owner(access) as owner:
         owner.execute("UPDATE key_uses SET last_at = now() - interval '2 days', kept_until = now() - interval '1 day'")
@@ -113,8 +110,7 @@ def test_the_window_is_a_setting(
     assert commands("key", "remove", "acme", device.keyid).text == f"key {device.keyid} is removed\n"
 
 
-def test_a_tenants_signing_key(commands: Cli, access: Access, tmp_path: Path) -> None:
-    """Rotated without naming a device; retire, revoke and remove find it by its id; the private halves are in files."""
+def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, tmp_path: Path) -> None:
     assert "has no active signing key" in commands("key", "rotate", "acme").why
     assert not (tmp_path / "signing").exists()
     made = commands("key", "create", "acme", "--json").document
@@ -158,14 +154,12 @@ def test_a_tenants_signing_key(commands: Cli, access: Access, tmp_path: Path) ->
         ["list", "acme", "--signing", "--device", "d1"],
     ],
 )
-def test_wrong_usage(commands: Cli, words: list[str]) -> None:
-    """Exit code 2, and nothing is done."""
+def test_usage_error_exits_with_2_and_changes_nothing(commands: Cli, words: list[str]) -> None:
     ran = commands("key", *words)
     assert (ran.code, ran.out) == (2, "")
     assert commands("key", "list", "acme", "--signing", "--json").document["items"] == []
 
 
-def test_a_public_key_that_is_none(commands: Cli, device: Device) -> None:
-    """The right length and no point: refused in one line."""
+def test_public_key_that_is_not_a_curve_point_is_refused(commands: Cli, device: Device) -> None:
     why = commands("key", "rotate", "acme", "d1", "--public-key", base64url.encode(bytes(32))).why
     assert "not a canonical Ed25519 public key" in why

@@ -39,7 +39,7 @@ async def clear(_: Operator, request: Filter) -> Count:
 
 
 def test_a_bulk_change_needs_confirmation(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a count of zero there is no question, and so no change."""
+    """A count of zero skips the prompt, so the change must be skipped too."""
     monkeypatch.setattr("postseal.cli.operations.load_operations", lambda _: [clear])
     words = ("hold", "clear", "--all")
     unanswered = on_database(*words, "--matches", 3)

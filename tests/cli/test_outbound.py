@@ -1,4 +1,4 @@
-"""Commands of the outbound half, run for real: signing keys, destinations, deliveries, dead letters, logins."""
+"""Outbound commands: signing keys, destinations, deliveries, dead letters and logins."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ def outbound(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pyte
 
 
 def acts(access: Access) -> list[tuple[str, dict[str, Any]]]:
-    """Action and detail of the acts on acme."""
+    """Return the action and detail of acme's audited operations."""
     with as_owner(access) as owner:
         return owner.execute(
             "SELECT action, detail FROM audit_events WHERE tenant = 'acme' AND outcome = 'done' ORDER BY id"
@@ -49,12 +49,11 @@ def acts(access: Access) -> list[tuple[str, dict[str, Any]]]:
 
 
 def data(**changes: Any) -> str:
-    """What a delivery says."""
+    """The data of a delivery."""
     return json.dumps(decision(**changes))
 
 
-def test_a_signing_key(outbound: Cli, access: Access, tmp_path: Path) -> None:
-    """Its file is the owner's alone and is registered under its id; a second one is a conflict and leaves no file."""
+def test_signing_key_is_created_once_in_a_private_file(outbound: Cli, access: Access, tmp_path: Path) -> None:
     made = outbound("key", "create", "acme", "--json").document
     file = Path(made["keyFile"])
     assert file == tmp_path / "signing" / "acme" / f"{made['keyid']}.pem"
@@ -96,8 +95,8 @@ def test_a_lost_deployment_key_is_replaced_only_on_request(outbound: Cli, access
         assert f"{file} does not match" in outbound(*words).why
 
 
-def test_a_signing_key_that_may_be_registered_is_kept(outbound: Cli, access: Access, tmp_path: Path) -> None:
-    """Where nothing is known of the commit the file stays, and a crash between file and row leaves nothing unusable."""
+def test_signing_key_file_is_kept_when_the_outcome_is_unknown(outbound: Cli, access: Access, tmp_path: Path) -> None:
+    """A crash between writing the file and the row must not leave an unusable key."""
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE signing_keys IN SHARE MODE")
         why = outbound("key", "create", "acme").why
@@ -107,8 +106,7 @@ def test_a_signing_key_that_may_be_registered_is_kept(outbound: Cli, access: Acc
     assert outbound("key", "create", "acme", "--json").document["keyFile"] not in kept
 
 
-def test_destinations(outbound: Cli, access: Access) -> None:
-    """Made with what the receiver has to know, listed without it, disabled, enabled; each stands in the trail."""
+def test_destinations_are_created_listed_disabled_and_enabled(outbound: Cli, access: Access) -> None:
     create = ("destination", "create", "acme", "apollo")
     made = outbound(*create, "orders", "--mode", "push", "--url", URL, "--scheme", "both", "--json").document
     assert [secret["scheme"] for secret in made["secrets"]] == ["v1", "v1a"]
@@ -143,8 +141,7 @@ def test_destinations(outbound: Cli, access: Access) -> None:
     ]
 
 
-def test_a_destination_is_changed(outbound: Cli, access: Access) -> None:
-    """Its URL, its room or both; what may not be pushed to is refused, and nothing to change is wrong usage."""
+def test_destination_update_validates_and_changes_url_and_limit(outbound: Cli, access: Access) -> None:
     new_destination(access, max_pending=5)
     orders = ("destination", "change", "acme", "apollo", "orders")
     changed = outbound(*orders, "--url", "https://new.example.net/hook", "--json").document
@@ -165,8 +162,7 @@ def test_a_destination_is_changed(outbound: Cli, access: Access) -> None:
     assert [action for action, _ in acts(access)] == ["destination.change", "destination.change"]
 
 
-def test_a_destination_goes_on_behind_what_its_receiver_knows(outbound: Cli, access: Access) -> None:
-    """It says where it goes on; what it has passed already is refused."""
+def test_destination_skip_only_moves_forward(outbound: Cli, access: Access) -> None:
     new_destination(access)
     skip = ("destination", "skip", "acme", "apollo", "orders", "--reason", "restored", "--through")
     assert outbound(*skip, 17).text == "destination orders continues after sequence 17\n"
@@ -175,8 +171,7 @@ def test_a_destination_goes_on_behind_what_its_receiver_knows(outbound: Cli, acc
     assert outbound(*skip, 0).code == 2
 
 
-def test_destinations_that_are_not_made(outbound: Cli, access: Access) -> None:
-    """One line says why, or the usage does; a URL is not repeated."""
+def test_invalid_destination_is_refused_without_printing_its_url(outbound: Cli, access: Access) -> None:
     create = ("destination", "create", "acme", "apollo", "orders")
     assert outbound(*create, "--mode", "push").code == 2
     assert outbound(*create, "--mode", "pull", "--url", URL).code == 2
@@ -188,8 +183,9 @@ def test_destinations_that_are_not_made(outbound: Cli, access: Access) -> None:
     assert outbound("destination", "list", "acme", "apollo", "--json").document["items"] == []
 
 
-def test_a_device_that_pulls(outbound: Cli, access: Access, tmp_path: Path) -> None:
-    """Enrolled at the command line it has its destination already; once it is retired that is disabled for ever."""
+def test_enrolment_creates_a_pull_destination_and_retirement_disables_it(
+    outbound: Cli, access: Access, tmp_path: Path
+) -> None:
     options = ("--project", "apollo", "--generate", "--key-out", tmp_path / "d1.pem")
     assert outbound("device", "enroll", "acme", "d1", *options).code == 0
     [row] = outbound("destination", "list", "acme", "apollo", "--json").document["items"]
@@ -203,8 +199,7 @@ def test_a_device_that_pulls(outbound: Cli, access: Access, tmp_path: Path) -> N
     assert enable.why.startswith("postseal: device 'd1' is retired: ")
 
 
-def test_a_test_of_a_destination(outbound: Cli) -> None:
-    """Exit code 1 and the code where it fails, in JSON too; no special address is asked."""
+def test_failed_destination_test_exits_with_1_and_the_error_code(outbound: Cli) -> None:
     create = ("destination", "create", "acme", "apollo", "orders")
     assert outbound(*create, "--mode", "push", "--url", "https://127.0.0.1:9/").code == 0
     ran = outbound("destination", "test", "acme", "apollo", "orders", "--json")
@@ -227,7 +222,7 @@ def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.Monke
 
 
 def enqueued(outbound: Cli, *options: object) -> dict[str, Any]:
-    """A delivery, sealed at the command line."""
+    """Enqueue a delivery on the command line."""
     return outbound("delivery", "enqueue", "acme", "apollo", "orders", *options, "--json").document
 
 
@@ -239,14 +234,15 @@ def destination(outbound: Cli, access: Access) -> Destination:
 
 
 def key_of(access: Access) -> bytes:
-    """The public half of acme's signing key."""
+    """Return acme's public signing key."""
     with as_owner(access) as owner:
         [(public_key,)] = owner.execute("SELECT public_key FROM signing_keys WHERE state = 'active'").fetchall()
     return public_key
 
 
-def test_a_delivery_is_sealed(outbound: Cli, access: Access, destination: Destination) -> None:
-    """Once for each key, in the name of whoever did it; what cannot be sealed says why."""
+def test_enqueue_signs_one_delivery_per_idempotency_key(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
     said = data()
     made = enqueued(outbound, "--data", said, "--idempotency-key", "order:0001", "--attempt-limit", 2)
     assert (made["sequence"], made["state"], made["new"]) == (1, "pending", True)
@@ -265,8 +261,7 @@ def test_a_delivery_is_sealed(outbound: Cli, access: Access, destination: Destin
     assert "no project 'nowhere'" in outbound("delivery", "enqueue", "acme", "nowhere", "orders", "--data", data()).why
 
 
-def test_a_delivery_is_shown_and_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:
-    """How it stands and why it was not sent yet; once cancelled it never is."""
+def test_delivery_is_shown_and_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:
     made = enqueued(outbound, "--data", data())
     show, cancel = (
         ("delivery", "show", "acme", made["delivery"]),
@@ -299,8 +294,7 @@ def due(access: Access) -> list[tuple[str, str, int]]:
         ).fetchall()
 
 
-def test_a_delivery_that_waits_is_sent_now(outbound: Cli, access: Access, destination: Destination) -> None:
-    """By its id it is due at once; one that cannot be sent now is refused with what to do."""
+def test_send_now_makes_a_waiting_delivery_due(outbound: Cli, access: Access, destination: Destination) -> None:
     first, second = (enqueued(outbound, "--data", data())["delivery"] for _ in range(2))
     for sequence in (1, 2):
         destination.queued(sequence, WAITS)
@@ -315,10 +309,9 @@ def test_a_delivery_that_waits_is_sent_now(outbound: Cli, access: Access, destin
     assert acts(access)[-1] == ("delivery.send-now", {"delivery": first})
 
 
-def test_all_that_waits_is_sent_now(
+def test_bulk_send_now_applies_filters_in_bounded_batches(
     outbound: Cli, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a code, a destination, a project, a tenant or everybody, in bounded steps."""
     monkeypatch.setattr(pending, "MAX_STEP_ROWS", 2)
     new_tenant(access, "other")
     for each in (destination, new_destination(access, project="zeus"), new_destination(access, tenant="other")):
@@ -349,8 +342,7 @@ def test_all_that_waits_is_sent_now(
     assert "no project 'nowhere'" in outbound(*send, "acme", "nowhere", "--all").why
 
 
-def test_a_delivery_is_found(outbound: Cli, access: Access, destination: Destination) -> None:
-    """By its key, its state or its sequence, in pages; what is not there is refused or not found."""
+def test_deliveries_are_found_by_key_state_or_sequence(outbound: Cli, access: Access, destination: Destination) -> None:
     for number in (1, 2, 3):
         enqueued(outbound, "--data", data(), "--idempotency-key", f"order:000{number}")
     destination.end(1, "dead", "status_5xx", attempts=2)
@@ -372,10 +364,9 @@ def test_a_delivery_is_found(outbound: Cli, access: Access, destination: Destina
     assert [outbound(*found, *words).code for words in (("--state", "lost"), ("--after", "2"))] == [2, 1]
 
 
-def test_a_page_is_filled_however_often_it_is_looked_for(
+def test_list_continues_past_the_scan_limit_to_fill_a_page(
     outbound: Cli, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where one page has looked at as many as it may, the command goes on by itself."""
     for _ in range(5):
         enqueued(outbound, "--data", data())
     destination.end(5, "cancelled")
@@ -385,8 +376,10 @@ def test_a_page_is_filled_however_often_it_is_looked_for(
         assert [each["sequence"] for each in found.document["items"]] == [5]
 
 
-def test_intents_are_listed(outbound: Cli, access: Access, destination: Destination) -> None:
-    """What is not sealed, with its code; what is given up has no time any more and stays until it is cancelled."""
+def test_unpublished_intents_are_listed_with_their_codes(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    """A rejected intent has no retry time and stays until it is cancelled."""
     waiting, lost = str(uuid4()), str(uuid4())
     with as_owner(access) as owner:
         for identity, code, due_at in ((waiting, "destination_full", "now"), (lost, "expired", "infinity")):
@@ -410,8 +403,7 @@ def test_intents_are_listed(outbound: Cli, access: Access, destination: Destinat
     assert outbound(*intents, "--code", "expired", "--json").document["items"] == []
 
 
-def test_intents_are_removed_at_once(outbound: Cli, access: Access, destination: Destination) -> None:
-    """Of a code, or all; the list, and `why`, tell what is wrong with their data."""
+def test_intents_are_removed_in_bulk(outbound: Cli, access: Access, destination: Destination) -> None:
     columns = "(tenant, project, destination, idempotency_key, data, code, detail, due_at)"
     with as_owner(access) as owner:
         for project, code in (("apollo", "payload_invalid"), ("apollo", "expired"), ("zeus", "expired")):
@@ -430,8 +422,7 @@ def test_intents_are_removed_at_once(outbound: Cli, access: Access, destination:
     assert acts(access)[-1] == ("intent.cancel", {"destination": None, "code": None, "intents": 1})
 
 
-def test_dead_letters(outbound: Cli, access: Access, destination: Destination) -> None:
-    """Listed and counted; one is redriven by its id, all of a filter once that was confirmed."""
+def test_dead_letters_are_listed_counted_and_redriven(outbound: Cli, access: Access, destination: Destination) -> None:
     ids = [enqueued(outbound, "--data", data())["delivery"] for _ in range(4)]
     for sequence, code in enumerate(("status_5xx", "status_4xx", "status_5xx", "rejected"), 1):
         destination.end(sequence, "dead", code)
@@ -473,8 +464,7 @@ def test_dead_letters(outbound: Cli, access: Access, destination: Destination) -
     assert limits == [(4,), (101,), (101,), (101,)]
 
 
-def test_dead_letters_are_dismissed(outbound: Cli, access: Access, destination: Destination) -> None:
-    """One, or all of a filter: they leave the list, count as cancelled, and nothing sends them again."""
+def test_dismissed_dead_letters_count_as_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:
     ids = [enqueued(outbound, "--data", data())["delivery"] for _ in range(4)]
     for sequence, code in enumerate(("status_5xx", "status_4xx", "status_5xx"), 1):
         destination.end(sequence, "dead", code)
@@ -492,10 +482,10 @@ def test_dead_letters_are_dismissed(outbound: Cli, access: Access, destination: 
     assert [detail.get("dismissed") for _, detail in acts(access)[-3:]] == [None, 1, 1]
 
 
-def test_pending_deliveries_are_cancelled_at_once(
+def test_pending_deliveries_are_cancelled_in_bulk(
     outbound: Cli, access: Access, destination: Destination, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of a disabled destination too; a delivery in flight was skipped, and then retried."""
+    """Disabled destinations are included. Regression: a delivery in flight was skipped and then retried."""
     monkeypatch.setattr(pending, "MAX_STEP_ROWS", 2)
     for _ in range(5):
         enqueued(outbound, "--data", data())
@@ -514,8 +504,10 @@ def test_pending_deliveries_are_cancelled_at_once(
     assert [detail["deliveries"] for action, detail in acts(access) if action == "delivery.cancel"] == [2, 2, 1]
 
 
-def test_a_destination_is_deleted(outbound: Cli, access: Access, destination: Destination) -> None:
-    """With all that waits and is dead; under its name a new one goes on with the sequences that receivers know."""
+def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
+    outbound: Cli, access: Access, destination: Destination
+) -> None:
+    """A new destination with the same name continues the sequence that receivers know."""
     ids = [enqueued(outbound, "--data", data())["delivery"] for _ in range(4)]
     destination.queued(
         1, "stage = 'leased', attempt = 1, token = gen_random_uuid(), due_at = now() + interval '1 hour'"
@@ -563,8 +555,8 @@ async def backlog_of(access: Access) -> OutboundBacklog:
         return await database.transact(read_outbound_backlog, tenant=None)
 
 
-def test_one_command_finds_the_failing_destination(outbound: Cli, access: Access) -> None:
-    """Of all tenants and projects, and no destination that is well or has nothing left to send."""
+def test_failing_destinations_are_listed_across_tenants(outbound: Cli, access: Access) -> None:
+    """Healthy destinations and destinations with nothing to send are omitted."""
     for tenant in ("acme", "beta", "gamma"):
         new_tenant(access, tenant)
         failing = new_destination(access, tenant=tenant)
@@ -581,8 +573,8 @@ def test_one_command_finds_the_failing_destination(outbound: Cli, access: Access
     assert outbound("destination", "list", "acme", "--state", "failing", "--json").document["items"] == []
 
 
-def test_logins(outbound: Cli, access: Access) -> None:
-    """Allowed for the projects that were named last and no others, listed, disallowed."""
+def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access) -> None:
+    """Allowing a login again replaces its projects."""
     assert "no project 'nowhere'" in outbound("login", "allow", "acme", "billing", "--project", "nowhere").why
     allow = outbound("login", "allow", "acme", "billing", "--project", "zeus", "--project", "apollo")
     assert allow.text == "login billing may insert intents for apollo, zeus of tenant acme\n"
@@ -607,7 +599,7 @@ def test_logins(outbound: Cli, access: Access) -> None:
         ("dead-letter redrive --all", dead_letters.redrive_all),
     ],
 )
-def test_no_bulk_change_runs_unasked(
+def test_bulk_change_never_runs_without_confirmation(
     outbound: Cli, monkeypatch: pytest.MonkeyPatch, words: str, change: object
 ) -> None:
     """A count of 0 skipped the question, and the change then hit rows that had arrived meanwhile."""
@@ -641,7 +633,7 @@ def test_the_end_of_a_pause_is_audited(outbound: Cli, access: Access, destinatio
 
 
 def test_a_skip_of_all_destinations_is_audited(outbound: Cli, access: Access) -> None:
-    """The skip concerns all tenants, so its event is in the platform's trail."""
+    """The skip affects all tenants, so its event is in the platform's audit log."""
     assert outbound("recover", "--skip").code == 0
     with as_owner(access) as owner:
         assert owner.execute("SELECT FROM platform_audit_events WHERE action = 'recover.skip'").rowcount == 1

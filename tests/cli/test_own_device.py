@@ -1,4 +1,4 @@
-"""`postseal device` on a device itself: from a code to mail both ways, and what it tells when something is wrong."""
+"""`postseal device` on a device: enrolment, events, deliveries and error messages."""
 
 import json
 import os
@@ -37,12 +37,12 @@ HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptim
 
 @dataclass(frozen=True)
 class Machine:
-    """The machine of one device: the program as it is installed, and a home."""
+    """A device's machine, with the installed program and a home folder."""
 
     home: Path
 
     def __call__(self, *words: object, stdin: str | None = None) -> Ran:
-        """How `postseal device …` ended, and what it said."""
+        """Run `postseal device …` and return the result."""
         done = subprocess.run(
             [POSTSEAL, "device", *map(str, words)],
             env={"POSTSEAL_DEVICE_HOME": str(self.home), "PYTHONWARNINGS": "error"},
@@ -57,13 +57,13 @@ class Machine:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """One that is no device yet."""
+    """A machine that is not enrolled yet."""
     return Machine(tmp_path / "device")
 
 
 @dataclass(frozen=True)
 class Service:
-    """One that runs, and the environment of an operator's commands beside it."""
+    """A running service and the environment for operator commands."""
 
     url: str
     environment: dict[str, str]
@@ -71,7 +71,7 @@ class Service:
 
 @pytest.fixture(scope="module")
 def service(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
-    """One for all tests, each of which has a tenant of its own."""
+    """A shared service. Each test has its own tenant."""
     signing = tmp_path_factory.mktemp("service") / "signing"
     environment = on(shared_access) | {"POSTSEAL_SIGNING_KEYS_DIR": str(signing)}
     with started("serve", "--port", "0", "--no-worker", "--json", **environment) as (running, out, _):
@@ -98,7 +98,7 @@ def operator(cli: Cli, service: Service, monkeypatch: pytest.MonkeyPatch) -> Cli
 
 @pytest.fixture
 def device(machine: Machine, operator: Cli, service: Service, tenant: str) -> Machine:
-    """One that is enrolled as d1."""
+    """A machine enrolled as d1."""
     code = operator("device", "invite", tenant, "d1", "--project", "apollo", "--json").document["code"]
     became = machine("init", tenant, "d1", "--url", service.url, "--code", code)
     assert became.text.startswith(f"d1 of {tenant}, at {service.url}")
@@ -118,8 +118,7 @@ def decide(operator: Cli, tenant: str) -> Decide:
     return send
 
 
-def test_from_events_to_decisions(device: Machine, decide: Decide):
-    """What is sent waits, arrives by a sync, and mail for the device is printed once. The status tells all of it."""
+def test_device_syncs_events_and_receives_each_delivery_once(device: Machine, decide: Decide):
     for sequence in (1, 2):
         assert device("send", "heartbeat", HEARTBEAT).text.endswith(f"queued as sequence {sequence} of apollo\n")
     first, second = device("status").text.splitlines()[1:]
@@ -136,8 +135,7 @@ def test_from_events_to_decisions(device: Machine, decide: Decide):
     assert "signs with key" in device("rotate-key").text
 
 
-def test_every_command_has_json(device: Machine, decide: Decide, service: Service, tenant: str):
-    """With --json each prints documents and nothing else, and none of them a secret."""
+def test_every_command_prints_json_without_secrets(device: Machine, decide: Decide, service: Service, tenant: str):
     [sent] = device("send", "heartbeat", HEARTBEAT, "--idempotency-key", "key-0001", "--json").lines
     assert (sent["project"], sent["sequence"], sent["again"]) == ("apollo", 1, False)
     again = device("send", "heartbeat", HEARTBEAT, "--idempotency-key", "key-0001", "--json").document
@@ -161,13 +159,11 @@ def test_every_command_has_json(device: Machine, decide: Decide, service: Servic
     assert "credential" not in status
 
 
-def test_a_tenant_that_signs_nothing_yet(device: Machine):
-    """Its devices enrol and ask for mail all the same."""
+def test_device_enrols_and_pulls_before_its_tenant_signs_anything(device: Machine):
     assert device("receive").text == ""
 
 
-def test_what_is_refused_for_good(device: Machine, operator: Cli, tenant: str):
-    """A sync fails if something was refused; a person sees it, sends it again or drops it, and nothing is held up."""
+def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):
     device("send", "acme.reading", '{"celsius":21}')
     device("send", "heartbeat", HEARTBEAT)
     synced = device("sync")
@@ -187,16 +183,14 @@ def test_what_is_refused_for_good(device: Machine, operator: Cli, tenant: str):
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
-def test_many_from_stdin(device: Machine):
-    """One object a line; all of them are kept, or none."""
+def test_events_from_stdin_are_queued_atomically(device: Machine):
     lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n{HEARTBEAT}\n").lines
     assert [sent["sequence"] for sent in lines] == [1, 2]
     assert "cannot be sent" in device("send", "heartbeat", "-", stdin=f"{HEARTBEAT}\n{{}}\n").why
     assert device("status", "--json").document["streams"][0]["next"] == 3
 
 
-def test_events_for_a_program(device: Machine, decide: Decide, tmp_path: Path):
-    """A program gets each event on stdin, and says by its exit code what becomes of it."""
+def test_handler_exit_code_settles_each_delivery(device: Machine, decide: Decide, tmp_path: Path):
     program = tmp_path / "take.py"
     program.write_text("import json, sys\nsys.exit([0, 65, 3][json.load(sys.stdin)['data']['revision'] - 1])\n")
     for revision in (1, 2, 3):
@@ -210,8 +204,7 @@ def test_events_for_a_program(device: Machine, decide: Decide, tmp_path: Path):
     assert device("receive", "--exec", "no-such-program").why == "postseal: there is no program 'no-such-program'\n"
 
 
-def test_connected_until_it_is_asked_to_end(device: Machine, decide: Decide):
-    """`receive --follow` prints what comes and sends what another process leaves, and ends on SIGTERM with 0."""
+def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide: Decide):
     with started("device", "receive", "--follow", "--json", POSTSEAL_DEVICE_HOME=str(device.home)) as (
         running,
         out,
@@ -229,8 +222,7 @@ def test_connected_until_it_is_asked_to_end(device: Machine, decide: Decide):
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_a_reader_that_goes_away(device: Machine, operator: Cli, decide: Decide, tenant: str):
-    """What could not be printed counts as not taken."""
+def test_delivery_is_not_acknowledged_if_printing_fails(device: Machine, operator: Cli, decide: Decide, tenant: str):
     for _ in range(2):
         decide()
     reading, writing = os.pipe()
@@ -244,8 +236,7 @@ def test_a_reader_that_goes_away(device: Machine, operator: Cli, decide: Decide,
     assert destination["pending"] == 2
 
 
-def test_an_offline_device_says_so_in_one_line(device: Machine):
-    """Where nobody answers, what waits is counted and kept."""
+def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
         database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
     device("send", "heartbeat", HEARTBEAT)
@@ -263,10 +254,9 @@ def test_an_offline_device_says_so_in_one_line(device: Machine):
     ],
     ids=["again", "gone"],
 )
-def test_a_sync_tells_what_came_back_from_what_is_gone(
+def test_sync_distinguishes_recovered_from_lost_events_after_a_restore(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, told: str
 ):
-    """After a restore of the service both happen."""
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))
     with redirect_stdout(StringIO()) as said, redirect_stderr(said):
         COMMANDS["sync"](Namespace(home=machine.home, follow=False, patience=0, as_json=False))
@@ -284,8 +274,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_what_is_wrong_is_one_line(machine: Machine, case: str):
-    """On stderr, with exit code 1 and without a traceback."""
+def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
     words, why = WRONG[case]
     assert why in machine(*words).why
 
@@ -303,24 +292,21 @@ def test_what_is_wrong_is_one_line(machine: Machine, case: str):
     ],
     ids=" ".join,
 )
-def test_wrong_usage(machine: Machine, words: list[str]):
-    """It ends with 2, and what is missing is named."""
+def test_usage_error_exits_with_2_and_names_the_missing_input(machine: Machine, words: list[str]):
     ran = machine(*words)
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.startswith("usage: postseal device ")
     assert not machine.home.exists()
 
 
-def test_a_code_that_is_not_taken(machine: Machine, service: Service):
-    """It is one line, and neither a keyring nor anything else is left to hinder the next attempt."""
+def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, service: Service):
     ran = machine("init", "acme", "d1", "--url", service.url, "--code", "wrong")
     assert "ask an operator for a new one" in ran.why
     assert "keyring" in machine("init", "acme", "d1", "--url", service.url, "--code", "wrong", "--keyring").why
     assert not (machine.home / "keyring").exists()
 
 
-def test_a_home_becomes_another_device(device: Machine, operator: Cli, tenant: str):
-    """What was there before is named, since it is no more; and its keys stay where they are."""
+def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device: Machine, operator: Cli, tenant: str):
     assert "are in files" in device("init", "--code", "c", "--keyring").why
     code = operator("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
     ran = device("init", tenant, "d2", "--code", code)
@@ -328,8 +314,7 @@ def test_a_home_becomes_another_device(device: Machine, operator: Cli, tenant: s
     assert ran.out.startswith(f"d2 of {tenant}, at ")
 
 
-def test_every_command_is_listed():
-    """What `postseal device` lists is what there is."""
+def test_help_lists_every_device_command():
     assert {act.split()[0] for act in COMMANDS} == ON_DEVICE.keys()
 
 
@@ -347,8 +332,7 @@ finally:
 
 
 @pytest.mark.parametrize("words", [[], ["--help"], ["device"], ["device", "--help"]], ids=" ".join)
-def test_without_the_servers_half(words: list[str]):
-    """Whatever asks for help gets the commands of a device; what operators do is told to be missing."""
+def test_only_device_commands_are_available_without_the_server_extra(words: list[str]):
     ran = subprocess.run([sys.executable, "-c", ALONE, *words], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "False\n")
     assert ran.stdout.startswith("usage: postseal device ")
@@ -356,7 +340,7 @@ def test_without_the_servers_half(words: list[str]):
 
 
 def stand(**changes: Any) -> str:
-    """What is said of a device that is well but for `changes`."""
+    """The status output of a healthy device, with `changes` applied."""
     now_ms = time.time_ns() // 1_000_000
     me = Identity(
         url="https://postseal.example.net",
@@ -398,15 +382,14 @@ TROUBLES = {
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)
-def test_a_trouble_says_what_to_do(trouble: str):
-    """On a line of its own, which is the only one."""
+def test_status_reports_each_problem_in_one_actionable_line(trouble: str):
     changes, expected = TROUBLES[trouble]
     *_, line = stand(**changes).splitlines()
     assert re.match(expected, line)
     assert stand(**changes).count("!") == 1
 
 
-def test_a_device_that_is_well_has_no_troubles():
-    """Nor is anybody frightened by a clock of whole seconds, or by what is still on its way."""
+def test_healthy_device_reports_no_problems():
+    """Clock rounding and events in flight must not cause warnings."""
     assert "!" not in stand() + stand(pending=2, contiguous=1) + stand(skew_ms=-1_500)
     assert "has not answered yet" in stand(contact_ms=None)

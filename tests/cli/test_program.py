@@ -22,7 +22,7 @@ from postseal.database.postmaster import Home
 
 
 def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """A `postseal` that has ended."""
+    """Run `postseal` to completion."""
     return subprocess.run(
         [POSTSEAL, *arguments],
         env=os.environ | environment,
@@ -52,7 +52,7 @@ finally:
 
 
 def test_only_the_command_itself_is_imported() -> None:
-    """A word that is a command elsewhere may be a name."""
+    """An argument may have the same name as another command."""
     script = """
 import sys
 from postseal.cli.program import program
@@ -65,8 +65,7 @@ print(*(f"postseal.{name}" in sys.modules for name in ("registry.tenants", "regi
     assert done.stdout == "True False False\n"
 
 
-def test_help_names_every_command(cli: Cli) -> None:
-    """The program's help lists nouns and verbs with what they are for."""
+def test_help_describes_every_command(cli: Cli) -> None:
     text = cli("--help").text
     for name, purpose in (VERBS | NOUNS).items():
         assert f"  {name} " in text
@@ -75,8 +74,7 @@ def test_help_names_every_command(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("noun", NOUNS)
-def test_a_noun_tells_what_its_verbs_do(cli: Cli, noun: str) -> None:
-    """In a line each, to its end."""
+def test_group_help_has_one_complete_line_per_command(cli: Cli, noun: str) -> None:
     lines = cli(noun, "--help").text.rstrip().partition("Commands:\n")[2].splitlines()
     assert lines
     assert all(line.endswith(".") and not line.endswith("...") for line in lines)
@@ -131,20 +129,17 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_help_tells_what_a_command_takes(cli: Cli, command: str) -> None:
-    """Its own arguments and options, and those that every command has."""
+def test_command_help_lists_its_own_and_common_options(cli: Cli, command: str) -> None:
     words = cli(*command.split(), "--help").text.split()
     for word in [*COMMANDS[command], "--json", "--data-dir", "--database-url", "--config", "--help"]:
         assert word in words
 
 
-def test_version() -> None:
-    """The version of the installed package."""
+def test_version_matches_the_installed_package() -> None:
     assert ran("--version").stdout == f"{metadata.version('postseal')}\n"
 
 
-def test_a_service_is_joined_and_ends_cleanly(run_folder: Path) -> None:
-    """Serve names its folder first and tells its address; commands on the folder join it; SIGTERM ends it with 0."""
+def test_serve_shares_its_database_with_commands_and_exits_cleanly(run_folder: Path) -> None:
     home = run_folder / f"serve-{os.getpid()}"
     environment = {"POSTSEAL_DATA_DIR": str(home)}
     with started("serve", "--port", "0", "--json", **environment) as (service, out, err):
@@ -166,8 +161,7 @@ def test_a_service_is_joined_and_ends_cleanly(run_folder: Path) -> None:
     assert not answers(home)
 
 
-def test_a_command_that_is_terminated_stops_its_database(run_folder: Path) -> None:
-    """SIGTERM ends a command with 143; a database that it alone held does not outlive it."""
+def test_sigterm_exits_with_143_and_stops_an_unshared_database(run_folder: Path) -> None:
     home = run_folder / f"tail-{os.getpid()}"
     environment = {"POSTSEAL_DATA_DIR": str(home)}
     assert ran("tenant", "create", "acme", **environment).returncode == 0
@@ -193,8 +187,7 @@ def answers(home: Path) -> bool:
     return True
 
 
-def test_the_inbox_is_followed_until_interrupted(access: Access) -> None:
-    """What arrives is shown once, a line each; Ctrl-C ends it quietly with 130."""
+def test_inbox_follow_prints_each_event_once_until_interrupted(access: Access) -> None:
     device = enrol(access, "d1")
     send(access, device, 1)
     with started("inbox", "tail", "acme", "apollo", "--follow", "--json", **on(access)) as (tail, out, err):

@@ -105,7 +105,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
         assert "ps_" not in why
 
 
-def test_unusable_urls(cli: Cli, tenant: str) -> None:
+def test_unusable_urls_are_refused(cli: Cli, tenant: str) -> None:
     """An empty URL, as from an unset shell variable, does not select the local database."""
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""`postseal retention`, `postseal hold`, `postseal sweep`: what they do, what they print, and how a sweep ends."""
+"""`postseal retention`, `postseal hold` and `postseal sweep`."""
 
 import json
 import os
@@ -24,7 +24,7 @@ def device(access: Access) -> Device:
 
 
 def stock(access: Access, device: Device, count: int) -> None:
-    """So many expired payloads in the stream of a device."""
+    """Insert expired payloads into a device's stream."""
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO payloads SELECT %s, %s, n, '2026-01-02 03:04:05Z', '', '' FROM generate_series(1, %s) AS n",
@@ -41,14 +41,14 @@ def left(access: Access) -> int:
 
 
 def trail(access: Access) -> list[tuple[str, str | None, dict[str, Any]]]:
-    """Action, project and detail of acme's acts, oldest first."""
+    """Return the action, project and detail of acme's audited operations, oldest first."""
     with as_owner(access) as owner:
         query = "SELECT action, project, detail FROM audit_events WHERE tenant = 'acme' ORDER BY id"
         return owner.execute(query).fetchall()
 
 
 def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, device: Device) -> None:
-    """A project's own days come before its tenant's, those before the default; taken away they fall back."""
+    """The project setting overrides the tenant setting, which overrides the default."""
     on_database("project", "create", "acme", "gemini")
     shown = ("retention", "show", "acme")
     assert on_database(*shown, "--json").document == {
@@ -80,8 +80,7 @@ def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, de
     ]
 
 
-def test_retention_that_cannot_be_set(on_database: Cli, device: Device) -> None:
-    """One line says why; what makes no sense is wrong usage."""
+def test_invalid_retention_is_refused(on_database: Cli, device: Device) -> None:
     assert "there is no tenant 'beta': see" in on_database("retention", "show", "beta").why
     assert "no tenant 'beta'" in on_database("retention", "set", "beta", "--days", 1).why
     assert "no project 'zeus'" in on_database("retention", "set", "acme", "--project", "zeus", "--days", 1).why
@@ -90,7 +89,7 @@ def test_retention_that_cannot_be_set(on_database: Cli, device: Device) -> None:
 
 
 def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: Access, device: Device) -> None:
-    """By name and with a reason; a name is a tenant's once, and can be used again after the release."""
+    """A name is unique within a tenant and can be reused after the release."""
     place = ("hold", "place", "acme", "case-17", "--reason")
     assert on_database(*place, "claim of 3 March").text == "hold case-17 of tenant acme placed\n"
     assert "tenant 'acme' has a hold 'case-17' already: " in on_database(*place, "again").why
@@ -120,8 +119,7 @@ def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: 
     ]
 
 
-def test_holds_that_cannot_be(on_database: Cli, device: Device) -> None:
-    """No such tenant, a name that is no id, no reason."""
+def test_invalid_legal_holds_are_refused(on_database: Cli, device: Device) -> None:
     assert "no tenant 'beta'" in on_database("hold", "place", "beta", "case", "--reason", "x").why
     assert "hold: expected 1 to 63" in on_database("hold", "place", "acme", "Case!", "--reason", "x").why
     for verb in ("place", "release"):
@@ -130,8 +128,8 @@ def test_holds_that_cannot_be(on_database: Cli, device: Device) -> None:
     assert "no tenant 'beta'" in on_database("hold", "list", "beta").why
 
 
-def test_a_dry_run_tells_and_changes_nothing(on_database: Cli, access: Access, device: Device) -> None:
-    """By tenant, those on hold among them, though they do not count."""
+def test_dry_run_reports_by_tenant_and_changes_nothing(on_database: Cli, access: Access, device: Device) -> None:
+    """Tenants under a legal hold are listed but excluded from the total."""
     kept = enrol(access, tenant="beta")
     stock(access, device, 3)
     stock(access, kept, 2)
@@ -156,15 +154,14 @@ def test_a_dry_run_tells_and_changes_nothing(on_database: Cli, access: Access, d
 
 
 def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device: Device) -> None:
-    """It tells how many payloads it deleted, and how many of ended deliveries it dated."""
+    """The output counts deleted payloads and payloads of finished deliveries whose expiry was set."""
     stock(access, device, 1200)
     assert on_database("sweep", "--once", "--json").document == {"swept": 1200, "dated": 0}
     assert on_database("sweep", "--once").text == "swept  0\ndated  0\n"
     assert left(access) == 0
 
 
-def test_a_bar_on_a_terminal(access: Access, device: Device) -> None:
-    """On stderr, and only there: what is printed stays one document."""
+def test_progress_bar_goes_to_a_terminal_on_stderr(access: Access, device: Device) -> None:
     stock(access, device, 1200)
     terminal, its = pty.openpty()
     try:
@@ -181,8 +178,7 @@ def test_a_bar_on_a_terminal(access: Access, device: Device) -> None:
     assert "100%" in shown
 
 
-def test_a_sweep_runs_until_it_is_stopped(access: Access, device: Device) -> None:
-    """It deletes what expires, ends with 0 on SIGTERM, and logs what it did."""
+def test_sweep_runs_until_sigterm(access: Access, device: Device) -> None:
     stock(access, device, 1200)
     with started("sweep", "--json", **on(access)) as (process, out, err):
         assert json.loads(out.next()) == {"sweeping": True}
@@ -194,8 +190,7 @@ def test_a_sweep_runs_until_it_is_stopped(access: Access, device: Device) -> Non
     assert last["event"] == "stopped"
 
 
-def test_serve_sweeps_unless_it_is_told_not_to(access: Access, device: Device) -> None:
-    """With `--no-sweep` it connects no sweep at all."""
+def test_serve_sweeps_unless_disabled(access: Access, device: Device) -> None:
     stock(access, device, 1200)
     with started("serve", "--port", "0", "--no-sweep", **on(access)) as (_, out, _):
         assert out.next().startswith("postseal listens")

@@ -1,4 +1,4 @@
-"""Two services on one database, each restarted in turn under load: nobody notices but by sending again."""
+"""Rolling restarts of two services on one database under load. Clients only need to retry."""
 
 import json
 import signal
@@ -30,7 +30,7 @@ def restarted(access: Access) -> Iterator["Restarted"]:
 
 
 class Restarted:
-    """It runs between `start` and `stop`."""
+    """A service that runs between `start` and `stop`."""
 
     def __init__(self, access: Access, held: ExitStack) -> None:
         self.port = 0
@@ -39,20 +39,20 @@ class Restarted:
         self._process: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
-        """Returns when it answers."""
+        """Start the service and wait until it responds."""
         arguments = ("serve", "--port", str(self.port), "--json")
         self._process, out, _ = self._held.enter_context(started(*arguments, **on(self._access)))
         self.port = int(json.loads(out.next())["url"].rpartition(":")[2])
 
     def stop(self) -> None:
-        """Returns when it has ended, and well."""
+        """Stop the service and wait for a clean exit."""
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         assert self._process.wait(DEADLINE_S) == 0
 
 
 def restart_under_load(access: Access, rounds: int) -> None:
-    """Restart both services in turn, `rounds` times, and require that nothing is lost or there twice."""
+    """Restart both services in turn, `rounds` times, and assert that nothing is lost or duplicated."""
     devices = [enrol(access, f"device-{n}") for n in range(4)]
     with restarted(access) as left, restarted(access) as right:
         ports = left.port, right.port
@@ -69,13 +69,11 @@ def restart_under_load(access: Access, rounds: int) -> None:
     assert met <= CUT_OFF
 
 
-def test_a_rolling_restart_loses_nothing(access: Access) -> None:
-    """Both services, twice."""
+def test_rolling_restart_loses_nothing(access: Access) -> None:
     restart_under_load(access, 2)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_rolling_restarts_for_long(access: Access) -> None:
-    """Both services, sixty times."""
+def test_many_rolling_restarts_lose_nothing(access: Access) -> None:
     restart_under_load(access, 60)

@@ -37,7 +37,7 @@ def serving(access: Access, processes: int) -> Iterator[tuple[subprocess.Popen[s
 
 
 class InFlight(threading.Thread):
-    """An envelope on its way; `status` stays None where the connection ends without an answer."""
+    """An envelope in flight. `status` stays None if the connection closes without a response."""
 
     def __init__(self, device: Device, port: int, release: Callable[[], object] = lambda: None) -> None:
         super().__init__()
@@ -57,7 +57,7 @@ class InFlight(threading.Thread):
             client.close()
 
     def release(self) -> int | None:
-        """Let go of what holds it up, and return what was answered."""
+        """Release the lock and return the response status."""
         self._release()
         self.join()
         return self.status
@@ -65,7 +65,7 @@ class InFlight(threading.Thread):
 
 @contextmanager
 def in_flight(access: Access, device: Device, port: int) -> Iterator[InFlight]:
-    """An envelope that has come as far as its stream's lock."""
+    """An envelope that is waiting for its stream's lock."""
     with as_owner(access) as locker:
         locker.execute("BEGIN")
         locker.execute("LOCK TABLE streams IN EXCLUSIVE MODE")

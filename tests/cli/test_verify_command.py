@@ -1,4 +1,4 @@
-"""`postseal verify` and `postseal recover`, run for real: what they print, and how they end."""
+"""Output and exit codes of `postseal verify` and `postseal recover`."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ from postseal.recovery.verify import MAX_REPORTED
 
 @pytest.fixture
 def healthy(access: Access, tmp_path: Path) -> Healthy:
-    """A database in which something of everything is."""
+    """A consistent database with every kind of data."""
     return asyncio.run(populate(access, tmp_path))
 
 
