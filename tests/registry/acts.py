@@ -1,4 +1,4 @@
-"""What tests of administrators' acts share: doing an act, and reading its trail."""
+"""Helpers that run admin operations and read the audit log."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ Act = Callable[..., Awaitable[T]]
 
 
 async def do(database: Database, act: Act[T], *arguments: Any, **options: Any) -> T:
-    """The result of an act in a transaction of its own."""
+    """Run an operation in its own transaction and return the result."""
 
     async def work(connection: Connection) -> T:
         return await act(connection, *arguments, **options)
@@ -27,14 +27,14 @@ async def do(database: Database, act: Act[T], *arguments: Any, **options: Any) -
 
 
 def trail(access: Access, tenant: str) -> list[tuple[str, str, dict[str, Any]]]:
-    """Account, action and detail of a tenant's acts, oldest first."""
+    """Return the account, action and detail of a tenant's audited operations, oldest first."""
     with as_owner(access) as owner:
         query = "SELECT account, action, detail FROM audit_events WHERE tenant = %s AND outcome = 'done' ORDER BY id"
         return owner.execute(query, [tenant]).fetchall()
 
 
 def counts(access: Access) -> dict[str, int]:
-    """How many rows each table has that an act may write to."""
+    """Return the row count of each table that an operation may write to."""
     tables = "tenants projects devices invitations credentials keys streams audit_events platform_audit_events"
     count = sql.SQL("SELECT count(*) FROM {}")
     with as_owner(access) as owner:

@@ -1,4 +1,4 @@
-"""The administrators' part of one database, and somebody who acts on it."""
+"""Fixtures for admin operations."""
 
 from collections.abc import AsyncIterator
 
@@ -16,6 +16,6 @@ def anyio_backend() -> str:
 
 @pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
-    """The administrators' part."""
+    """The database, accessed with the admin role."""
     async with Database(access.of(Part.ADMIN), prepare=True) as database:
         yield database

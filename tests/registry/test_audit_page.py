@@ -1,4 +1,4 @@
-"""The trail is read a page at a time, the newest last."""
+"""Pagination of the audit log, with the newest event last."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -22,7 +22,7 @@ IDENTITY = bytes(range(32))
 
 @pytest.fixture
 def ids(access: Access) -> list[int]:
-    """Ids of a trail of seven events an hour apart, every other one a refusal in another project."""
+    """Ids of seven audit events an hour apart. Every second event is a refusal in another project."""
     enrol(access, "d1")
     enrol(access, "d2", project="gemini")
     with as_owner(access) as owner:
@@ -43,8 +43,7 @@ def ids(access: Access) -> list[int]:
     return [number for (number,) in rows]
 
 
-async def test_pages_follow_each_other(database: Database, ids: list[int]) -> None:
-    """The newest page first; older ones before its first, newer ones behind its last; nothing twice."""
+async def test_pagination_works_in_both_directions_without_duplicates(database: Database, ids: list[int]) -> None:
 
     async def page(**bounds: int) -> list[int]:
         found = await list_events(local_operator(database), EventQuery(limit=3, **bounds))
@@ -69,8 +68,9 @@ async def test_pages_follow_each_other(database: Database, ids: list[int]) -> No
         (EventQuery(project="apollo", reason="key_unknown"), []),
     ],
 )
-async def test_filters_hold_together(database: Database, ids: list[int], wanted: EventQuery, places: list[int]) -> None:
-    """An event is shown where all filters let it pass, on pages in both directions."""
+async def test_event_must_match_all_filters(
+    database: Database, ids: list[int], wanted: EventQuery, places: list[int]
+) -> None:
     for bounds in ({}, {"after": 0}):
         found = await list_events(local_operator(database), replace(wanted, limit=100, **bounds))
         assert [event.id for event in found.items] == [ids[place] for place in places]
@@ -78,10 +78,10 @@ async def test_filters_hold_together(database: Database, ids: list[int], wanted:
 
 
 @pytest.mark.parametrize("looks", [1, 2, 3, EVENTS, EVENTS + 1])
-async def test_a_page_looks_at_a_bounded_part_of_the_trail(
+async def test_page_scans_a_bounded_part_of_the_audit_log(
     database: Database, ids: list[int], looks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rare events of a long trail are found by going on, past pages without any, in both directions."""
+    """Rare events are found by continuing past empty pages, in either direction."""
     monkeypatch.setattr(audit, "MAX_SCANNED", looks)
     wanted = EventQuery(project="gemini")
     for direction, start in (("before", ids[-1] + 1), ("after", 0)):
@@ -95,10 +95,9 @@ async def test_a_page_looks_at_a_bounded_part_of_the_trail(
         assert pages >= EVENTS // looks
 
 
-async def test_a_full_page_goes_on_by_itself(
+async def test_full_page_keeps_scanning_until_it_is_filled(
     database: Database, ids: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As the command line shows it: in order, with as many events as were asked for."""
     monkeypatch.setattr(audit, "MAX_SCANNED", 1)
 
     async def full(rows: int, *, before: int | None = None, after: int | None = None) -> list[int]:
@@ -113,8 +112,7 @@ async def test_a_full_page_goes_on_by_itself(
     assert await full(9, before=ids[5]) == [ids[1], ids[3]]
 
 
-async def test_an_event_tells_who_what_and_when(database: Database, ids: list[int]) -> None:
-    """With the envelope's identity in hexadecimal digits."""
+async def test_event_has_actor_action_time_and_hex_identity(database: Database, ids: list[int]) -> None:
     [event] = (await list_events(local_operator(database), EventQuery(limit=1, before=ids[2]))).items
     assert (event.account, event.device, event.action) == ("ops", "d1", "envelope")
     assert (event.outcome, event.reason, event.project) == ("refused", "key_unknown", "gemini")
@@ -122,8 +120,7 @@ async def test_an_event_tells_who_what_and_when(database: Database, ids: list[in
     assert event.at_ms == milliseconds(BASE + timedelta(hours=1))
 
 
-async def test_the_administrators_part_cannot_change_the_trail(database: Database, ids: list[int]) -> None:
-    """Its role may add events and read them, and nothing else."""
+async def test_admin_role_can_only_append_to_and_read_the_audit_log(database: Database, ids: list[int]) -> None:
     for statement in ("UPDATE audit_events SET reason = NULL", "DELETE FROM audit_events", "TRUNCATE audit_events"):
         with pytest.raises(Exception, match="permission denied"):
             await database.transact(lambda connection, statement=statement: connection.execute(statement), tenant=None)

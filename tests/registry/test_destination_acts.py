@@ -56,7 +56,7 @@ async def find(database: Database, project: str, name: str) -> destinations.Dest
 
 
 def secrets_of(destination: Destination) -> list[tuple[str, str, bool]]:
-    """Name, scheme and whether it signs until further notice, of all that are kept; the oldest first."""
+    """Return each stored secret's name, scheme and whether it has no expiry, oldest first."""
     with as_owner(destination.access) as owner:
         return owner.execute(
             "SELECT secret::text, scheme, sign_until IS NULL FROM destination_secrets"
@@ -66,14 +66,14 @@ def secrets_of(destination: Destination) -> list[tuple[str, str, bool]]:
 
 
 async def refused(act: Awaitable[Any]) -> tuple[Reason, str]:
-    """Why an act was refused."""
+    """Return why an operation was refused."""
     with pytest.raises(AdminError) as error:
         await act
     return error.value.reason, str(error.value)
 
 
-async def test_of_two_rotations_at_once_the_later_one_wins(database: Database, access: Access, tmp_path: Path) -> None:
-    """They take turns, so that one secret alone signs until further notice."""
+async def test_later_of_two_concurrent_rotations_wins(database: Database, access: Access, tmp_path: Path) -> None:
+    """Rotations are serialised, so exactly one secret has no expiry."""
     orders = new_destination(access)
     await rotate(database, tmp_path)
     with as_owner(access) as owner, owner.transaction():
@@ -86,8 +86,8 @@ async def test_of_two_rotations_at_once_the_later_one_wins(database: Database, a
     assert {secret for secret, _, _ in kept[1:]} == shown
 
 
-async def test_few_secrets_sign_at_once(database: Database, access: Access, tmp_path: Path) -> None:
-    """A rotation too many is refused and changes nothing; one without an overlap always goes, and ends the others."""
+async def test_number_of_active_secrets_is_limited(database: Database, access: Access, tmp_path: Path) -> None:
+    """A rotation without overlap always succeeds and expires the other secrets."""
     orders = new_destination(access)
     [asymmetric] = await rotate(database, tmp_path, "v1a")
     for _ in range(MAX_SECRETS - 1):
@@ -102,8 +102,7 @@ async def test_few_secrets_sign_at_once(database: Database, access: Access, tmp_
     assert secrets_of(orders) == [(str(asymmetric.secret), "v1a", True), (str(newest.secret), "v1", True)]
 
 
-async def test_a_destination_is_changed(database: Database, access: Access) -> None:
-    """The URL or the room or both; the trail says that the URL is a new one, and not which."""
+async def test_update_changes_url_and_limit_without_auditing_the_url_value(database: Database, access: Access) -> None:
     new_destination(access, max_pending=5)
     for url, max_pending, expected, new_url in (
         (NEW_URL, None, (NEW_URL, 5), True),
@@ -146,8 +145,7 @@ async def test_invalid_changes_are_refused(
     assert trail(access, "acme") == []
 
 
-async def test_the_limit_of_a_pull_destination_can_change(database: Database, access: Access) -> None:
-    """It has no address and needs none."""
+async def test_pull_destination_limit_can_change_without_a_url(database: Database, access: Access) -> None:
     new_destination(access, "d1", mode="pull")
     changed = await destinations.change_destination(
         local_operator(database), DestinationChange("apollo", "d1", max_pending=3)
@@ -177,8 +175,7 @@ async def test_disable_and_enable_are_idempotent(
     assert trail(access, "acme") == []
 
 
-async def test_a_retired_device_pulls_no_more(database: Database, access: Access) -> None:
-    """What is for it is held, in each of its projects and for ever; the trail of each project says so."""
+async def test_retiring_a_device_permanently_disables_its_pull_destinations(database: Database, access: Access) -> None:
     enrol(access, "d1")
     enrol(access, "d2")
     mine = [new_destination(access, "d1", project=project, mode="pull") for project in ("apollo", "zeus")]
@@ -206,7 +203,7 @@ async def test_a_retired_device_pulls_no_more(database: Database, access: Access
 
 
 async def test_a_retired_device_gets_no_destination(database: Database, access: Access) -> None:
-    """Nor one whose retirement is under way: who makes it waits, and then sees it."""
+    """Creation waits for a concurrent retirement and is then refused."""
     device = enrol(access, "d1")
     with as_owner(access) as owner, owner.transaction():
         owner.execute("UPDATE streams SET retired = true WHERE stream = %s", [device.stream])
@@ -222,12 +219,12 @@ async def test_a_retired_device_gets_no_destination(database: Database, access: 
 
 
 async def skip(database: Database, through: int, reason: str = "restored") -> int:
-    """Let orders go on behind a sequence; where it stands then."""
+    """Skip destination orders past a sequence and return its new position."""
     return (await destinations.skip_sequences(local_operator(database), Skip(*ORDERS, through, reason))).highest
 
 
 async def test_skip_moves_forward_within_a_limit(database: Database, access: Access) -> None:
-    """Forward only, and no further than a slip may cost; the trail has from where to where, and why."""
+    """The limit bounds the damage of a typo. The audit event has both positions and the reason."""
     orders = new_destination(access)
     assert await skip(database, 17) == orders.highest() == 17
     told = {"destination": "orders", "reason": "restored", "from": 0, "to": 17}

@@ -1,4 +1,4 @@
-"""A device's key from its registration to its tombstone: what an operator does, and what holds a key."""
+"""The device key lifecycle, from registration to tombstone."""
 
 import asyncio
 from typing import Any
@@ -63,7 +63,7 @@ async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
 
 
 def used(access: Access, device: Device, keyid: str, *, last: str = "-2 days", kept: str = "-1 hour") -> None:
-    """Let a key have been used in the device's stream; the times are from now on."""
+    """Record a use of the key in the device's stream. Times are relative to now."""
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO key_uses VALUES (%s, %s, %s, clock_timestamp() + %s::interval,"
@@ -73,13 +73,14 @@ def used(access: Access, device: Device, keyid: str, *, last: str = "-2 days", k
 
 
 def with_hole(access: Access, device: Device, above: bytes) -> None:
-    """Let the device's stream have this bitmap above its cursor."""
+    """Set the bitmap above the cursor of the device's stream."""
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 10, above = %s WHERE stream = %s", [above, device.stream])
 
 
-async def test_a_registered_key_signs_beside_the_others(database: Database, access: Access, device: Device) -> None:
-    """Both bring something new, and the trail tells who spoke for it."""
+async def test_registering_a_key_keeps_the_other_keys_active(
+    database: Database, access: Access, device: Device
+) -> None:
     seed, public_key = new_key()
     keyid = (await register(database, "d1", public_key)).keyid
     assert await states(database) == {device.keyid: "active", keyid: "active"}
@@ -90,8 +91,8 @@ async def test_a_registered_key_signs_beside_the_others(database: Database, acce
     assert trail(access, "acme") == [("os:ada", "key.register", {"device": "d1", "keyid": keyid})]
 
 
-async def test_a_rotation_overlaps(database: Database, access: Access, device: Device) -> None:
-    """The old key is taken until its time is over, then `key_retired`; its duplicates are always answered."""
+async def test_old_key_is_accepted_until_the_overlap_ends(database: Database, access: Access, device: Device) -> None:
+    """Afterwards new envelopes get `key_retired`, but duplicates are still acknowledged."""
     seed, public_key = new_key()
     before, late = device.envelope(1), device.envelope(3)
     async with running_service(Settings(), access) as service:
@@ -119,7 +120,7 @@ async def test_a_rotation_overlaps(database: Database, access: Access, device: D
 
 
 async def test_a_rotation_without_overlap_ends_the_old_keys_now(database: Database, device: Device) -> None:
-    """All that were active; those that retire already keep their time."""
+    """Keys that are already retiring keep their deadline."""
     first = await register(database, "d1", new_key()[1], overlap_s=HOUR_S)
     second = await register(database, "d1", new_key()[1], overlap_s=0)
     assert second.retiring == [first.keyid]
@@ -127,7 +128,7 @@ async def test_a_rotation_without_overlap_ends_the_old_keys_now(database: Databa
 
 
 async def test_invalid_and_reused_keys_are_refused(database: Database, access: Access, device: Device) -> None:
-    """A point that is none, a key that the tenant had, also as its signing key, and of a device that is retired."""
+    """Covers an invalid point, a former device or signing key of the tenant, and a retired device."""
     await register(database, "d1", new_key()[1])
     signing = new_key()[1]
     with as_owner(access) as owner:
@@ -153,8 +154,9 @@ async def test_invalid_and_reused_keys_are_refused(database: Database, access: A
     assert (await states(database))[device.keyid] == "active"
 
 
-async def test_a_device_has_a_bounded_number_of_keys(database: Database, access: Access, device: Device) -> None:
-    """The one beyond is a conflict, until one is removed or revoked."""
+async def test_key_limit_per_device_excludes_removed_and_revoked_keys(
+    database: Database, access: Access, device: Device
+) -> None:
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO keys (tenant, keyid, device, public_key, state)"
@@ -171,8 +173,7 @@ async def test_a_device_has_a_bounded_number_of_keys(database: Database, access:
             await register(database, "d1", new_key()[1])
 
 
-async def test_each_condition_of_a_removal(database: Database, access: Access, device: Device) -> None:
-    """One after the other holds alone, is named in the refusal, and ends; then the key goes."""
+async def test_each_blocker_alone_prevents_removal(database: Database, access: Access, device: Device) -> None:
     keyid = device.keyid
     assert await kinds(database, keyid) == [BlockerKind.ACTIVE]
     await register(database, "d1", new_key()[1], overlap_s=HOUR_S)
@@ -202,8 +203,7 @@ async def test_each_condition_of_a_removal(database: Database, access: Access, d
     assert removal == {"device": "d1", "keyid": keyid, "from": "verify-only", "to": "removed"}
 
 
-async def test_a_refusal_names_every_blocker(database: Database, access: Access, device: Device) -> None:
-    """In one line, each with its place or end; and the dry run says the same."""
+async def test_refusal_and_dry_run_name_every_blocker(database: Database, access: Access, device: Device) -> None:
     used(access, device, device.keyid, last="-1 hour", kept="3 days")
     with_hole(access, device, b"\x02")
     obstacles = (await keys.check_removal(operator(database), KeyName(device.keyid))).obstacles
@@ -225,7 +225,7 @@ async def test_a_refusal_names_every_blocker(database: Database, access: Access,
 
 
 async def test_a_removed_key_is_a_tombstone(database: Database, access: Access, device: Device) -> None:
-    """A service that remembers it answers `key_unknown`, to duplicates too; its public half stays; it never returns."""
+    """Even duplicates get `key_unknown`, despite the cache. The public key stays and cannot be registered again."""
     seed, public_key = new_key()
     body = device.envelope(1)
     async with running_service(Settings(), access) as service:
@@ -262,10 +262,10 @@ def device_names(body: bytes) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("round_", range(2))
-async def test_revoking_while_envelopes_come_in(
+async def test_revocation_is_atomic_during_ingest(
     database: Database, access: Access, device: Device, round_: int
 ) -> None:
-    """Whatever was acknowledged is retained, nothing after the act is new, and there is nothing in between."""
+    """Acknowledged envelopes are retained, and no new envelope is accepted after the revocation."""
     async with running_service(Settings(), access) as service:
         begun = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""Tenants, projects, devices and credentials: what each act does, refuses, and leaves in the trail."""
+"""Operations on tenants, projects, devices and credentials: effects, refusals and audit events."""
 
 import re
 from collections.abc import Callable
@@ -42,8 +42,8 @@ pytestmark = pytest.mark.anyio
 DAY_S = 86_400
 
 
-async def test_tenants_and_projects_are_made_once(database: Database, access: Access) -> None:
-    """A tenant stands in both trails, its project in its own; each is listed by name."""
+async def test_tenants_and_projects_are_created_once(database: Database, access: Access) -> None:
+    """Tenant creation is in the platform's and the tenant's audit log. Project creation is in the tenant's."""
     for tenant in ("beta", "acme"):
         await create_tenant(local_operator(database, None), NewTenant(tenant))
     await create_project(local_operator(database), NewProject("apollo"))
@@ -65,10 +65,9 @@ async def test_tenants_and_projects_are_made_once(database: Database, access: Ac
         ]
 
 
-async def test_an_act_and_its_event_commit_together(
+async def test_operation_and_audit_event_commit_together(
     database: Database, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An act whose event cannot be written leaves nothing."""
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE audit_events ADD CHECK (action <> 'tenant.create')")
     before = counts(access)
@@ -77,8 +76,7 @@ async def test_an_act_and_its_event_commit_together(
     assert counts(access) == before
 
 
-async def test_an_invitation_tells_its_code_once(database: Database, access: Access) -> None:
-    """The code is printable, is kept as a hash alone, and is in neither trail nor repr."""
+async def test_invitation_code_is_shown_once_and_stored_only_as_a_hash(database: Database, access: Access) -> None:
     await create_tenant(local_operator(database, None), NewTenant("acme"))
     await create_project(local_operator(database), NewProject("apollo"))
     invitation = await invite_device(local_operator(database), NewInvitation("d1", projects=["apollo", "apollo"]))
@@ -96,7 +94,7 @@ async def test_an_invitation_tells_its_code_once(database: Database, access: Acc
         assert 0 < scalar(owner, "SELECT extract(epoch FROM expires_at - clock_timestamp()) FROM invitations") <= 3600
 
 
-async def test_a_retired_device_is_listed_and_its_id_is_used_up(database: Database, access: Access) -> None:
+async def test_retired_device_is_listed_and_its_id_cannot_be_reused(database: Database, access: Access) -> None:
     """Retiring retires all streams of the device and of no other; its credential stays as it was."""
     enrol(access, "d1")
     enrol(access, "d2")
@@ -119,8 +117,7 @@ async def test_a_retired_device_is_listed_and_its_id_is_used_up(database: Databa
     assert trail(access, "acme") == [("os:ada", "device.retire", {"device": "d1"})]
 
 
-async def test_a_credential_works_until_it_is_revoked(database: Database, access: Access) -> None:
-    """It verifies as its role and projects, is listed without its secret, and is revoked by its id."""
+async def test_credential_works_until_it_is_revoked(database: Database, access: Access) -> None:
     enrol(access)
     issued = await create_credential(local_operator(database), NewCredential("consumer", ["apollo"], "reader"))
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
@@ -139,16 +136,14 @@ async def test_a_credential_works_until_it_is_revoked(database: Database, access
     assert issued.credential.split("_", 2)[2] not in repr(trail(access, "acme"))
 
 
-async def test_the_credentials_of_one_device_are_listed(database: Database, access: Access) -> None:
-    """And no other's."""
+async def test_credential_list_is_filtered_by_device(database: Database, access: Access) -> None:
     device = enrol(access, "d1")
     enrol(access, "d2")
     [only] = (await list_credentials(local_operator(database), CredentialQuery("d1"))).items
     assert (only.credential_id, only.device) == (str(device.token.credential_id), "d1")
 
 
-async def test_a_credential_that_is_over_is_listed_as_expired(database: Database, access: Access) -> None:
-    """By the database's clock."""
+async def test_credential_is_listed_as_expired_by_the_database_clock(database: Database, access: Access) -> None:
     token = issue(access, enrol(access).tenant, None, ["apollo"], "sender")
     with as_owner(access) as owner:
         owner.execute(
@@ -160,8 +155,7 @@ async def test_a_credential_that_is_over_is_listed_as_expired(database: Database
     assert states == {"device": "valid", "sender": "expired"}
 
 
-async def test_streams_and_keys_are_listed_by_project_and_device(database: Database, access: Access) -> None:
-    """What was asked for and no more; a key with its state and age."""
+async def test_stream_and_key_lists_are_filtered_by_project_and_device(database: Database, access: Access) -> None:
     first, second = enrol(access, "d1", project="apollo"), enrol(access, "d2", project="gemini")
     enrol(access, "d1", tenant="other")
 
@@ -210,7 +204,7 @@ APOLLO = ["apollo"]
         (list_events, "acme", EventQuery(limit=1001), INVALID, "limit: expected"),
     ],
 )
-async def test_a_refusal_is_one_line_and_changes_nothing(
+async def test_refusal_is_one_line_and_changes_nothing(
     database: Database,
     access: Access,
     operation: Callable[..., Any],
@@ -219,7 +213,6 @@ async def test_a_refusal_is_one_line_and_changes_nothing(
     reason: Reason,
     line: str,
 ) -> None:
-    """The line names what is wrong, and nothing is changed."""
     enrol(access, "d1")
     enrol(access, "d0")
     await retire_device(local_operator(database), DeviceName("d0"))
@@ -231,8 +224,7 @@ async def test_a_refusal_is_one_line_and_changes_nothing(
     assert counts(access) == before
 
 
-async def test_a_pasted_credential_is_not_repeated(database: Database, access: Access) -> None:
-    """Somebody who gives the credential for its id does not find it in the message."""
+async def test_credential_passed_as_an_id_is_not_echoed(database: Database, access: Access) -> None:
     device = enrol(access)
     with pytest.raises(AdminError) as refused:
         await revoke_credential(local_operator(database), CredentialName(device.token.reveal()))
@@ -240,8 +232,7 @@ async def test_a_pasted_credential_is_not_repeated(database: Database, access: A
     assert refused.value.__suppress_context__
 
 
-async def test_what_belongs_to_another_tenant_is_not_there(database: Database, access: Access) -> None:
-    """Devices, keys, credentials, streams and trails are found in their own tenant alone."""
+async def test_resources_of_another_tenant_are_not_found(database: Database, access: Access) -> None:
     device = enrol(access, "d1")
     await create_tenant(local_operator(database, None), NewTenant("other"))
     other = local_operator(database, "other")

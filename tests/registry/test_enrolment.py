@@ -45,7 +45,7 @@ SMALL_ORDER = bytes.fromhex("010000000000000000000000000000000000000000000000000
 
 @dataclass
 class Applicant:
-    """A device that enrols: its key, and what it sends unless told otherwise."""
+    """An enrolling device, with its key and default request values."""
 
     database: Database
     seed: bytes
@@ -54,7 +54,7 @@ class Applicant:
 
     @property
     def public_key(self) -> bytes:
-        """What it shows."""
+        """The public key to enrol."""
         return ed25519.public_key(self.seed)
 
     @property
@@ -63,11 +63,11 @@ class Applicant:
         return ed25519.thumbprint(self.public_key)
 
     def proof(self, code: str) -> bytes:
-        """Its signature over the code and its own names."""
+        """Sign the code and the device's identifiers."""
         return prove(self.seed, code=code, device=self.device, keyid=self.keyid, tenant=self.tenant)
 
     async def send(self, code: str, **changes: Any) -> Enrolled:
-        """Enrol; `changes` replaces what is sent."""
+        """Enrol, with `changes` as overrides."""
         request = {"public_key": self.public_key, **changes}
         if "proof" not in request:
             request["proof"] = self.proof(code)
@@ -78,7 +78,7 @@ class Applicant:
 
 @pytest.fixture
 async def applicant(database: Database) -> Applicant:
-    """A device-to-be of a tenant with two projects."""
+    """An unenrolled device of a tenant with two projects."""
     await create_tenant(local_operator(database, None), NewTenant("acme"))
     await create_project(local_operator(database), NewProject("apollo"))
     await create_project(local_operator(database), NewProject("gemini"))
@@ -94,13 +94,12 @@ async def invited(applicant: Applicant, *projects: str, device: str = "d1", **op
 
 
 async def identity_of(access: Access, credential: str) -> VerifiedIdentity | None:
-    """Whom a credential stands for."""
+    """Return the identity of a credential."""
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as ingest:
         return await TokenVerifier(ingest).verify(credential)
 
 
-async def test_a_code_and_a_proof_become_a_device(applicant: Applicant, access: Access) -> None:
-    """Device, key, a stream a project and a working credential are made together, and audited without secrets."""
+async def test_enrolment_creates_device_key_streams_and_credential(applicant: Applicant, access: Access) -> None:
     code = await invited(applicant, "gemini", "apollo", account="ops")
     enrolled = await applicant.send(code)
 
@@ -124,8 +123,7 @@ async def test_a_code_and_a_proof_become_a_device(applicant: Applicant, access: 
         assert secret not in repr(enrolled)
 
 
-async def test_a_lost_answer_can_be_had_again(applicant: Applicant, access: Access) -> None:
-    """The same code, key and proof bring another credential beside the first one, and no second device."""
+async def test_retry_adds_a_credential_but_no_second_device(applicant: Applicant, access: Access) -> None:
     code = await invited(applicant)
     first = await applicant.send(code)
     again = await applicant.send(code)
@@ -138,8 +136,10 @@ async def test_a_lost_answer_can_be_had_again(applicant: Applicant, access: Acce
 
 
 @pytest.mark.parametrize("same_key", [True, False])
-async def test_of_many_with_one_code_one_wins(applicant: Applicant, access: Access, same_key: bool) -> None:
-    """However many come with one code at once: one device, one key, and a credential for each who has that key."""
+async def test_concurrent_enrolments_with_one_code_create_one_device(
+    applicant: Applicant, access: Access, same_key: bool
+) -> None:
+    """Every request with the winning key gets a credential."""
     code = await invited(applicant)
     racers = [Applicant(applicant.database, applicant.seed if same_key else ed25519.generate()) for _ in range(8)]
     answers = await asyncio.gather(*(racer.send(code) for racer in racers), return_exceptions=True)
@@ -152,8 +152,8 @@ async def test_of_many_with_one_code_one_wins(applicant: Applicant, access: Acce
         assert scalar(owner, "SELECT string_agg(keyid, ',') FROM keys") == won[0].keyid
 
 
-async def test_a_key_and_projects_are_added(applicant: Applicant, access: Access) -> None:
-    """A code with adds_key brings a further key; the new credential is for the projects of the code alone."""
+async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, access: Access) -> None:
+    """The new credential covers only the code's projects."""
     await applicant.send(await invited(applicant, account="ops"))
     code = await invited(applicant, "gemini", adds_key=True)
     further = Applicant(applicant.database, ed25519.generate())
@@ -167,8 +167,7 @@ async def test_a_key_and_projects_are_added(applicant: Applicant, access: Access
     assert (counts(access)["devices"], counts(access)["keys"], counts(access)["streams"]) == (1, 2, 2)
 
 
-async def test_a_device_takes_its_own_key_to_a_further_project(applicant: Applicant, access: Access) -> None:
-    """A code with adds_key and the device's present key only add the project."""
+async def test_adds_key_code_with_the_current_key_only_adds_the_project(applicant: Applicant, access: Access) -> None:
     await applicant.send(await invited(applicant))
     enrolled = await applicant.send(await invited(applicant, "gemini", adds_key=True))
 
@@ -180,17 +179,15 @@ Wrong = Callable[[Applicant, Access], Awaitable[object]]
 
 
 async def unknown_code(applicant: Applicant, access: Access) -> object:
-    """A code that nobody made."""
     return await applicant.send("pse_" + "A" * 43)
 
 
 async def no_code(applicant: Applicant, access: Access) -> object:
-    """A text that cannot be a code."""
+    """A malformed code."""
     return await applicant.send("\ud800", proof=bytes(64))
 
 
 async def expired_code(applicant: Applicant, access: Access) -> object:
-    """A code whose hour is over."""
     code = await invited(applicant)
     with as_owner(access) as owner:
         owner.execute("UPDATE invitations SET expires_at = clock_timestamp()")
@@ -198,7 +195,6 @@ async def expired_code(applicant: Applicant, access: Access) -> object:
 
 
 async def expired_code_that_was_used(applicant: Applicant, access: Access) -> object:
-    """A spent code whose hour is over."""
     code = await invited(applicant)
     await applicant.send(code)
     with as_owner(access) as owner:
@@ -223,7 +219,7 @@ async def spent_code_with_the_other_key(applicant: Applicant, access: Access) ->
 
 
 async def proof_of_another_key(applicant: Applicant, access: Access) -> object:
-    """A signature by a key that is not shown."""
+    """A signature by a key other than the submitted key."""
     code = await invited(applicant)
     return await applicant.send(code, proof=Applicant(applicant.database, ed25519.generate()).proof(code))
 
@@ -235,7 +231,7 @@ async def proof_for_another_device(applicant: Applicant, access: Access) -> obje
 
 
 async def short_proof(applicant: Applicant, access: Access) -> object:
-    """No signature."""
+    """A proof that is too short to be a signature."""
     return await applicant.send(await invited(applicant), proof=b"")
 
 
@@ -245,7 +241,7 @@ async def key_of_small_order(applicant: Applicant, access: Access) -> object:
 
 
 async def short_key(applicant: Applicant, access: Access) -> object:
-    """No key."""
+    """A public key that is too short."""
     return await applicant.send(await invited(applicant), public_key=b"")
 
 
@@ -272,7 +268,7 @@ async def retired_device(applicant: Applicant, access: Access) -> object:
 
 
 async def retired_device_again(applicant: Applicant, access: Access) -> object:
-    """A lost answer of a device that was retired meanwhile."""
+    """A retry after the device was retired."""
     code = await invited(applicant)
     await applicant.send(code)
     await retire_device(local_operator(applicant.database), DeviceName("d1"))
@@ -287,7 +283,7 @@ async def revoked_key_of_the_device(applicant: Applicant, access: Access) -> obj
 
 
 async def one_key_too_many(applicant: Applicant, access: Access) -> object:
-    """A further key for a device that has as many as it may."""
+    """Another key for a device at its key limit."""
     await applicant.send(await invited(applicant))
     with as_owner(access) as owner:
         owner.execute(
@@ -295,12 +291,12 @@ async def one_key_too_many(applicant: Applicant, access: Access) -> object:
             " SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea) FROM generate_series(2, %s) AS n",
             [MAX_KEYS],
         )
-    await applicant.send(await invited(applicant, "gemini", adds_key=True))  # it brings no further one
+    await applicant.send(await invited(applicant, "gemini", adds_key=True))  # adds no key
     return await Applicant(applicant.database, ed25519.generate()).send(await invited(applicant, adds_key=True))
 
 
 async def revoked_key_again(applicant: Applicant, access: Access) -> object:
-    """A lost answer of a key that was revoked meanwhile."""
+    """A retry after the key was revoked."""
     code = await invited(applicant)
     await applicant.send(code)
     await keys.revoke_key(local_operator(applicant.database), KeyName(applicant.keyid))
@@ -308,7 +304,7 @@ async def revoked_key_again(applicant: Applicant, access: Access) -> object:
 
 
 async def revoked_credential_again(applicant: Applicant, access: Access) -> object:
-    """A lost answer whose credential was revoked meanwhile."""
+    """A retry after the credential was revoked."""
     code = await invited(applicant)
     enrolled = await applicant.send(code)
     credential_id = str(UUID(enrolled.credential.split("_")[1]))
@@ -341,10 +337,9 @@ async def revoked_credential_again(applicant: Applicant, access: Access) -> obje
     ],
     ids=lambda wrong: wrong.__name__,
 )
-async def test_whatever_is_wrong_is_refused_alike(
+async def test_all_failures_get_the_same_refusal_and_write_nothing(
     applicant: Applicant, access: Access, wrong: Wrong, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every fault has the same words, tells nothing of its cause, and leaves no row behind."""
     before: list[dict[str, int]] = []
     send = Applicant.send
 
@@ -361,8 +356,8 @@ async def test_whatever_is_wrong_is_refused_alike(
     assert counts(access) == before[-1]
 
 
-async def test_a_code_reaches_no_further_than_when_it_was_made(applicant: Applicant, access: Access) -> None:
-    """Whoever made a code did not answer for a project that the device got since: no further key comes by it."""
+async def test_code_adds_no_key_after_the_device_gains_a_project(applicant: Applicant, access: Access) -> None:
+    """The code's creator did not authorise access to the new project."""
     await applicant.send(await invited(applicant))
     kept = await invited(applicant, adds_key=True)
     await applicant.send(await invited(applicant, "gemini", adds_key=True))
@@ -375,7 +370,7 @@ async def test_a_code_reaches_no_further_than_when_it_was_made(applicant: Applic
 
 
 async def test_a_withdrawn_code_is_refused(applicant: Applicant) -> None:
-    """One that reaches into another project than the caller's stays."""
+    """A caller cannot withdraw a code that covers a project outside the caller's access."""
     code, other = await invited(applicant, "apollo"), await invited(applicant, "apollo", "gemini")
     operator = Operator(applicant.database, Settings(), "ops", "acme", ["apollo"])
     await withdraw_invitations(operator, DeviceName("d1"))

@@ -1,4 +1,4 @@
-"""What every operation gets without asking for it."""
+"""Default behaviour of every operation."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""A tenant's signing key from its creation to its tombstone, and the version that each act leaves."""
+"""The signing key lifecycle and the version of the key set."""
 
 import asyncio
 
@@ -31,13 +31,13 @@ def operator(database: Database) -> Operator:
 
 
 def public_key() -> bytes:
-    """A new one."""
+    """Generate a public key."""
     return ed25519.public_key(ed25519.generate())
 
 
 @pytest.fixture
 def access(access: Access) -> Access:
-    """With tenant acme, which has the destination orders in project apollo."""
+    """A database with tenant acme and destination orders in project apollo."""
     new_destination(access)
     return access
 
@@ -59,12 +59,12 @@ async def kinds(database: Database, keyid: str) -> list[BlockerKind]:
 
 
 async def version(database: Database) -> int:
-    """Of the tenant's set."""
+    """Return the version of the tenant's key set."""
     return (await do(database, signing_keys.read_keyset, "acme")).version
 
 
 def age(access: Access, keyid: str, by: str = "2 days") -> None:
-    """Let a key have ended to sign so long ago."""
+    """Backdate the time at which a key stopped signing."""
     with as_owner(access) as owner:
         owner.execute(
             "UPDATE signing_keys SET changed_at = changed_at - %s::interval,"
@@ -75,7 +75,7 @@ def age(access: Access, keyid: str, by: str = "2 days") -> None:
 
 
 def seal(access: Access, keyid: str, sequence: int, *, sealed: str, expires: str | None) -> None:
-    """Let an envelope for orders be kept that a key signed; the times are from now on."""
+    """Store an envelope for orders, signed by the key. Times are relative to now."""
     with as_owner(access) as owner:
         place = {"stream": scalar(owner, "SELECT stream FROM destinations"), "sequence": sequence}
         owner.execute(
@@ -91,7 +91,7 @@ def seal(access: Access, keyid: str, sequence: int, *, sealed: str, expires: str
 
 
 async def test_a_rotation_leaves_one_active_key(database: Database, access: Access) -> None:
-    """The new one signs; what the old one signed elsewhere is taken until its time is over, and verifies after it."""
+    """Envelopes signed externally with the old key are accepted during the overlap and still verify afterwards."""
     first, second = await rotated(database)
     assert await states(database) == {first: "retiring", second: "active"}
     assert (await do(database, find_active, "acme")).keyid == second
@@ -107,7 +107,7 @@ async def test_a_rotation_leaves_one_active_key(database: Database, access: Acce
 
 
 async def test_every_change_raises_the_version(database: Database, access: Access) -> None:
-    """Also after the database went back to an earlier moment: then it is as great as the time."""
+    """The version is at least the current time, so it also increases after a restore."""
     seen = [await version(database)]
     first = await operator(database).transact(signing_keys.add, public_key())
     seen.append(await version(database))
@@ -128,8 +128,7 @@ async def test_every_change_raises_the_version(database: Database, access: Acces
     assert await version(database) > seen[-1]
 
 
-async def test_a_refused_change_keeps_the_version(database: Database, access: Access) -> None:
-    """What cannot be done is told, and leaves everything as it was."""
+async def test_refused_change_keeps_the_version(database: Database, access: Access) -> None:
     with pytest.raises(AdminError, match="has no active signing key"):
         await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
     first, second = await rotated(database)
@@ -151,8 +150,7 @@ async def test_a_refused_change_keeps_the_version(database: Database, access: Ac
     assert (await version(database), await states(database)) == (before, stood)
 
 
-async def test_concurrent_rotations(database: Database, access: Access) -> None:
-    """One after the other: each replaces the one before it, and one key is active in the end."""
+async def test_concurrent_rotations_leave_one_active_key(database: Database, access: Access) -> None:
     await operator(database).transact(signing_keys.add, public_key())
     rotations = await asyncio.gather(
         *(operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S) for _ in range(4))
@@ -163,8 +161,8 @@ async def test_concurrent_rotations(database: Database, access: Access) -> None:
     assert stood.keys() == {rotation.retiring for rotation in rotations} | {rotation.keyid for rotation in rotations}
 
 
-async def test_each_condition_of_a_removal(database: Database, access: Access) -> None:
-    """It signs, it retires, it ended too lately, envelopes of it are kept: each holds alone; then it goes."""
+async def test_each_blocker_alone_prevents_removal(database: Database, access: Access) -> None:
+    """The blockers are an active key, a retiring key, recent use and retained envelopes."""
     first = await operator(database).transact(signing_keys.add, public_key())
     assert await kinds(database, first) == [BlockerKind.ACTIVE]
     await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=HOUR_S)
@@ -197,8 +195,7 @@ async def test_each_condition_of_a_removal(database: Database, access: Access) -
     )
 
 
-async def test_a_removed_key_never_comes_back(database: Database, access: Access) -> None:
-    """Neither by a rotation nor by being made anew."""
+async def test_removed_key_cannot_be_reused(database: Database, access: Access) -> None:
     key = public_key()
     first = await operator(database).transact(signing_keys.add, key)
     await operator(database).transact(signing_keys.rotate, public_key(), overlap_s=0)
@@ -208,8 +205,8 @@ async def test_a_removed_key_never_comes_back(database: Database, access: Access
         await operator(database).transact(signing_keys.rotate, key, overlap_s=0)
 
 
-async def test_a_tenant_has_a_bounded_number_of_signing_keys(database: Database, access: Access) -> None:
-    """A set of keys is served whole, so one beyond the bound is a conflict."""
+async def test_signing_keys_per_tenant_are_limited(database: Database, access: Access) -> None:
+    """The key set is served in a single response."""
     await operator(database).transact(signing_keys.add, public_key())
     with as_owner(access) as owner:
         owner.execute(
@@ -223,8 +220,7 @@ async def test_a_tenant_has_a_bounded_number_of_signing_keys(database: Database,
     assert refused.value.reason is Reason.CONFLICT
 
 
-async def test_the_next_key_is_known_before_it_signs(database: Database) -> None:
-    """It is published from the beginning, signs after the first rotation, and another one takes its place."""
+async def test_next_key_is_published_before_it_signs(database: Database) -> None:
     first = await operator(database).transact(signing_keys.add, public_key())
     second = await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
     assert [key.keyid for key in await do(database, list_verifying, "acme")] == [first, second]
@@ -238,8 +234,8 @@ async def test_the_next_key_is_known_before_it_signs(database: Database) -> None
     assert list((await states(database)).values()) == ["retiring", "active", "next"]
 
 
-async def test_a_revoked_key_is_followed_by_the_next(database: Database) -> None:
-    """Whoever revokes before the rotation can still rotate; a lost next key is revoked, and another one made."""
+async def test_rotation_works_after_revoking_the_active_key(database: Database) -> None:
+    """A lost next key can be revoked and replaced."""
     first = await operator(database).transact(signing_keys.add, public_key())
     second = await operator(database).transact(signing_keys.add, public_key(), KeyState.NEXT)
     await keys.revoke_key(operator(database), KeyName(first))

@@ -1,4 +1,4 @@
-"""Acts on streams and keys wait for what is being taken in, and what comes after them sees them."""
+"""Operations on streams and keys are serialised with ingest."""
 
 import asyncio
 from collections.abc import Callable
@@ -41,7 +41,7 @@ def two_streams(access: Access) -> tuple[Device, Device]:
 
 
 def stand_at(access: Access, device: Device, *, floor: int = 0, contiguous: int, highest: int, above: int = 0) -> None:
-    """Put a stream somewhere."""
+    """Set a stream's position."""
     with as_owner(access) as owner:
         owner.execute(
             "UPDATE streams SET floor = %s, contiguous = %s, highest = %s, above = %s WHERE stream = %s",
@@ -61,7 +61,7 @@ def stand_at(access: Access, device: Device, *, floor: int = 0, contiguous: int,
 async def test_all_streams_are_locked_in_order_before_anything_changes(
     database: Database, access: Access, act: Callable[[Database, Device], Any], row: str
 ) -> None:
-    """While the last stream is taken, the act holds the first and has changed nothing; then it goes on."""
+    """While waiting for the last stream, the operation holds the first lock and has changed nothing."""
     first, last = two_streams(access)
     with locked_stream(access, last):
         acting = asyncio.create_task(act(database, first))
@@ -69,7 +69,7 @@ async def test_all_streams_are_locked_in_order_before_anything_changes(
         with as_owner(access) as owner:
             with pytest.raises(psycopg.errors.LockNotAvailable):
                 owner.execute("SELECT 1 FROM streams WHERE stream = %s FOR UPDATE NOWAIT", [first.stream])
-            # Nobody holds the key's row: its state was not changed yet.
+            # The key's row is not locked, so its state has not changed yet.
             owner.execute("SELECT 1 FROM keys WHERE keyid = %s FOR UPDATE NOWAIT", [first.keyid])
         assert not acting.done()
     await acting
@@ -91,10 +91,10 @@ async def test_all_streams_are_locked_in_order_before_anything_changes(
     ],
     ids=["key revoke", "key retire", "device retire"],
 )
-async def test_a_running_service_heeds_the_act_at_once(
+async def test_operation_takes_effect_immediately_in_a_running_service(
     database: Database, access: Access, act: Callable[[Database, Device], Any], reason: Reason
 ) -> None:
-    """The next new envelope is refused although the service remembers key and credential; a duplicate is answered."""
+    """New envelopes are refused despite the cached key and credential. Duplicates are still acknowledged."""
     device = enrol(access, "d1")
     body = device.envelope(1)
     async with running_service(Settings(), access) as service:
@@ -105,8 +105,8 @@ async def test_a_running_service_heeds_the_act_at_once(
         assert (await service.inbox.receive(device.inbound(body))).outcome is Outcome.DUPLICATE
 
 
-async def test_keys_only_fall(database: Database, access: Access) -> None:
-    """active, verify-only, revoked: each step once and never back; each is audited with both states."""
+async def test_key_state_transitions_are_one_way(database: Database, access: Access) -> None:
+    """The order is active, verify-only, revoked. Each audit event has both states."""
     device = enrol(access, "d1")
     await keys.retire_key(local_operator(database), KeyName(device.keyid))
     with pytest.raises(AdminError, match="the key is verify-only already"):
@@ -119,8 +119,7 @@ async def test_keys_only_fall(database: Database, access: Access) -> None:
     assert details == [("key.retire", "active", "verify-only"), ("key.revoke", "verify-only", "revoked")]
 
 
-async def test_a_retiring_key_can_be_retired_at_once(database: Database, access: Access) -> None:
-    """Its time is taken away with its state."""
+async def test_retiring_a_key_immediately_clears_its_overlap_deadline(database: Database, access: Access) -> None:
     device = enrol(access, "d1")
     with as_owner(access) as owner:
         owner.execute("UPDATE keys SET state = 'retiring', accept_until = clock_timestamp() + interval '1 hour'")
@@ -129,10 +128,9 @@ async def test_a_retiring_key_can_be_retired_at_once(database: Database, access:
     assert (key.state, key.accept_until_ms) == ("verify-only", None)
 
 
-async def test_the_floor_closes_holes(database: Database, access: Access) -> None:
-    """It rises to the given sequence, the cursor advances through what is then contiguous, and the trail says why."""
+async def test_raising_the_floor_closes_gaps_and_advances_the_cursor(database: Database, access: Access) -> None:
     device = enrol(access, "d1")
-    # 1 and 2 are retained, and 5, 6 and 9 above the hole.
+    # 1 and 2 are retained, and so are 5, 6 and 9 above the gap.
     stand_at(access, device, contiguous=2, highest=9, above=0b1001100)
     stream = await show_stream(local_operator(database), StreamName("apollo", "d1"))
     assert stream.missing == [Range(3, 4), Range(7, 8)]
@@ -163,10 +161,8 @@ async def test_the_floor_closes_holes(database: Database, access: Access) -> Non
         (5, "x" * 501, "reason: expected"),
     ],
 )
-async def test_a_floor_that_may_not_be_is_refused(
-    database: Database, access: Access, floor: int, reason: str, line: str
-) -> None:
-    """It only rises, to the highest sequence at most, and with a reason that fits a line."""
+async def test_invalid_floor_is_refused(database: Database, access: Access, floor: int, reason: str, line: str) -> None:
+    """The floor must increase, cannot exceed the highest sequence, and needs a one-line reason."""
     device = enrol(access, "d1")
     stand_at(access, device, floor=4, contiguous=6, highest=9, above=0b100)
     before = await show_stream(local_operator(database), StreamName("apollo", "d1"))
@@ -176,8 +172,8 @@ async def test_a_floor_that_may_not_be_is_refused(
     assert trail(access, "acme") == []
 
 
-async def test_force_raises_the_floor_above_all(database: Database, access: Access) -> None:
-    """Cursor and highest go with it, so that the next sequence is the one behind it."""
+async def test_force_raises_the_floor_above_the_highest_sequence(database: Database, access: Access) -> None:
+    """The cursor and the highest sequence move up to the floor."""
     device = enrol(access, "d1")
     stand_at(access, device, contiguous=2, highest=5, above=0b100)
     raised = await raise_floor(
@@ -187,8 +183,8 @@ async def test_force_raises_the_floor_above_all(database: Database, access: Acce
     assert raised.missing == []
 
 
-async def test_the_floor_rises_over_what_was_taken_in_meanwhile(database: Database, access: Access) -> None:
-    """A group that commits while the act waits for its lock is kept: the act works on the cursor after it."""
+async def test_raising_the_floor_keeps_concurrently_ingested_envelopes(database: Database, access: Access) -> None:
+    """The operation reads the cursor after it gets the lock."""
     device = enrol(access, "d1")
     stand_at(access, device, contiguous=1, highest=4, above=0b100)
     with locked_stream(access, device) as group:
