@@ -18,11 +18,11 @@ def target(cluster: Access) -> Iterator[Target]:
 
 @pytest.fixture
 def account() -> str:
-    """Whoever restores."""
+    """The account that runs the restore."""
     return "os:tester"
 
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Path:
-    """Where an archive is to be."""
+    """The path for a new archive."""
     return tmp_path / "archive"

@@ -1,4 +1,4 @@
-"""Empty databases to restore into, and what is in a database."""
+"""Helpers that create restore targets and inspect databases."""
 
 import subprocess
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ class Target:
 
 
 def tables(connection: psycopg.Connection[Any]) -> list[str]:
-    """The tables of the schema but that of the migrations, whose rows have times of their own."""
+    """Return all tables except the migrations table, whose timestamps differ between databases."""
     rows = connection.execute(
         "SELECT tablename FROM pg_tables WHERE schemaname = 'postseal' AND tablename <> 'schema_migrations' ORDER BY 1"
     )
@@ -41,7 +41,7 @@ def tables(connection: psycopg.Connection[Any]) -> list[str]:
 
 @contextmanager
 def new_target(cluster: Access) -> Iterator[Target]:
-    """Make one; it is dropped at the end."""
+    """Create an empty database and drop it afterwards."""
     name = f"target_{uuid4().hex}"
     access = replace(cluster, owner=make_conninfo(cluster.owner, dbname=name))
     target = Target(cluster, access, name)
@@ -72,7 +72,7 @@ def definitions(access: Access) -> list[str]:
 
 
 def events(access: Access, action: str) -> list[dict[str, Any]]:
-    """The details of the platform's acts of that name."""
+    """Return the details of the platform's audit events with this action."""
     with as_owner(access) as owner:
         rows = owner.execute("SELECT detail FROM platform_audit_events WHERE action = %s ORDER BY id", [action])
         return [detail for (detail,) in rows]

@@ -133,7 +133,7 @@ def test_a_backup_sees_all_of_a_migration_that_it_waited_for(access: Access, arc
 
 @contextmanager
 def reader(access: Access, *rights: str) -> Iterator[Access]:
-    """The way to a test's database of a login that has been given these rights."""
+    """Connection details for a login with these privileges on the test database."""
     name, password = f"reader_{uuid4().hex[:12]}", uuid4().hex
     with psycopg.connect(access.owner, autocommit=True) as owner:
         role = sql.Identifier(name)

@@ -25,7 +25,7 @@ ROWS = 10_000
 
 @contextmanager
 def started(access: Access, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
-    """A command on a database; killed at the end with what it started, if it still runs."""
+    """Start a command on a database. Kill it and its children afterwards if it still runs."""
     environment = {"POSTSEAL_DATABASE_URL": access.owner, "POSTSEAL_ROLES_FILE": str(access.passfile)}
     with subprocess.Popen([POSTSEAL, *map(str, arguments)], env=os.environ | environment) as process:
         try:

@@ -104,10 +104,10 @@ def test_nonempty_database_is_refused(taken: Path, target: Target, account: str)
     assert contents(target.access) == before
 
 
-def test_rows_that_are_committed_meanwhile_stay(
+def test_concurrent_write_is_kept_and_the_restore_is_refused(
     taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch
 ):
-    """A tenant that appears after the database was found unused is there afterwards, and the restore is refused."""
+    """A tenant is created after the check that the database is unused."""
 
     def insert_late(conninfo: str) -> None:
         require_unused(conninfo)
@@ -132,7 +132,7 @@ def test_database_in_use_is_refused(taken: Path, target: Target, account: str, m
 
 
 def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, account: str, tmp_path: Path):
-    """A forged archive that names functions, tables and commands is data, or is refused."""
+    """Functions, tables and commands named in a forged archive are treated as data or refused."""
     shutil.copytree(taken, forged := tmp_path / "forged")
     rows = gzip.decompress((forged / "holds.copy.gz").read_bytes())
     marker = tmp_path / "executed"
@@ -149,17 +149,15 @@ def test_nothing_in_an_archive_is_executed(taken: Path, target: Target, account:
         )
 
 
-def test_a_forged_archive_has_another_digest(taken: Path, target: Target, account: str):
-    """With the digest that `backup` printed only that archive is restored."""
+def test_expected_digest_rejects_a_forged_archive(taken: Path, target: Target, account: str):
     with pytest.raises(ArchiveError, match="It is another archive"):
         restore(target.access, taken, account, sha256="0" * 64)
     restore(target.access, taken, account, sha256=read_manifest(taken).sha256)
 
 
-def test_an_archive_that_is_changed_during_the_restore(
+def test_changing_the_archive_during_restore_cannot_alter_loaded_data(
     taken: Path, target: Target, account: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
-    """The loaded bytes are those that were checked: somebody who can write to the archive changes none of them."""
     archive = tmp_path / "archive"
     shutil.copytree(taken, archive)
 
@@ -174,7 +172,7 @@ def test_an_archive_that_is_changed_during_the_restore(
 
 
 def sealed_again(archive: Path, **rows: int) -> None:
-    """Write a manifest that fits the files, as somebody can who may write to the archive."""
+    """Rewrite the manifest to match the files, as an attacker with write access could."""
     manifest = read_manifest(archive)
     (archive / MANIFEST).unlink()
     write_manifest(
@@ -188,7 +186,7 @@ def sealed_again(archive: Path, **rows: int) -> None:
 
 
 def cut(file: str) -> Callable[[Path], None]:
-    """Half of a file is gone."""
+    """Truncate a file to half its size."""
 
     def spoil(archive: Path) -> None:
         whole = (archive / file).read_bytes()
@@ -198,7 +196,7 @@ def cut(file: str) -> Callable[[Path], None]:
 
 
 def edited(file: str) -> Callable[[Path], None]:
-    """One bit in the middle of a file is another one."""
+    """Flip one bit in the middle of a file."""
 
     def spoil(archive: Path) -> None:
         whole = bytearray((archive / file).read_bytes())
@@ -209,7 +207,7 @@ def edited(file: str) -> Callable[[Path], None]:
 
 
 def changed(**members: Any) -> Callable[[Path], None]:
-    """The manifest is a valid one that says something else."""
+    """Write a valid manifest with different values."""
 
     def spoil(archive: Path) -> None:
         manifest = msgspec.structs.replace(read_manifest(archive), **members)
@@ -220,7 +218,7 @@ def changed(**members: Any) -> Callable[[Path], None]:
 
 
 def by_a_pipe(archive: Path) -> None:
-    """Whoever opens the manifest waits for what never comes."""
+    """Replace the manifest with a pipe that blocks its reader."""
     (archive / MANIFEST).unlink()
     os.mkfifo(archive / MANIFEST)
 
@@ -252,7 +250,7 @@ SPOILT: dict[str, tuple[Callable[[Path], object], str]] = {
 
 
 def forged(content: bytes) -> Callable[[Path], None]:
-    """The rows of devices are other ones, and the manifest fits them."""
+    """Replace the device rows and update the manifest to match."""
 
     def spoil(archive: Path) -> None:
         (archive / ROWS).write_bytes(content)
@@ -262,7 +260,7 @@ def forged(content: bytes) -> Callable[[Path], None]:
 
 
 def without_last_row(archive: Path) -> None:
-    """The manifest fits the file, and says one row more than it has."""
+    """Remove the last row and update the manifest, except for its row count."""
     rows = gzip.decompress((archive / ROWS).read_bytes()).splitlines(keepends=True)
     forged(gzip.compress(b"".join(rows[:-1])))(archive)
 
@@ -289,7 +287,7 @@ def test_damaged_or_incompatible_archive_is_refused(taken: Path, target: Target,
 
 @pytest.fixture
 def inconsistent(access: Access, archive: Path) -> Path:
-    """The archive of a database whose cursor says more than its identities, and whose next act has a used number."""
+    """An archive with a cursor ahead of its event identities, and whose next audit id is already used."""
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 5")
@@ -317,7 +315,7 @@ def test_allow_violations_restores_the_archive(access: Access, inconsistent: Pat
 
 @pytest.fixture
 def deployer(cluster: Access, tmp_path: Path) -> Iterator[Access]:
-    """The deployment of a login that may make roles and is no superuser, with a second, empty database."""
+    """A deployment owned by a non-superuser that can create roles, with a second, empty database."""
     name, password = f"t{uuid4().hex[:12]}", uuid4().hex
     with psycopg.connect(cluster.owner, autocommit=True) as owner:
         owner.execute(

@@ -1,8 +1,8 @@
-"""A backup that is taken while devices send: what it holds is whole, and their history, sent again, makes up the rest.
+"""A backup taken under load is consistent, and devices can resend the rest.
 
-Devices send through one service, each until it is acknowledged, some of it out of order. Meanwhile a backup is taken.
-It is restored elsewhere, and every device sends its whole history there: what the archive has is a duplicate, the rest
-is new, and nothing is there twice.
+Devices send envelopes, some out of order, until each is acknowledged. A concurrent backup is restored elsewhere, and
+every device resends its history there. Archived envelopes are duplicates, the rest are new, and nothing is stored
+twice.
 """
 
 import asyncio
@@ -30,14 +30,14 @@ BEFORE_AND_AFTER = 40
 
 @dataclass
 class History:
-    """What a device has sent, in the order in which it did."""
+    """The envelopes that a device sent, in sending order."""
 
     device: Device
     sent: list[bytes] = field(default_factory=list[bytes])
 
 
 async def send(access: Access, histories: list[History], archive: Path, chance: random.Random) -> Manifest:
-    """Let every device send, until a backup has been taken and some more is sent."""
+    """Send from every device until shortly after a backup completes."""
     batches, stop, moved = 0, asyncio.Event(), asyncio.Condition()
 
     async def send_on(history: History) -> None:
@@ -70,7 +70,7 @@ async def send(access: Access, histories: list[History], archive: Path, chance: 
 
 
 async def send_again(access: Access, histories: list[History]) -> list[Outcome]:
-    """Let every device send its whole history; how each envelope was answered."""
+    """Resend every device's history and return the outcomes."""
     outcomes: list[Outcome] = []
     async with running_service(SETTINGS, access) as service:
         for history in histories:
@@ -87,7 +87,7 @@ async def send_again(access: Access, histories: list[History]) -> list[Outcome]:
 def restored_and_sent_again(
     access: Access, target: Target, archive: Path, chance: random.Random, *, devices: int
 ) -> None:
-    """One round."""
+    """Run one round of backup, restore and resend."""
     histories = [History(enrol(access, f"device-{n}")) for n in range(devices)]
     manifest = asyncio.run(send(access, histories, archive, chance))
     restore(target.access, archive, "os:tester")
@@ -103,12 +103,13 @@ def restored_and_sent_again(
         assert kept.sequences.keys() == kept.payloads == set(range(1, last + 1))
         assert kept.sequences == stored(access, history.device).sequences
     print(f"{manifest.rows['identities']} of {total} envelopes were in the archive")
-    # Sent once more, all of it is known.
+    # On a second resend, every envelope is a duplicate.
     assert set(asyncio.run(send_again(target.access, histories))) == {Outcome.DUPLICATE}
 
 
-def test_every_device_sends_its_history_again(access: Access, target: Target, archive: Path, seed: int) -> None:
-    """Four devices: nothing is new that was in the archive, nothing is lost that was not."""
+def test_resending_after_restore_neither_loses_nor_duplicates_events(
+    access: Access, target: Target, archive: Path, seed: int
+) -> None:
     print(f"POSTSEAL_TEST_SEED={seed}")
     restored_and_sent_again(access, target, archive, random.Random(seed), devices=4)
 
@@ -116,9 +117,8 @@ def test_every_device_sends_its_history_again(access: Access, target: Target, ar
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("number", range(10))
-def test_many_devices_send_their_history_again(
+def test_many_devices_resend_after_restoring_a_populated_database(
     access: Access, target: Target, archive: Path, seed: int, number: int
 ) -> None:
-    """Twenty devices, ten times, against a database that has been filled before."""
     print(f"POSTSEAL_TEST_SEED={seed}")
     restored_and_sent_again(access, target, archive, random.Random(seed + number), devices=20)

@@ -1,4 +1,4 @@
-"""Archives go from any supported version of PostgreSQL to any other: they hold data and no SQL."""
+"""Archives contain data and no SQL, so they are portable between supported PostgreSQL versions."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from postseal.recovery.restore import restore
 
 
 @pytest.mark.soak
-def test_an_archive_goes_to_an_older_server_and_to_a_newer_one(
+def test_archive_restores_to_older_and_newer_servers(
     monkeypatch: pytest.MonkeyPatch, access: Access, account: str, tmp_path: Path
 ):
     """A pg_dump of the newer server could not be restored into the older one."""
