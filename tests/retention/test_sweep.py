@@ -33,7 +33,7 @@ DEADLINE_S = 40.0
 
 
 async def send(service: Service, device: Device, body: bytes) -> Outcome | Reason:
-    """What became of one envelope."""
+    """Send one envelope and return its outcome."""
     match await service.inbox.receive(device.inbound(body)):
         case Receipt() as receipt:
             return receipt.outcome
@@ -42,13 +42,13 @@ async def send(service: Service, device: Device, body: bytes) -> Outcome | Reaso
 
 
 def let_expire(access: Access) -> None:
-    """Let the time of everything that has one have passed a second ago."""
+    """Set every existing expiry to one second ago."""
     with as_owner(access) as owner:
         owner.execute("UPDATE payloads SET expires_at = clock_timestamp() - interval '1 second'")
 
 
 def stock(access: Access, device: Device, count: int) -> None:
-    """So many expired payloads in the stream of a device, behind all that it will send."""
+    """Insert expired payloads into a device's stream, above any sequence that it will send."""
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO payloads SELECT %s, %s, 1000000 + n, clock_timestamp() - interval '1 hour', 'x', 'y'"
@@ -58,7 +58,7 @@ def stock(access: Access, device: Device, count: int) -> None:
 
 
 def payloads(access: Access, *tenants: str) -> int:
-    """How many there are, of all or of these tenants."""
+    """Count the payloads of these tenants, or of all tenants."""
     with as_owner(access) as owner:
         row = owner.execute(
             "SELECT count(*) FROM payloads WHERE %(all)s OR tenant = ANY (%(tenants)s)",
@@ -75,7 +75,7 @@ async def sweep(access: Access) -> Counts:
 
 
 async def read(service: Service, device: Device, *, after: int = 0, limit: int = 100) -> list[EnvelopeRow]:
-    """What a consumer of the project reads, which is never a closed range here."""
+    """Read as a consumer of the project. These tests never produce a closed range."""
     known = VerifiedIdentity(device.tenant, ACCOUNT, None, Role.CONSUMER, "c", frozenset({device.project}))
     page = await read_page(service.reads, known, device.project, device.name, after=after, limit=limit)
     assert not [item for item in page.items if isinstance(item, ClosedRange)]
@@ -217,7 +217,7 @@ async def test_a_concurrent_reader_sees_every_envelope(
         monkeypatch.setattr("postseal.delivery.sweep.MAX_BATCH", 10)
         for first in range(1, 101, 20):
             with as_owner(access) as owner:
-                # None that the sweep is about to delete: it could not end while this thread waits for it.
+                # Skip rows that the sweep is deleting: it cannot finish while this thread waits for its lock.
                 owner.execute(
                     "UPDATE payloads SET expires_at = now() WHERE sequence BETWEEN %s AND %s", [first, first + 19]
                 )
