@@ -1,4 +1,4 @@
-"""One service for the tests of a module; each has a tenant of its own there."""
+"""Device fixtures: one service per module and one tenant per test."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -16,7 +16,7 @@ from postseal.registry import enrolment
 
 @pytest.fixture(scope="module")
 def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plane]:
-    """Devices may change their keys as often as tests want: which tests of other modules must not be let."""
+    """A service with a relaxed key rotation limit, which other modules must not share."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(web_device, "RATE", Rate(per_s=1e6, burst=10**6))
         patched.setattr(enrolment, "MAX_KEYS", 10**6)
@@ -26,13 +26,13 @@ def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) ->
 
 @pytest.fixture
 def plane(service: Plane) -> Plane:
-    """A tenant of this test's own."""
+    """A separate tenant for this test."""
     return service.with_tenant()
 
 
 @pytest.fixture(autouse=True)
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failure devices try again at once."""
+    """Make devices retry immediately after a failure."""
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
 
 
@@ -52,5 +52,5 @@ def home(plane: Plane, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def device(home: Path, opened: Opened) -> Device:
-    """`sensor` itself."""
+    """The device named `sensor`."""
     return opened(home)

@@ -1,7 +1,7 @@
-"""Processes of a device that are killed at a step that is told: a program, and what drives it.
+"""A program that kills a device process at a given step, and its driver.
 
-It is one process that forks for each life, since an interpreter takes longer to start than a life lasts. A step is a
-statement of SQLite's, or one half of an exchange with the service.
+The program forks for each run because starting an interpreter takes longer than a run. A step is an SQLite statement or
+one half of an exchange with the service.
 """
 
 import http.client
@@ -29,7 +29,7 @@ class Lives:
     answers: IO[str]
 
     def live(self, work: str, home: Path, number: int, *, steps: int) -> tuple[bool, list[int]]:
-        """One life: whether it came to its end before that many steps, and what it has said."""
+        """Run once. Return whether the process finished within the step limit, and its output."""
         self.orders.write(json.dumps([work, str(home), number, steps]) + "\n")
         self.orders.flush()
         said: list[int] = []
@@ -51,12 +51,12 @@ def lives() -> Generator[Lives]:
 
 
 def say(word: int | str) -> None:
-    """Tell it at once, in one piece."""
+    """Write the output immediately in a single write."""
     os.write(1, f"{json.dumps(word)}\n".encode())
 
 
 def die_after(steps: int) -> None:
-    """Kill this process at its so-manieth step from now on."""
+    """Kill this process after the given number of steps."""
     left = steps
 
     def step(_statement: str = "") -> None:
@@ -86,7 +86,7 @@ def die_after(steps: int) -> None:
 
 
 def send(device: Device, number: int) -> None:
-    """Keep an event and say so; and another one that the service will refuse."""
+    """Store and report an event, then store one that the service will refuse."""
     device.send(
         "heartbeat", {"bootId": BOOT_ID, "uptimeMs": number, "queueDepth": 0}, idempotency_key=f"key-{number:05}"
     )
@@ -95,17 +95,17 @@ def send(device: Device, number: int) -> None:
 
 
 def sync(device: Device, _number: int) -> None:
-    """Send what waits."""
+    """Send pending events."""
     device.sync()
 
 
 def rotate(device: Device, _number: int) -> None:
-    """Change the key, or end a change that was cut off."""
+    """Rotate the key, or finish an interrupted rotation."""
     device.rotate_key()
 
 
 def receive(device: Device, _number: int) -> None:
-    """Take what comes, and say what it was."""
+    """Receive and report deliveries."""
 
     def handle(event: Received) -> None:
         say(event.sequence)
@@ -117,7 +117,7 @@ WORKS = {work.__name__: work for work in (send, sync, rotate, receive)}
 
 
 def main() -> None:
-    """Live as long as there are orders."""
+    """Run commands until the input ends."""
     for order in sys.stdin:
         work, home, number, steps = json.loads(order)
         if (child := os.fork()) == 0:

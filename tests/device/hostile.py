@@ -1,4 +1,4 @@
-"""Whoever else may answer a device: servers that say what a test makes them say."""
+"""Scripted servers that respond in place of the service."""
 
 import json
 import socket
@@ -14,7 +14,7 @@ Talk = Callable[[socket.socket], None]
 
 @contextmanager
 def listening(talk: Talk, context: ssl.SSLContext | None = None) -> Generator[int]:
-    """Talk to each who connects, in a thread of its own, until the block ends; yields the port."""
+    """Serve each connection in its own thread, and yield the port."""
     held: list[socket.socket] = []
     threads: list[threading.Thread] = []
 
@@ -52,7 +52,7 @@ def listening(talk: Talk, context: ssl.SSLContext | None = None) -> Generator[in
 
 
 def read_request(connection: socket.socket) -> bytes:
-    """One request, head and body; empty at the end."""
+    """Read a request's head and body. The result is empty at EOF."""
     raw = b""
     while b"\r\n\r\n" not in raw:
         if not (more := connection.recv(65536)):
@@ -66,7 +66,7 @@ def read_request(connection: socket.socket) -> bytes:
 
 
 def answer(status: str, body: bytes = b"", *fields: str) -> bytes:
-    """The bytes of an answer. Its type is the service's, unless its body is a page or `fields` say another."""
+    """Build a response with the service's content type, unless the body is HTML or `fields` overrides it."""
     media_type = "text/html" if body.startswith(b"<") else "application/json"
     if media_type == "application/json" and not status.startswith("200"):
         media_type = "application/problem+json"
@@ -75,7 +75,7 @@ def answer(status: str, body: bytes = b"", *fields: str) -> bytes:
 
 
 def saying(*answers: bytes) -> Talk:
-    """Response request after request with these, the last one for ever."""
+    """Send these responses in order, repeating the last one forever."""
 
     def talk(connection: socket.socket) -> None:
         left = list(answers)
@@ -91,9 +91,9 @@ def problem(reason: str, **members: object) -> bytes:
 
 
 def between(url: str, judge: Callable[[bytes], bytes | None]) -> Talk:
-    """A proxy before the service at `url`: answers what `judge` says to a request, and passes on what it says None to.
+    """Proxy the service at `url`, responding with the result of `judge`.
 
-    Where the answer is empty, the connection ends instead.
+    None forwards the request. An empty response closes the connection.
     """
     to = urlsplit(url)
 

@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, for what serves while a test calls it from the outside."""
+"""A background event loop for servers that synchronous tests call."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ STARTED_S = 30.0
 
 @contextmanager
 def in_thread(serving: AbstractAsyncContextManager[T]) -> Generator[T]:
-    """What `serving` yields, entered in another thread until the block ends; what it raises fails the test."""
+    """Enter `serving` in another thread and yield its value. Its exceptions fail the test."""
     entered: list[T] = []
     failures: list[BaseException] = []
     ends: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []

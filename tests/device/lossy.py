@@ -1,6 +1,6 @@
-"""A proxy between devices and the service that does to each exchange what a bad network does.
+"""A proxy that injects network faults between devices and the service.
 
-It knows where a request and an answer end, and nothing else of them.
+It parses only the boundaries of requests and responses.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 
 class Deed(Enum):
-    """What is done to one exchange."""
+    """The fault to inject into an exchange."""
 
     PASS = auto()
     LOSE_REQUEST = auto()
@@ -47,7 +47,7 @@ class Lossy:
     """Nothing else refers to a task that waits for the service once its device has gone."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Carry one connection until a deed or the device ends it."""
+        """Proxy a connection until a fault or the device closes it."""
         self.serving.add(task := asyncio.current_task())
         try:
             with suppress(OSError, asyncio.IncompleteReadError):
@@ -59,7 +59,7 @@ class Lossy:
             self.serving.remove(task)
 
     async def _carry(self, request: bytes, device: asyncio.StreamWriter) -> bool:
-        """One exchange; whether the device's connection goes on after it."""
+        """Proxy one exchange and return whether the connection stays open."""
         match self.choose():
             case Deed.PASS:
                 device.write(await self._ask(request))
@@ -83,12 +83,12 @@ class Lossy:
         return False
 
     async def release(self) -> None:
-        """Let what was held up arrive."""
+        """Forward the delayed requests."""
         while self.held:
             await self._ask(self.held.pop())
 
     async def _ask(self, request: bytes, *, whole: bool = True) -> bytes:
-        """The service's answer, which there is only to a whole request."""
+        """Return the service's response. An incomplete request gets none."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.upstream)
         try:
             writer.write(request if whole else request[: len(request) // 2])
@@ -98,7 +98,7 @@ class Lossy:
 
 
 async def _message(reader: asyncio.StreamReader) -> bytes:
-    """A request or an answer; empty at the end."""
+    """Read a request or response. The result is empty at EOF."""
     try:
         head = await reader.readuntil(b"\r\n\r\n")
     except asyncio.IncompleteReadError:
@@ -113,7 +113,7 @@ def _length(head: bytes) -> int:
 
 @asynccontextmanager
 async def lossy(upstream: int) -> AsyncGenerator[Lossy]:
-    """One that listens on a port of its own."""
+    """Run a proxy on its own port."""
     proxy = Lossy(upstream)
     server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0, limit=1 << 21)
     async with server:

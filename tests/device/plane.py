@@ -1,4 +1,4 @@
-"""A control plane for devices to talk to: what its operators do, and what it has of each device."""
+"""A control plane for device tests, with helpers to administer and inspect it."""
 
 import asyncio
 import json
@@ -47,13 +47,13 @@ BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 
 
 def beat(number: int) -> dict[str, Any]:
-    """The data of a heartbeat that can be told from others."""
+    """Return distinguishable heartbeat data."""
     return {"bootId": BOOT_ID, "uptimeMs": number, "queueDepth": 0}
 
 
 @dataclass(frozen=True, slots=True)
 class Plane:
-    """One running service, and a tenant of one test's own on it."""
+    """A running service and the tenant of one test."""
 
     access: Access = field(repr=False)
     url: str
@@ -61,7 +61,7 @@ class Plane:
     tenant: str = "acme"
 
     def with_tenant(self, *projects: str, signs: bool = True) -> "Plane":
-        """The same with a new tenant, which has these projects."""
+        """Return a copy with a new tenant that has these projects."""
         tenant = f"tenant-{uuid4()}"
         with as_owner(self.access) as owner:
             owner.execute("INSERT INTO tenants VALUES (%s)", [tenant])
@@ -73,11 +73,11 @@ class Plane:
         return plane
 
     def create_signing_key(self) -> None:
-        """Let the tenant sign from now on."""
+        """Create a signing key for the tenant."""
         signing_key(self.access, self.signing, self.tenant)
 
     def act(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """What an administrator does in one transaction."""
+        """Run an administrative action in one transaction."""
 
         async def run() -> T:
             async with Database(self.access.of(Part.ADMIN), prepare=False) as database:
@@ -100,7 +100,7 @@ class Plane:
         return self.operate(invite_device, NewInvitation(name, list(wanted), adds_key=adds_key)).code
 
     def enrol(self, home: Path, name: str, *projects: str, adds_key: bool = False, url: str | None = None) -> None:
-        """Make a home that device's."""
+        """Enrol a home directory as the given device."""
         place = Home(home)
         code = self.invite(name, *projects, adds_key=adds_key)
         enrol(place, url=url or self.url, tenant=self.tenant, device=name, code=code)
@@ -114,11 +114,11 @@ class Plane:
         self.operate(keys.revoke_key, KeyName(keyid))
 
     def raise_floor(self, name: str, floor: int, *, force: bool = False) -> None:
-        """Close what is missing in a stream."""
+        """Raise a stream's replay floor to close its gaps."""
         self.operate(raise_floor, NewFloor(PROJECT, name, floor, "test", force))
 
     def deliver(self, name: str, count: int = 1, **members: Any) -> list[Enqueued]:
-        """Seal mail for a device."""
+        """Publish deliveries for a device."""
 
         async def run() -> list[Any]:
             async with Database(self.access.of(Part.DELIVERY), prepare=False) as database:
@@ -130,7 +130,7 @@ class Plane:
         return asyncio.run(run())
 
     def states(self, name: str) -> list[str]:
-        """How the mail of a device stands, by sequence."""
+        """Return the states of a device's deliveries, by sequence."""
         with as_owner(self.access) as owner:
             rows = owner.execute(
                 "SELECT coalesce(s.state, 'pending') FROM deliveries d JOIN destinations t USING (tenant, stream)"
@@ -178,9 +178,9 @@ async def _serving(access: Access, settings: Settings, listener: socket.socket) 
 
 
 def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) -> None:
-    """Each event of `sent` (its number by its id) is retained once or rejected; nothing else is but what fills places.
+    """Assert that each event of `sent` (id to number) is retained once or rejected.
 
-    Numbers grow in the order of sequences, which have no gap.
+    Only gap fillers are retained besides them. Numbers increase with the sequences, which have no gap.
     """
     rejected = {entry.number for entry in device.outbox.entries("rejected", limit=1000)}
     kept = plane.retained(name)

@@ -1,4 +1,4 @@
-"""Events arrive however little the way carries at once, and what does not pass stops nothing else."""
+"""Batch sizes adapt to the network, and a stuck event blocks no other events."""
 
 import json
 import time
@@ -24,7 +24,7 @@ Judge = Callable[[bytes], bytes | None]
 
 @contextmanager
 def through(device: Device, plane: Plane, judge: Judge, call: bytes = BATCH) -> Generator[list[int]]:
-    """Let the device call through a proxy; yields how large its batches were. `judge` sees the bodies of `call`."""
+    """Route the device through a proxy and yield its batch sizes. `judge` sees the bodies of `call`."""
     sizes: list[int] = []
 
     def look(request: bytes) -> bytes | None:
@@ -41,13 +41,13 @@ def through(device: Device, plane: Plane, judge: Judge, call: bytes = BATCH) -> 
 
 
 def lead(device: Device, url: str) -> None:
-    """Let the device call another address from now on."""
+    """Point the device at another URL."""
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = ?", [url])
 
 
 def refusing(limit_bytes: int, said: bytes) -> Judge:
-    """Say this to each larger body."""
+    """Return this response for bodies over the limit."""
     return lambda body: said if len(body) > limit_bytes else None
 
 
@@ -64,8 +64,8 @@ def refusing(limit_bytes: int, said: bytes) -> Judge:
         (b"", 5_000),
     ],
 )
-def test_a_batch_that_is_not_carried_goes_in_parts(plane: Plane, device: Device, said: bytes, limit_bytes: int) -> None:
-    """In the same sync, without a pause, and with few attempts in vain."""
+def test_oversized_batch_is_split(plane: Plane, device: Device, said: bytes, limit_bytes: int) -> None:
+    """The split happens in the same sync, without backoff and with few failed attempts."""
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
     with through(device, plane, refusing(limit_bytes, said)) as sizes:
         assert device.sync(patience_s=0).acknowledged == 100
@@ -74,8 +74,9 @@ def test_a_batch_that_is_not_carried_goes_in_parts(plane: Plane, device: Device,
     assert plane.cursor("sensor") == (100, 100)
 
 
-def test_a_slow_link_carries_what_it_can(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A request that takes too long is repeated with less, and batches grow no more once they take long."""
+def test_batches_shrink_and_stop_growing_on_a_slow_link(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
 
     def crawl(body: bytes) -> None:
@@ -86,8 +87,7 @@ def test_a_slow_link_carries_what_it_can(plane: Plane, device: Device, monkeypat
         assert device.sync(patience_s=0).acknowledged == 40
 
 
-def test_batches_grow_again(plane: Plane, device: Device) -> None:
-    """After a limit was lifted."""
+def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device) -> None:
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, refusing(4_000, answer("413 X", PAGE))):
         device.sync(patience_s=0)
@@ -97,8 +97,8 @@ def test_batches_grow_again(plane: Plane, device: Device) -> None:
     assert max(sizes) > 30_000
 
 
-def test_an_event_that_does_not_pass_stops_no_other(plane: Plane, device: Device) -> None:
-    """It is shown with what to do, and goes by itself once it can."""
+def test_stuck_event_blocks_no_others(plane: Plane, device: Device) -> None:
+    """The event is reported with a remedy, and is sent once it can get through."""
     for number in range(1, 30):
         device.send("heartbeat", beat(number), idempotency_key=LONG_KEY if number == 3 else None)
     small, large = (len(device.outbox.pending("apollo", 3)[index].envelope) for index in (0, 2))
@@ -119,8 +119,8 @@ def test_an_event_that_does_not_pass_stops_no_other(plane: Plane, device: Device
     assert device.status().conditions == []
 
 
-def test_an_event_that_does_not_pass_ends_as_rejected(plane: Plane, device: Device) -> None:
-    """Once the service would take no others because of its gap. A person can send it again."""
+def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, device: Device) -> None:
+    """An operator can resend it."""
     device.send("heartbeat", beat(1), idempotency_key=LONG_KEY)
     device.send_all([Event("heartbeat", beat(number)) for number in range(2, 1_060)])
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None):
@@ -132,8 +132,7 @@ def test_an_event_that_does_not_pass_ends_as_rejected(plane: Plane, device: Devi
     assert device.sync().acknowledged == 1
 
 
-def test_a_project_that_does_not_pass_stops_no_other(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """Whichever comes first, and however long the one is stuck."""
+def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened) -> None:
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
@@ -155,10 +154,7 @@ def test_a_project_that_does_not_pass_stops_no_other(plane: Plane, tmp_path: Pat
         until(lambda: plane.cursor("sensor", "hermes") == (3, 3))
 
 
-def test_a_claim_waits_as_long_as_a_proxy_lets_it(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Some end a request that has no answer for long."""
+def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "MAX_WAIT_S", 8)
     waits, kept = list[int](), list[Received]()
 
@@ -186,7 +182,7 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
         client._Background(device._wakeup).send(device._syncer)
 
 
-def test_json_of_a_gateway_is_no_verdict(plane: Plane, device: Device) -> None:
+def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device) -> None:
     """The answer counted as a refusal by the service, and blocked the project."""
     device.send("heartbeat", beat(1))
     with (

@@ -1,4 +1,4 @@
-"""HttpClient end in time and in one way, whatever it is that answers; and the credential goes to the service alone."""
+"""HTTP calls time out and fail uniformly, and only the service sees the credential."""
 
 import socket
 import threading
@@ -28,21 +28,21 @@ class Caller:
     heard_ms: list[int] = field(default_factory=list[int])
 
     def endpoint(self) -> tuple[str, str | None]:
-        """The newest."""
+        """Return the newest endpoint."""
         return self.url, self.credentials[-1]
 
     def on_contact(self, now_ms: int) -> None:
-        """Note it."""
+        """Record the contact."""
         self.heard_ms.append(now_ms)
 
     def switch_credential(self, credential: str) -> bool:
-        """The one before."""
+        """Switch to the previous credential."""
         self.credentials.remove(credential)
         return bool(self.credentials)
 
 
 def drip(*before: bytes) -> Talk:
-    """Say this, and then a byte now and then for ever."""
+    """Send a prefix, then trickle bytes forever."""
 
     def talk(connection: socket.socket) -> None:
         read_request(connection)
@@ -56,7 +56,7 @@ def drip(*before: bytes) -> Talk:
 
 
 def pour(head: bytes, part: bytes) -> Talk:
-    """Say one thing again and again, as fast as it goes."""
+    """Send the same bytes repeatedly at full speed."""
 
     def talk(connection: socket.socket) -> None:
         read_request(connection)
@@ -68,7 +68,7 @@ def pour(head: bytes, part: bytes) -> Talk:
 
 
 def never_read(connection: socket.socket) -> None:
-    """Take the connection, and no request."""
+    """Accept the connection without reading from it."""
     connection.recv(1)
     time.sleep(0.5)
 
@@ -85,8 +85,7 @@ def never_read(connection: socket.socket) -> None:
         never_read,
     ],
 )
-def test_a_slow_answer_ends(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A byte now and then does not keep a device for ever: the time is one for the whole answer."""
+def test_timeout_covers_the_whole_response(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
     with listening(talk) as port, closing(HttpClient(Caller(f"http://127.0.0.1:{port}"))) as ways:
         began_s = time.monotonic()
@@ -96,8 +95,7 @@ def test_a_slow_answer_ends(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize("proxy", [True, False])
-def test_a_slow_handshake_ends(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) -> None:
-    """Of a proxy as of TLS: each byte that comes is no reason to wait for longer."""
+def test_slow_proxy_or_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) -> None:
     monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.3)
     monkeypatch.delenv("no_proxy", raising=False)
 
@@ -133,8 +131,9 @@ def test_a_slow_handshake_ends(monkeypatch: pytest.MonkeyPatch, *, proxy: bool) 
         lambda connection: read_request(connection) and connection.close(),
     ],
 )
-def test_what_is_no_answer(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is too long, cut off or no HTTP is a service that cannot be reached, whoever it was."""
+def test_oversized_truncated_or_non_http_response_counts_as_unreachable(
+    talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.5)
     with (
         listening(talk) as port,
@@ -173,8 +172,8 @@ FOREIGN = "Content-Type: application/json"
         ),
     ],
 )
-def test_what_is_no_document(said: bytes, told: str, after_s: float | None) -> None:
-    """Refusals and the pages of others are told in one line; only the service is believed when it asks for time."""
+def test_error_responses_are_reported_in_one_line(said: bytes, told: str, after_s: float | None) -> None:
+    """Only the service's own Retry-After is honoured."""
     requests: list[bytes] = []
 
     def talk(connection: socket.socket) -> None:
@@ -198,16 +197,14 @@ def test_what_is_no_document(said: bytes, told: str, after_s: float | None) -> N
     "date",
     ["yesterday", "", "Mon, 01 Jan 0001 00:00:00 +2359", "Fri, 31 Dec 9999 23:59:59 -2359", "1 2 3 4 5 6 7 -0000"],
 )
-def test_a_wrong_date_is_none(date: str) -> None:
-    """Nothing depends on a date that cannot be read."""
+def test_invalid_date_header_is_ignored(date: str) -> None:
     with listening(saying(answer("200 OK", b"{}", f"Date: {date}"))) as port:
         caller = Caller(f"http://127.0.0.1:{port}")
         with closing(HttpClient(caller)) as ways:
             assert ways.get("/").read(dict[str, int]) == {}
 
 
-def test_an_ended_connection_is_replaced() -> None:
-    """The service may end an idle connection; the next call does not notice."""
+def test_closed_idle_connection_is_replaced() -> None:
     connections = count()
 
     def talk(connection: socket.socket) -> None:
@@ -223,8 +220,8 @@ def test_an_ended_connection_is_replaced() -> None:
     assert next(connections) == 5
 
 
-def test_the_credential_before_is_tried() -> None:
-    """Each of the two is shown once; where neither is taken, a person has to help."""
+def test_previous_credential_is_tried() -> None:
+    """Each credential is tried once. If both fail, an operator must intervene."""
     shown: list[bytes] = []
 
     def talk(connection: socket.socket) -> None:
@@ -243,8 +240,9 @@ def test_the_credential_before_is_tried() -> None:
 
 
 @pytest.mark.parametrize(("name", "is_right"), [("IP:127.0.0.1", True), ("DNS:other.example.net", False)])
-def test_tls_is_verified(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool) -> None:
-    """The service has to prove its name by an authority that this machine trusts, before it hears anything."""
+def test_tls_is_verified_before_anything_is_sent(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_right: bool
+) -> None:
     authority, heard = make_authority(tmp_path), list[bytes]()
 
     def talk(connection: socket.socket) -> None:
@@ -270,7 +268,7 @@ def test_tls_is_verified(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def forwarding(heard: list[bytes]) -> Talk:
-    """A proxy that lets through who brings a password."""
+    """A proxy that requires a password."""
 
     def talk(connection: socket.socket) -> None:
         heard.append(request := read_request(connection))
@@ -290,7 +288,7 @@ def forwarding(heard: list[bytes]) -> Talk:
 
 
 def listening_back(source: socket.socket, to: socket.socket) -> Callable[[], None]:
-    """Carry the other way in a thread; returns what waits for it."""
+    """Forward the reverse direction in a thread, and return a way to wait for it."""
 
     def carry() -> None:
         with suppress(OSError):  # either side hangs up
@@ -302,8 +300,7 @@ def listening_back(source: socket.socket, to: socket.socket) -> Callable[[], Non
     return thread.join
 
 
-def test_a_proxy_hears_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Through the proxy of the environment a device talks to the service alone; one that refuses is told."""
+def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, heard = make_authority(tmp_path), list[bytes]()
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
     monkeypatch.delenv("no_proxy", raising=False)

@@ -1,6 +1,6 @@
-"""Nothing relies on the clock of a device, nor on those of the service's hosts being the same.
+"""Nothing relies on the device clock or on synchronised service hosts.
 
-A device's may be a year off, or change while the device is at work.
+A device clock may be a year off, or change while the device runs.
 """
 
 import subprocess
@@ -37,11 +37,8 @@ with Device(sys.argv[1]) as device:
 @pytest.mark.parametrize(
     "shift_s", [-YEAR_S, YEAR_S, 1 - time.time(), 200 * YEAR_S], ids=["behind", "ahead", "1970", "2226"]
 )
-def test_a_wrong_clock(plane: Plane, home: Path, opened: Opened, shift_s: float) -> None:
-    """What it sends arrives in order, what it gets is handled, and nothing that it keeps is thought too old.
-
-    A machine without a battery begins in 1970, and one that is broken may be in a year that no event can carry.
-    """
+def test_device_works_with_a_wrong_clock(plane: Plane, home: Path, opened: Opened, shift_s: float) -> None:
+    """A machine without a battery starts in 1970. A broken clock may report a year that events cannot represent."""
     device = opened(home)
     device.send("heartbeat", beat(1))
     device.sync()
@@ -55,7 +52,7 @@ def test_a_wrong_clock(plane: Plane, home: Path, opened: Opened, shift_s: float)
 
 
 def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine without a battery boots in 1970, and gets the time later: its credential has not ended for that."""
+    """A machine without a battery boots in 1970. Setting its clock must not make the credential look expired."""
     now_ns = time.time_ns
 
     def shift(seconds: float) -> set[str]:
@@ -78,10 +75,10 @@ def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch:
 
 
 @pytest.mark.parametrize("shift_s", [-3600, 3600], ids=["behind", "ahead"])
-def test_a_host_whose_clock_is_not_the_databases(
+def test_deliveries_are_handled_when_host_and_database_clocks_differ(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, shift_s: int
 ) -> None:
-    """What is claimed is handled. It was put back each time, until it had no attempt left and was given up."""
+    """Regression: each claim was released until the delivery ran out of attempts."""
     said = http._date_ms
     monkeypatch.setattr(http, "_date_ms", lambda text: (said(text) or 0) + shift_s * 1_000)
     device = opened(home)
@@ -90,10 +87,10 @@ def test_a_host_whose_clock_is_not_the_databases(
 
 
 @pytest.mark.parametrize("year", [1971, 2100])
-def test_one_answer_with_a_wrong_date_changes_nothing_for_long(
+def test_one_wrong_date_header_has_no_lasting_effect(
     device: Device, monkeypatch: pytest.MonkeyPatch, year: int
 ) -> None:
-    """A gateway may set it. Events that a restored service needs stay here, and the credential is renewed in time."""
+    """A gateway may set the header. The device still keeps events for a restore and renews its credential in time."""
     said = http._date_ms
 
     def sync_in(year: int | None) -> None:

@@ -1,4 +1,4 @@
-"""Every reason why a device does not send or receive is in its status and its log, until it is over."""
+"""Anything that blocks sending or receiving is logged and stays in the status until it is resolved."""
 
 import logging
 import os
@@ -24,8 +24,8 @@ def problems(device: Device) -> dict[str, str]:
     return {condition.subject: condition.code for condition in device.status().conditions}
 
 
-def test_a_service_that_is_away_is_a_condition_until_it_answers(plane: Plane, device: Device) -> None:
-    """Sending and receiving each have their own."""
+def test_unreachable_service_is_a_condition_until_it_responds(plane: Plane, device: Device) -> None:
+    """Sending and receiving have separate conditions."""
     device.send("heartbeat", beat(1))
     lead(device, "http://127.0.0.1:1")
     for work in (lambda: device.sync(patience_s=0), lambda: device.receive(print)):
@@ -57,7 +57,7 @@ def test_a_refused_credential_is_a_condition_until_there_is_another(
     assert problems(device) == {}
 
 
-def test_a_blocked_project_is_a_condition_until_something_is_taken(
+def test_blocked_project_is_a_condition_until_an_event_is_accepted(
     plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It is logged once, however often the device tries."""
@@ -72,8 +72,8 @@ def test_a_blocked_project_is_a_condition_until_something_is_taken(
     assert problems(device) == {}
 
 
-def test_a_condition_of_a_process_that_ended_ends_with_the_next_success(plane: Plane, device: Device) -> None:
-    """Nobody receives any more, so that nobody else would clear it."""
+def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, device: Device) -> None:
+    """No receiver is left to clear it."""
     lead(device, "http://127.0.0.1:1")
     failing = "import sys; from postseal.device import Device; Device(sys.argv[1]).receive(print)"
     command = [sys.executable, "-c", failing, device._home.root]
@@ -84,8 +84,8 @@ def test_a_condition_of_a_process_that_ended_ends_with_the_next_success(plane: P
     assert problems(device) == {}
 
 
-def test_a_handler_that_fails_is_a_condition_until_it_takes_something(plane: Plane, device: Device) -> None:
-    """Its deliveries would die without a word."""
+def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device) -> None:
+    """Otherwise its deliveries would be dead-lettered silently."""
     plane.deliver("sensor", 2)
     outcomes = [KeyError("name"), None]
 
@@ -99,7 +99,7 @@ def test_a_handler_that_fails_is_a_condition_until_it_takes_something(plane: Pla
 
 
 def test_a_full_outbox_is_a_condition_until_there_is_room(home: Path, opened: Opened) -> None:
-    """Who sends hears of it; so does whoever looks after the device."""
+    """Both the sender and the device's operator see it."""
     device = opened(home, max_pending=1)
     device.send("heartbeat", beat(1))
     with pytest.raises(OutboxFull):
@@ -136,8 +136,9 @@ with Home(pathlib.Path(sys.argv[1])).lock("syncing"):
 """
 
 
-def test_a_process_that_hangs_is_a_condition(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that is at work is none."""
+def test_hung_process_is_a_condition_but_a_busy_one_is_not(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.01)
     command = [sys.executable, "-c", HOLDS, home]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -156,13 +157,14 @@ def test_a_process_that_hangs_is_a_condition(home: Path, device: Device, monkeyp
 
 
 def lead(device: Device, url: str) -> None:
-    """Let the device call another address from now on."""
+    """Point the device at another URL."""
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = ?", [url])
 
 
-def test_a_condition_is_logged_once_and_keeps_its_beginning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Another process of the device sees it, and says it in its own log."""
+def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     ours, theirs = Conditions(tmp_path), Conditions(tmp_path)
     for _ in range(3):
@@ -177,8 +179,7 @@ def test_a_condition_is_logged_once_and_keeps_its_beginning(tmp_path: Path, capl
     assert caplog.messages == ["no route", "timed out. Wait.", "sending works again"]
 
 
-def test_an_error_is_the_condition_of_what_it_ended(tmp_path: Path) -> None:
-    """The next time that it goes well ends the condition."""
+def test_error_is_a_condition_until_the_operation_succeeds(tmp_path: Path) -> None:
     conditions = Conditions(tmp_path)
     with pytest.raises(HomeUnusable), conditions.watch("sending", threading.Event()):
         raise HomeUnusable("The key file is missing", "Restore it.", code="key_missing")
@@ -259,7 +260,9 @@ def test_another_project_does_not_hide_a_full_one(plane: Plane, tmp_path: Path, 
     assert problems(device) == {"outbox": "outbox_full"}
 
 
-def test_the_end_of_a_block_makes_a_last_attempt(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaving_the_block_makes_a_last_attempt_to_send(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The network came back during a long pause."""
     paused = threading.Event()
     monkeypatch.setattr("postseal.device.client._pause_after", lambda *_: paused.set() or 600.0)

@@ -1,4 +1,4 @@
-"""A device beside its application: it sends by itself, from any thread, and ends quickly whatever the network does."""
+"""A connected device sends in the background, is thread-safe and stops quickly on any network."""
 
 import asyncio
 import socket
@@ -21,12 +21,11 @@ from until import until
 
 
 def arrived(plane: Plane, count: int) -> None:
-    """Wait until so many events are on the service."""
+    """Wait until the service has the given number of events."""
     until(lambda: plane.cursor("sensor") == (count, count), within_s=20)
 
 
-def test_many_threads_send(plane: Plane, device: Device) -> None:
-    """Each event gets a place of its own, and all of them arrive while they are still being sent."""
+def test_events_from_many_threads_get_unique_sequences_and_arrive(plane: Plane, device: Device) -> None:
     sent: dict[str, int] = {}
 
     def send(first: int) -> None:
@@ -50,8 +49,8 @@ with Device(sys.argv[1]) as device:
 """
 
 
-def test_two_processes_send(plane: Plane, home: Path, device: Device) -> None:
-    """They share one outbox without waiting for long, while a third one empties it; each one's order is kept."""
+def test_two_processes_share_an_outbox_and_keep_their_order(plane: Plane, home: Path, device: Device) -> None:
+    """Neither blocks for long while a third process drains it."""
     with device.connected(), ExitStack() as held:
         for first in (1000, 2000):
             command = [sys.executable, "-c", SENDS, home, BOOT_ID, str(first)]
@@ -63,8 +62,9 @@ def test_two_processes_send(plane: Plane, home: Path, device: Device) -> None:
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])
-def test_a_handler_ends_no_thread(plane: Plane, device: Device, error: BaseException) -> None:
-    """What ends a program elsewhere is here a handler that failed: it is told, and the next event comes."""
+def test_handler_that_exits_is_reported_and_receiving_continues(
+    plane: Plane, device: Device, error: BaseException
+) -> None:
     taken: list[int] = []
 
     def take(event: Received) -> None:
@@ -79,8 +79,9 @@ def test_a_handler_ends_no_thread(plane: Plane, device: Device, error: BaseExcep
         until(lambda: 2 in taken, within_s=20)
 
 
-def test_what_needs_a_person_is_told(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture) -> None:
-    """An application whose events are refused for good hears of it, without asking."""
+def test_permanent_refusal_is_reported_to_the_application(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
+) -> None:
     with device.connected():
         device.send("acme.thing", {"x": 1})
         until(lambda: "rejected events: 1" in caplog.text, within_s=20)
@@ -88,8 +89,7 @@ def test_what_needs_a_person_is_told(plane: Plane, device: Device, caplog: pytes
     assert plane.cursor("sensor") == (1, 1)
 
 
-def test_asyncio_sends(plane: Plane, device: Device) -> None:
-    """An event loop sends through threads, and goes on meanwhile."""
+def test_sending_from_asyncio_does_not_block_the_loop(plane: Plane, device: Device) -> None:
 
     async def run() -> None:
         await asyncio.gather(*(asyncio.to_thread(device.send, "heartbeat", beat(n)) for n in range(1, 21)))
@@ -99,8 +99,7 @@ def test_asyncio_sends(plane: Plane, device: Device) -> None:
     assert plane.cursor("sensor") == (20, 20)
 
 
-def test_the_last_event_goes_out(plane: Plane, home: Path) -> None:
-    """A program that sends one event and ends has sent it, each time."""
+def test_last_event_is_sent_before_exit(plane: Plane, home: Path) -> None:
     sent: dict[str, int] = {}
     for number in range(1, 6):
         with Device(home) as device, device.connected():
@@ -110,8 +109,9 @@ def test_the_last_event_goes_out(plane: Plane, home: Path) -> None:
         require_once(plane, device, "sensor", sent)
 
 
-def test_an_event_of_another_process(plane: Plane, home: Path, device: Device, opened: Opened) -> None:
-    """What another process left in the outbox goes out without being told."""
+def test_event_from_another_process_is_sent_automatically(
+    plane: Plane, home: Path, device: Device, opened: Opened
+) -> None:
     with device.connected():
         device.send("heartbeat", beat(1))
         arrived(plane, 1)
@@ -119,8 +119,7 @@ def test_an_event_of_another_process(plane: Plane, home: Path, device: Device, o
         arrived(plane, 2)
 
 
-def test_mail_comes_while_one_waits(plane: Plane, device: Device) -> None:
-    """A delivery is handled soon after it was sealed, and the end does not wait for the next one."""
+def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(plane: Plane, device: Device) -> None:
     kept: list[Received] = []
     with device.connected(kept.append):
         for count in range(1, 3):
@@ -132,22 +131,21 @@ def test_mail_comes_while_one_waits(plane: Plane, device: Device) -> None:
 
 
 def silent(connection: socket.socket) -> None:
-    """Take what comes, and never answer."""
+    """Read requests and never respond."""
     while connection.recv(65536):
         pass
 
 
 def refusing(connection: socket.socket) -> None:
-    """Have no time for anybody."""
+    """Refuse every request as if overloaded."""
     while read_request(connection):
         connection.sendall(answer("503 X", problem("unavailable"), "Retry-After: 3600"))
 
 
 @pytest.mark.parametrize("talk", [silent, refusing])
-def test_it_ends_while_the_service_is_dead(
+def test_shutdown_waits_for_neither_a_response_nor_retry_after(
     home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, talk: Talk
 ) -> None:
-    """Neither an answer that does not come is waited for, nor the time that the service asked for."""
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.3)
     with listening(talk) as port:
         with device._store.transaction() as database:
@@ -160,8 +158,10 @@ def test_it_ends_while_the_service_is_dead(
     assert device.status().streams[0].pending == 1
 
 
-def test_it_ends_while_much_waits(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is left when the time is over stays in the outbox, also where no call is under way that can be cut off."""
+def test_shutdown_deadline_leaves_the_backlog_in_the_outbox(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The deadline also applies when there is no request in flight to abort."""
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.0)
     monkeypatch.setattr(sync, "BATCH_EVENTS", 1)
     settles, is_over = threading.Event(), threading.Event()
@@ -186,8 +186,8 @@ def test_it_ends_while_much_waits(plane: Plane, device: Device, monkeypatch: pyt
     assert plane.cursor("sensor") == (1, 1)
 
 
-def test_it_ends_while_a_name_is_looked_up(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What cannot be cut off is left behind; it ends by itself, and does nothing to the closed device."""
+def test_shutdown_does_not_wait_for_a_dns_lookup(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lookup cannot be aborted. It finishes later without touching the closed device."""
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
     looks, may_end = threading.Event(), threading.Event()
 
@@ -209,8 +209,9 @@ def test_it_ends_while_a_name_is_looked_up(device: Device, monkeypatch: pytest.M
     assert not left.is_alive()
 
 
-def test_a_fault_stops_nothing(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever goes wrong in a round is logged, and the next one comes."""
+def test_error_in_a_round_is_logged_and_the_next_round_runs(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client, "ERROR_PAUSE_S", 0.01)
     sync, faults = device._syncer.sync, [ZeroDivisionError(), OSError()]
 
@@ -225,8 +226,8 @@ def test_a_fault_stops_nothing(plane: Plane, device: Device, monkeypatch: pytest
         arrived(plane, 1)
 
 
-def test_pauses_grow_within_bounds() -> None:
-    """A fleet comes back spread over time, never before it was asked to, and is not silent for longer than an hour."""
+def test_backoff_grows_within_bounds() -> None:
+    """The backoff has jitter, honours Retry-After and never exceeds an hour."""
     first = [Backoff().pause_s(None) for _ in range(40)]
     assert 0 < min(first) < max(first) <= http.FIRST_PAUSE_S
     assert max(first) - min(first) > http.FIRST_PAUSE_S / 4
@@ -238,7 +239,7 @@ def test_pauses_grow_within_bounds() -> None:
 def test_a_device_is_back_soon_after_a_short_outage(
     monkeypatch: pytest.MonkeyPatch, outage_s: float, late_s: float
 ) -> None:
-    """And asks more and more rarely during a long one."""
+    """During a long outage it retries less and less often."""
     now_s, attempts = 0.0, 0
     monkeypatch.setattr(http.time, "monotonic", lambda: now_s)
     pauses = Backoff()
@@ -249,10 +250,9 @@ def test_a_device_is_back_soon_after_a_short_outage(
     assert attempts <= 30 + outage_s / 10
 
 
-def test_an_answer_before_its_time_is_no_reason_to_hurry(
+def test_immediate_empty_claims_cause_no_busy_loop(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the service answers each claim at once and empty, the device does not ask at full speed."""
     claims = 0
     receive = device._receiver.receive
 

@@ -1,4 +1,4 @@
-"""A home becomes a device's: a lost answer costs no code, what waits goes with it, and nothing to another tenant."""
+"""Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
 import time
 from dataclasses import replace
@@ -20,27 +20,26 @@ SEND = HttpClient.send
 
 
 def lose(ways: HttpClient, path: str, body: bytes, media_type: str) -> Response:
-    """Send in place of `HttpClient.send`, and hear nothing."""
+    """Replace `HttpClient.send` and drop the response."""
     SEND(ways, path, body, media_type)
     raise Unreachable("the answer is lost")
 
 
 class Lost(Exception):
-    """What ends a process in the middle."""
+    """Simulates a process crash."""
 
 
 def enrol_with(plane: Plane, home: Path, code: str, name: str = "sensor", tenant: str | None = None) -> None:
-    """Use a code, whatever it is for."""
+    """Enrol with any kind of code."""
     place = Home(home)
     enrol(place, url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
 
 
 @pytest.mark.parametrize("nth", range(1, 4))
 @pytest.mark.parametrize("arrives", [False, True])
-def test_the_same_code_again(
+def test_interrupted_enrolment_can_be_retried_with_the_same_code(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, nth: int, *, arrives: bool
 ) -> None:
-    """Cut off at any of its calls, an enrolment is made again with the same code, and the home has one device."""
     code, call, calls = plane.invite("sensor"), HttpClient._request, 0
 
     def lose(ways: HttpClient, *arguments: object) -> Response:
@@ -69,7 +68,7 @@ def test_the_same_code_again(
 
 
 def test_a_code_that_is_not_taken(plane: Plane, home: Path, device: Device) -> None:
-    """Wrong, spent, or for another device: the home stays whose it was."""
+    """A wrong or used code, or one for another device, leaves the home unchanged."""
     before = device.status().identity
     for code, name in (("pse_" + "0" * 43, "sensor"), (plane.invite("other"), "sensor"), ("garbage", "../sensor")):
         with pytest.raises(NotEnrolled, match="ask an operator for a new one"):
@@ -77,23 +76,21 @@ def test_a_code_that_is_not_taken(plane: Plane, home: Path, device: Device) -> N
     assert device.status().identity.credential == before.credential
 
 
-def test_an_address_with_a_path(plane: Plane, home: Path) -> None:
-    """Where the service answers that there is nothing, its address is what a person has to look at."""
+def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path) -> None:
     place, url = Home(home), f"{plane.url}/wrong"
     with pytest.raises(DeviceError, match=f"the service is not at {url}"):
         enrol(place, url=url, tenant=plane.tenant, device="sensor", code="x")
 
 
 @pytest.mark.parametrize("url", ["http://example.net", "ftp://127.0.0.1", "https://", "https://a:b", "example.net"])
-def test_an_unsafe_address(home: Path, url: str) -> None:
-    """No credential is asked for where others could read it."""
+def test_insecure_url_is_refused(home: Path, url: str) -> None:
     place = Home(home)
     with pytest.raises(DeviceError, match="must be https"):
         enrol(place, url=url, tenant="acme", device="sensor", code="x")
 
 
 def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """Devices can be enrolled before the tenant has a signing key; they trust the first one once it is there."""
+    """The device trusts the first key once it exists."""
     plane = plane.with_tenant(signs=False)
     plane.enrol(tmp_path / "home", "sensor")
     device = opened(tmp_path / "home")
@@ -103,8 +100,8 @@ def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: O
     assert device.receive(lambda _event: None).handled == 1
 
 
-def test_what_waits_goes_with_a_new_name(plane: Plane, home: Path, opened: Opened) -> None:
-    """After the old device was retired its events go out in their order as the new one's; none goes there twice."""
+def test_pending_events_move_to_the_new_device_name(plane: Plane, home: Path, opened: Opened) -> None:
+    """After the old device is retired, they are sent once and in order."""
     old = opened(home)
     taken = {old.send("heartbeat", beat(n)).event_id: n for n in (1, 2)}
     old.sync()
@@ -122,10 +119,10 @@ def test_what_waits_goes_with_a_new_name(plane: Plane, home: Path, opened: Opene
     assert [payload["eventId"] for payload in plane.retained("sensor").values()] == list(taken)
 
 
-def test_nothing_goes_out_in_both_names(
+def test_no_event_is_sent_under_both_names(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a home gets its new name nobody sends in the old one: where the answer got lost it would go out again."""
+    """Sending pauses during the rename, because a lost response would cause a duplicate."""
     old, ask = opened(home), enrolment._redeem
     monkeypatch.setattr(place, "LOCK_TIMEOUT_S", 0.0)
 
@@ -146,7 +143,7 @@ def test_nothing_goes_out_in_both_names(
 def test_a_lost_answer_keeps_the_old_name(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While nobody knows whether the service has what waits, it gets no other name; the same code serves later."""
+    """The rename is refused while the outcome of pending events is unknown. The code stays usable."""
     sent, code = {device.send("heartbeat", beat(1)).event_id: 1}, plane.invite("second")
     monkeypatch.setattr(HttpClient, "send", lose)
     with pytest.raises(Unreachable, match="the answer is lost"):
@@ -159,8 +156,7 @@ def test_a_lost_answer_keeps_the_old_name(
     assert plane.retained("sensor")[1]["eventId"] in sent
 
 
-def test_a_home_in_which_nothing_waits(plane: Plane, home: Path, device: Device) -> None:
-    """It gets another name though the service of before is gone."""
+def test_home_with_an_empty_outbox_is_renamed_without_the_old_service(plane: Plane, home: Path, device: Device) -> None:
     with device._store.transaction() as database:
         database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
     plane.enrol(home, "second")
@@ -174,8 +170,9 @@ def forget_acknowledgements(device: Device, *, above: int) -> None:
         database.execute("UPDATE events SET state = 'pending' WHERE sequence > ?", [above])
 
 
-def test_a_key_that_came_back(plane: Plane, home: Path, device: Device) -> None:
-    """With a revoked key nothing goes out; a code for another key lets all of it, signed again, in the same places."""
+def test_replacing_a_revoked_key_signs_pending_events_again_with_the_same_sequences(
+    plane: Plane, home: Path, device: Device
+) -> None:
     sent = {device.send("heartbeat", beat(n)).event_id: n for n in range(1, 6)}
     plane.revoke_key(device.status().identity.keyid)
     assert device.sync().blocked == {"apollo": "key_revoked"}
@@ -184,8 +181,9 @@ def test_a_key_that_came_back(plane: Plane, home: Path, device: Device) -> None:
     require_once(plane, device, "sensor", sent)
 
 
-def test_a_home_that_was_lost(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """The same device in an empty home goes on behind what the service has, and fills what only the old home had."""
+def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(
+    plane: Plane, tmp_path: Path, opened: Opened
+) -> None:
     plane.enrol(tmp_path / "old", "sensor")
     with Device(tmp_path / "old") as old:
         for number in range(1, 6):
@@ -203,8 +201,8 @@ def test_a_home_that_was_lost(plane: Plane, tmp_path: Path, opened: Opened) -> N
     assert [payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()] == [1, 0, 3, 0, 5, 6]
 
 
-def test_a_project_that_was_taken_away(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """What waits for it waits on, and says why; without that nothing is left of it."""
+def test_removed_project_is_kept_only_while_it_has_pending_events(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+    """The device reports why they are pending."""
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
@@ -219,10 +217,10 @@ def test_a_project_that_was_taken_away(plane: Plane, tmp_path: Path, opened: Ope
     assert [stream.project for stream in device.status().streams] == ["hermes", "zeus"]
 
 
-def test_nothing_goes_to_another_tenant(
+def test_pending_events_prevent_a_change_of_tenant(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While anything waits a home stays its tenant's, even if it comes while the other's code is being used."""
+    """Events stored during the enrolment count too."""
     other = plane.with_tenant()
     plane.retire("sensor")
     device.send("heartbeat", beat(1))
@@ -252,8 +250,10 @@ def test_nothing_goes_to_another_tenant(
     assert plane.retained("sensor") == {}
 
 
-def test_nothing_goes_to_a_namesake(plane: Plane, home: Path, device: Device, access: Access, tmp_path: Path) -> None:
-    """Another service's tenant is another one, though it has the same name: a trial's history is not production's."""
+def test_same_tenant_name_on_another_service_is_a_different_tenant(
+    plane: Plane, home: Path, device: Device, access: Access, tmp_path: Path
+) -> None:
+    """A trial's history must not reach production."""
     with running_plane(access, tmp_path) as elsewhere:
         other = replace(elsewhere, tenant=plane.tenant)
         with as_owner(access) as owner:
@@ -276,8 +276,7 @@ def forget_all(device: Device) -> None:
         database.execute("DELETE FROM events")
 
 
-def test_a_home_that_cannot_be_made(plane: Plane, tmp_path: Path) -> None:
-    """A file in its place is told, before a code is spent."""
+def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path) -> None:
     (tmp_path / "home").write_text("x")
     code = plane.invite("sensor")
     with pytest.raises(HomeUnusable, match="cannot be created"):
@@ -285,8 +284,7 @@ def test_a_home_that_cannot_be_made(plane: Plane, tmp_path: Path) -> None:
     enrol_with(plane, tmp_path / "other", code)
 
 
-def test_a_service_that_is_away(plane: Plane, tmp_path: Path) -> None:
-    """An enrolment without a network is no enrolment, and costs nothing."""
+def test_enrolment_with_an_unreachable_service_fails_harmlessly(plane: Plane, tmp_path: Path) -> None:
     place, code = Home(tmp_path / "home"), plane.invite("sensor")
     with pytest.raises(Unreachable, match="Connection refused"):
         enrol(place, url="http://127.0.0.1:1", tenant=plane.tenant, device="sensor", code=code)

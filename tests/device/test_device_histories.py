@@ -1,7 +1,7 @@
-"""Random histories: sends, syncs, restarts, refusals and rotations of one device, in two processes, over a bad network.
+"""Random sends, syncs, restarts, refusals and rotations of one device in two processes over a bad network.
 
-Whatever happened, in the end each event whose `send` returned is retained once, in the place that it was given, and
-nothing else is. A history that fails says its seed.
+Each event whose `send` returned must be retained once at its assigned sequence, and nothing else may be. A failing
+history prints its seed.
 """
 
 import random
@@ -27,7 +27,7 @@ OWN_KIND = "acme.thing"
 
 @pytest.fixture(scope="module")
 def network(service: Plane) -> Iterator[Lossy]:
-    """A proxy before the service."""
+    """A proxy in front of the service."""
     with in_thread(lossy(int(service.url.rpartition(":")[2]))) as proxy:
         yield proxy
 
@@ -43,16 +43,16 @@ class History:
     number: int = 0
 
     def step(self) -> None:
-        """One thing or another."""
+        """Run a random action."""
         steps = [self.send, self.send, self.send_badly, self.send_again, self.sync, self.sync, self.sync]
         self.chance.choice([*steps, self.restart, self.rotate, self.all_at_once])()
 
     def device(self) -> Device:
-        """One of the two."""
+        """Pick one of the two instances."""
         return self.chance.choice(self.devices)
 
     def send(self) -> None:
-        """Some events, in one transaction or several."""
+        """Send events in one or more transactions."""
         for _ in range(self.chance.randint(1, 4)):
             self.number += 1
             self.sent.append(
@@ -60,27 +60,27 @@ class History:
             )
 
     def send_badly(self) -> None:
-        """An event that the service refuses for good."""
+        """Send an event that the service refuses permanently."""
         self.sent.append(self.device().send(OWN_KIND, {"x": 1}))
 
     def send_again(self) -> None:
-        """An event that was sent before."""
+        """Resend an earlier event."""
         if self.number:
             number = self.chance.randint(1, self.number)
             assert self.device().send("heartbeat", beat(number), idempotency_key=key(number)).again
 
     def sync(self) -> None:
-        """As far as it goes."""
+        """Sync as far as the network allows."""
         with suppress(Unreachable):
             self.device().sync(patience_s=0)
 
     def restart(self) -> None:
-        """One of the two ends, and begins again."""
+        """Restart one of the two instances."""
         self.devices.pop(self.chance.randrange(2)).close()
         self.devices.append(Device(self.home))
 
     def rotate(self) -> None:
-        """Another key, if it comes through."""
+        """Attempt a key rotation."""
         with suppress(Unreachable):
             self.device().rotate_key()
 
@@ -105,7 +105,7 @@ def _quietly(sync: Callable[..., object]) -> None:
 
 
 def live_through(plane: Plane, network: Lossy, home: Path, name: str, chance: random.Random) -> None:
-    """One history, and what must hold after it."""
+    """Run one history and check its invariants."""
     plane.enrol(home, name, url=f"http://127.0.0.1:{network.port}")
     history = History(home, chance, [Device(home), Device(home)])
     try:
@@ -115,7 +115,7 @@ def live_through(plane: Plane, network: Lossy, home: Path, name: str, chance: ra
         network.choose = Lossy.choose
         device = history.devices[0]
         device.sync()
-        device.sync()  # and what was held up has arrived too
+        device.sync()  # delayed requests have arrived too
         require_places(plane, device, name, history.sent)
     finally:
         network.choose = Lossy.choose
@@ -124,7 +124,7 @@ def live_through(plane: Plane, network: Lossy, home: Path, name: str, chance: ra
 
 
 def require_places(plane: Plane, device: Device, name: str, sent: list[Sent]) -> None:
-    """All places were given out once. Each holds its event, or a heartbeat where the event was refused for good."""
+    """Assert that each sequence was assigned once and holds its event, or a heartbeat if that was rejected."""
     assert device.status().streams[0].pending == 0
     places = {each.sequence: each.event_id for each in sent}
     assert sorted(each.sequence for each in sent) == list(range(1, len(sent) + 1))
@@ -149,18 +149,21 @@ def live_through_all(plane: Plane, network: Lossy, folder: Path, seeds: Iterator
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rotation that was cut off is ended by the next sync."""
+    """Make the next sync finish an interrupted rotation."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_any_history(plane: Plane, network: Lossy, tmp_path: Path, seed: int, part: int) -> None:
-    """A part of fifty histories."""
+def test_random_histories_retain_each_event_once(
+    plane: Plane, network: Lossy, tmp_path: Path, seed: int, part: int
+) -> None:
+    """Each case runs a share of fifty histories."""
     first = seed * 1000 + part * HISTORIES
     live_through_all(plane, network, tmp_path, range(first, first + HISTORIES // PARTS))
 
 
 @pytest.mark.soak
-def test_a_thousand_histories(plane: Plane, network: Lossy, tmp_path: Path, seed: int) -> None:
-    """The same for long."""
+def test_a_thousand_random_histories_retain_each_event_once(
+    plane: Plane, network: Lossy, tmp_path: Path, seed: int
+) -> None:
     live_through_all(plane, network, tmp_path, range(seed * 10_000, seed * 10_000 + SOAKED))

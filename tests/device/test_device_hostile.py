@@ -1,4 +1,4 @@
-"""What a wrong or hostile service can make a device do: nothing that loses an event, and nothing without end."""
+"""A faulty or hostile service cannot make a device lose an event or loop forever."""
 
 import json
 import logging
@@ -31,7 +31,7 @@ def standing(**changes: Any) -> dict[str, Any]:
 
 
 class Impostor:
-    """Says `line` of each event, and `stream` of the device's stream."""
+    """A fake service that returns `line` for each event and `stream` for the device's stream."""
 
     def __init__(self, line: Line, stream: dict[str, Any] | None = None) -> None:
         self.asked: Counter[str] = Counter()
@@ -39,7 +39,7 @@ class Impostor:
         self._stream = stream or standing()
 
     def talk(self, connection: socket.socket) -> None:
-        """Response request after request."""
+        """Respond to each request."""
         while request := read_request(connection):
             path = request.split(b" ")[1].decode()
             self.asked[path] += 1
@@ -62,12 +62,12 @@ class Impostor:
 
 
 def refused(reason: str, **members: Any) -> dict[str, Any]:
-    """A problem of one line."""
+    """Build the problem for one line of a batch."""
     return {"type": f"/problems/{reason}", "reason": reason, "retryable": False, "status": 400} | members
 
 
 def against(device: Device, impostor: Impostor) -> None:
-    """Let the device sync with it twice; what comes of that is an error of a device, or none."""
+    """Sync twice against the impostor. Only device errors are allowed."""
     with listening(impostor.talk) as port:
         with device._store.transaction() as database:
             database.execute("UPDATE device SET url = ?", [f"http://127.0.0.1:{port}"])
@@ -93,8 +93,7 @@ def against(device: Device, impostor: Impostor) -> None:
         lambda _sequence, _count: {},
     ],
 )
-def test_no_answer_lets_an_event_go_or_ask_for_ever(device: Device, line: Line) -> None:
-    """What is no acknowledgement is none. Nothing is asked more than a few times a sync."""
+def test_invalid_acknowledgements_cause_no_loss_or_endless_retries(device: Device, line: Line) -> None:
     sent = {device.send("heartbeat", beat(n)).event_id for n in range(1, 4)}
     impostor = Impostor(line)
     against(device, impostor)
@@ -103,8 +102,7 @@ def test_no_answer_lets_an_event_go_or_ask_for_ever(device: Device, line: Line) 
     assert len(device.outbox.entries("pending")) == len(sent)
 
 
-def test_cursors_that_go_back_and_forth(device: Device) -> None:
-    """They make a device send again what it kept, and not again and again."""
+def test_oscillating_cursors_cause_bounded_resends(device: Device) -> None:
     for number in range(1, 250):
         device.send("heartbeat", beat(number))
     back = Impostor(lambda sequence, count: {"outcome": "accepted", "contiguousThrough": sequence * (count % 2)})
@@ -122,18 +120,16 @@ def test_cursors_that_go_back_and_forth(device: Device) -> None:
         standing(missing=[{"from": 9, "to": 2}] * 1000, highest=0),
     ],
 )
-def test_a_stream_that_cannot_be(device: Device, stream: dict[str, Any]) -> None:
-    """It costs neither an event nor the disk."""
+def test_impossible_stream_state_neither_loses_events_nor_fills_the_disk(
+    device: Device, stream: dict[str, Any]
+) -> None:
     device.send("heartbeat", beat(1))
     against(device, Impostor(lambda _sequence, _count: refused("unavailable", retryable=True), stream))
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", limit=1000)] == [1]
 
 
-def test_a_service_that_refuses_everything(plane: Plane, device: Device) -> None:
-    """Events that it calls wrong are rejected until it refuses a heartbeat too: then nothing more is tried.
-
-    What it says to that is kept for a person, but neither without end nor with what plays with a terminal.
-    """
+def test_device_stops_rejecting_events_when_a_heartbeat_is_refused_too(plane: Plane, device: Device) -> None:
+    """The stored reason is truncated and free of terminal control characters."""
     for number in range(1, 350):
         device.send("heartbeat", beat(number))
     against(device, Impostor(lambda _sequence, _count: refused("payload_invalid", detail="\x1b[2J" + "x" * 999)))
@@ -150,8 +146,9 @@ def test_a_service_that_refuses_everything(plane: Plane, device: Device) -> None
     assert sorted(number for number in numbers if number) == list(range(1, 350))
 
 
-def test_no_secret_is_told(plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Neither a log line nor an error nor what can be printed has a credential, a code, a key or what was sent."""
+def test_logs_errors_and_reprs_contain_no_secrets(
+    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG)
     home, told = tmp_path / "home", list[str]()
     code = plane.invite("sensor")
@@ -191,8 +188,8 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("stranger", STRANGERS)
-def test_only_the_service_is_believed(plane: Plane, device: Device, stranger: str) -> None:
-    """Nothing that answers in its place changes keys, credential or clock, acknowledges an event, or asks for time."""
+def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Device, stranger: str) -> None:
+    """They cannot change keys, credential or clock, acknowledge an event, or request a delay."""
     device.send("heartbeat", beat(1))
     device.receive(print)
     me = device.status().identity
@@ -217,8 +214,9 @@ def test_only_the_service_is_believed(plane: Plane, device: Device, stranger: st
 
 
 @pytest.mark.parametrize("stranger", STRANGERS)
-def test_only_the_service_enrols(plane: Plane, tmp_path: Path, stranger: str) -> None:
-    """Nothing that answers in its place uses up a code."""
+def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(
+    plane: Plane, tmp_path: Path, stranger: str
+) -> None:
     home = Home(tmp_path / "home")
     code = plane.invite("sensor")
 

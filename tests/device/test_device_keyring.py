@@ -1,4 +1,4 @@
-"""With the system's keyring no private key lies in the device's home."""
+"""With the system keyring, the device's home contains no private key."""
 
 import sys
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from postseal.device.identity import KEYRING_SERVICE
 
 @pytest.fixture
 def ring(tmp_path: Path) -> Iterator[PlaintextKeyring]:
-    """A keyring in a file of this test's own."""
+    """A file-backed keyring for this test."""
     before, ring = keyring.get_keyring(), PlaintextKeyring()
     ring.file_path = str(tmp_path / "ring.cfg")
     keyring.set_keyring(ring)
@@ -35,8 +35,9 @@ def kept_home(plane: Plane, ring: PlaintextKeyring, tmp_path: Path) -> Path:
     return home.root
 
 
-def test_keys_in_the_keyring(plane: Plane, kept_home: Path, ring: PlaintextKeyring) -> None:
-    """A device signs, rotates and is opened again with keys that no file of its home has."""
+def test_device_signs_rotates_and_reopens_with_keys_only_in_the_keyring(
+    plane: Plane, kept_home: Path, ring: PlaintextKeyring
+) -> None:
     with Device(kept_home) as device:
         sent = {device.send("heartbeat", beat(1)).event_id: 1}
         device.rotate_key()
@@ -48,10 +49,9 @@ def test_keys_in_the_keyring(plane: Plane, kept_home: Path, ring: PlaintextKeyri
     assert not (kept_home / "keys").exists()
 
 
-def test_a_keyring_that_cannot_be_used(
+def test_missing_key_keyring_or_library_is_reported_and_nothing_is_stored(
     kept_home: Path, ring: PlaintextKeyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the key, the keyring or its library the device says which of them it lacks, and keeps nothing."""
     with Device(kept_home) as device:
         ring.set_password(KEYRING_SERVICE, device.status().identity.keyid, "AAAA")
         with pytest.raises(HomeUnusable, match="damaged or was replaced"):

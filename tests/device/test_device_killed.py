@@ -1,4 +1,4 @@
-"""`kill -9` at each step that there is: whoever comes after goes on as if nothing had happened."""
+"""A device recovers from `kill -9` at every step."""
 
 from collections import Counter
 from itertools import count
@@ -19,7 +19,7 @@ def key(number: int) -> str:
 
 @pytest.mark.parametrize("work", ["send", "sync", "rotate"])
 def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: str) -> None:
-    """An event that a process had kept is there; the application that sends it again sends nothing new."""
+    """A kill during `send` neither loses nor duplicates events."""
     numbers: list[int] = []
     with lives() as program:
         for number in count(1):
@@ -42,8 +42,8 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
     assert plane.cursor("sensor") == (len(retained), len(retained))
 
 
-def test_killed_while_it_receives(plane: Plane, home: Path, device: Device) -> None:
-    """Each event is handled, and twice only where the process died between its handler and the next commit."""
+def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device) -> None:
+    """An event is handled twice only if the process died between its handler and the next commit."""
     handled: Counter[int] = Counter()
     with lives() as program, as_owner(plane.access) as owner:
         for steps in count(1):

@@ -1,4 +1,4 @@
-"""What the control plane sends is believed only if it is genuine, handled once, and settled after that."""
+"""Deliveries are verified, handled once and then settled."""
 
 import threading
 import time
@@ -32,7 +32,7 @@ SETTLE = "/v1/deliveries/settle"
 
 
 def make_due(plane: Plane) -> None:
-    """Let all mail of the tenant be claimed again at once, whoever has it."""
+    """Make all of the tenant's deliveries claimable now, including leased ones."""
     with as_owner(plane.access) as owner:
         owner.execute(
             "UPDATE queue SET due_at = clock_timestamp() WHERE tenant = %s",
@@ -40,8 +40,7 @@ def make_due(plane: Plane) -> None:
         )
 
 
-def test_mail_is_handled_once(plane: Plane, device: Device) -> None:
-    """Each event comes in full, is settled, and does not come again."""
+def test_delivery_is_handled_once_and_settled(plane: Plane, device: Device) -> None:
     plane.deliver("sensor", 3, data={"kind": "acknowledgement", "ackEventId": BOOT_ID, "verdict": "applied"})
     kept: list[Received] = []
     report = device.receive(kept.append)
@@ -56,8 +55,8 @@ def test_mail_is_handled_once(plane: Plane, device: Device) -> None:
     assert device.receive(kept.append).claimed == 0
 
 
-def test_an_event_comes_again_until_its_handler_ended_well(plane: Plane, device: Device) -> None:
-    """Whatever a handler raises, a device's own errors included; the others of the same claim are not touched by it."""
+def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: Device) -> None:
+    """No exception, even a device error, affects the rest of the claim."""
     plane.deliver("sensor", 3)
     seen: list[int] = []
 
@@ -75,8 +74,7 @@ def test_an_event_comes_again_until_its_handler_ended_well(plane: Plane, device:
     assert plane.states("sensor") == ["delivered"] * 3
 
 
-def test_a_rejected_event_is_given_up(plane: Plane, device: Device) -> None:
-    """It is a dead letter at once, for an operator to see."""
+def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Device) -> None:
     plane.deliver("sensor")
 
     def reject(_event: Received) -> None:
@@ -86,10 +84,9 @@ def test_a_rejected_event_is_given_up(plane: Plane, device: Device) -> None:
     assert plane.states("sensor") == ["dead"]
 
 
-def test_what_was_handled_and_not_settled(
+def test_lost_settlement_does_not_run_the_handler_again(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the settlement was lost, the event comes again, and the handler does not see it."""
     plane.deliver("sensor", 2)
     kept: list[Received] = []
     post = HttpClient.post
@@ -110,20 +107,20 @@ def test_what_was_handled_and_not_settled(
 
 
 class Waiter(threading.Event):
-    """Tells when somebody waits for it."""
+    """Signals when a thread waits on it."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_waited_for = threading.Event()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """As any other."""
+        """Signal, then wait as usual."""
         self.is_waited_for.set()
         return super().wait(timeout)
 
 
 def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened) -> None:
-    """What comes while another process's handler is busy is not claimed before its turn, and so loses no attempt."""
+    """Nothing is claimed while another process's handler is busy, so no attempt is wasted."""
     plane.deliver("sensor")
     began, may_end, second_stop = threading.Event(), threading.Event(), Waiter()
     kept: list[Received] = []
@@ -151,10 +148,10 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     assert plane.states("sensor") == ["delivered"] * 2
 
 
-def test_nothing_is_begun_near_the_end_of_its_lease(
+def test_handler_does_not_start_near_lease_expiry(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What could not be done in time is left for later: somebody else may have it before it is done."""
+    """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
     much_later = SimpleNamespace(monotonic=lambda: time.monotonic() + Settings().lease_s - 4)
     report = device.receive(lambda _event: monkeypatch.setattr(receive, "time", much_later))
@@ -162,10 +159,10 @@ def test_nothing_is_begun_near_the_end_of_its_lease(
 
 
 @pytest.mark.parametrize("clock_ms", [0, 4_102_444_800_000])
-def test_a_wrong_clock_keeps_no_mail(
+def test_wrong_clock_does_not_block_deliveries(
     plane: Plane, device: Device, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, clock_ms: int
 ) -> None:
-    """Neither one that stands at 1970, nor one that was set back after it had been ahead."""
+    """The clock is at 1970, or was set back after running ahead."""
     for now_ms in (clock_ms, time.time_ns() // 1_000_000):
         clock = SimpleNamespace(monotonic=time.monotonic, time_ns=lambda now_ms=now_ms: now_ms * 1_000_000)
         for each in (device, opened(home)):
@@ -174,7 +171,7 @@ def test_a_wrong_clock_keeps_no_mail(
             assert each.receive(lambda _event: None).handled == 1
 
 
-def test_a_slow_handler_loses_no_mail(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where one event takes a whole lease, each is handled before its attempts are used up."""
     handling_s = 0.0
 
@@ -192,8 +189,9 @@ def test_a_slow_handler_loses_no_mail(plane: Plane, device: Device, monkeypatch:
     assert plane.states("sensor") == ["delivered"] * 10
 
 
-def test_a_new_signing_key_is_followed(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that the old key speaks for is trusted when it first signs something."""
+def test_signing_key_endorsed_by_the_old_key_is_trusted(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plane.deliver("sensor")
     kept: list[Received] = []
     device.receive(kept.append)
@@ -208,10 +206,10 @@ def test_a_new_signing_key_is_followed(plane: Plane, device: Device, monkeypatch
     assert len(device.status().identity.trusted) == 2
 
 
-def test_a_device_that_was_away_while_all_signing_keys_were_replaced(
+def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It and its operator are told that it needs a new code; with one it goes on, and keeps what waits."""
+    """Both the device and its operator are notified. Pending events are kept."""
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
     waiting = device.send("heartbeat", beat(1))
@@ -246,8 +244,9 @@ OTHERS = """
 """
 
 
-def test_nobody_else_is_believed(plane: Plane, device: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither another device's mail is handled, nor a changed envelope, nor one by a key that nobody speaks for."""
+def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
+    plane: Plane, device: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plane.enrol(tmp_path / "other", "other")
     plane.deliver("other")
     plane.deliver("sensor", 4)
@@ -265,10 +264,7 @@ def test_nobody_else_is_believed(plane: Plane, device: Device, tmp_path: Path, m
     assert plane.states("sensor") == ["dead", "dead", "pending", "delivered"]
 
 
-def test_what_was_received_is_remembered_within_bounds(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The memory of what came does not grow for ever."""
+def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receive, "DEDUPLICATION_WINDOW", 2)
     plane.deliver("sensor", 5)
     device.receive(lambda _event: None)
@@ -277,7 +273,7 @@ def test_what_was_received_is_remembered_within_bounds(
 
 
 def test_a_handler_may_send(plane: Plane, device: Device) -> None:
-    """The acknowledgement of an event is kept before the event is settled."""
+    """The handler's acknowledgement is stored before the event is settled."""
     plane.deliver("sensor")
     assert device.receive(lambda _event: device.send("heartbeat", beat(1))).handled == 1
     assert device.sync().acknowledged == 1

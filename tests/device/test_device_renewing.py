@@ -1,4 +1,4 @@
-"""A device keeps itself able to send: its credential and its key are renewed, wherever a renewal is cut off."""
+"""Credential renewal and key rotation survive an interruption at any point."""
 
 import sqlite3
 import time
@@ -21,7 +21,7 @@ KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 
 
 class Lost(Exception):
-    """What ends a process in the middle."""
+    """Simulates a process crash."""
 
 
 def cut_at(monkeypatch: pytest.MonkeyPatch, path: str, *, arrives: bool, error: type[Exception]) -> None:
@@ -48,8 +48,7 @@ def keyids(plane: Plane) -> dict[str, str]:
     return dict(rows)
 
 
-def test_a_key_is_rotated(plane: Plane, device: Device) -> None:
-    """What was signed before goes out as it is, what comes after with the new key, and all of it arrives."""
+def test_events_signed_before_and_after_a_rotation_arrive(plane: Plane, device: Device) -> None:
     sent = {device.send("heartbeat", beat(1)).event_id: 1}
     old = device.status().identity.keyid
     new = device.rotate_key()
@@ -62,10 +61,10 @@ def test_a_key_is_rotated(plane: Plane, device: Device) -> None:
 
 @pytest.mark.parametrize("error", [Unreachable, Lost])
 @pytest.mark.parametrize("arrives", [False, True])
-def test_a_rotation_that_was_cut_off_ends(
+def test_next_sync_finishes_an_interrupted_rotation_with_the_same_key(
     plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch, error: type[Exception], *, arrives: bool
 ) -> None:
-    """Wherever it was, the next sync ends it with the same key; meanwhile events are signed and taken."""
+    """Events are signed and accepted in the meantime."""
     with Device(home) as device:
         cut_at(monkeypatch, KEYS, arrives=arrives, error=error)
         with pytest.raises(error):
@@ -82,10 +81,10 @@ def test_a_rotation_that_was_cut_off_ends(
         assert list(keyids(plane).values()) == ["retiring", "active"]
 
 
-def test_a_rotation_whose_answer_was_lost_long_ago_ends(
+def test_rotation_finishes_long_after_its_response_was_lost(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old key is retired meanwhile, and the new one speaks for itself."""
+    """The old key is retired by then, so the new key authorises itself."""
     cut_at(monkeypatch, KEYS, arrives=True, error=Unreachable)
     with pytest.raises(Unreachable):
         device.rotate_key()
@@ -98,8 +97,7 @@ def test_a_rotation_whose_answer_was_lost_long_ago_ends(
     assert device.status().streams[0].pending == 0
 
 
-def test_a_key_that_may_not_speak(plane: Plane, device: Device) -> None:
-    """A revoked device hears what to do, and goes on signing as it did."""
+def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device) -> None:
     old = device.status().identity.keyid
     plane.revoke_key(old)
     for _ in range(2):
@@ -109,7 +107,7 @@ def test_a_key_that_may_not_speak(plane: Plane, device: Device) -> None:
 
 
 def make_due(device: Device) -> str:
-    """Let two thirds of the credential's life be over; returns it."""
+    """Age the credential by two thirds of its lifetime, and return it."""
     with device._store.transaction() as database:
         database.execute("UPDATE device SET credential_renews_ms = contact_ms - 1")
     return device.status().identity.credential
@@ -117,7 +115,7 @@ def make_due(device: Device) -> str:
 
 @pytest.mark.parametrize("use", [Device.sync, lambda device: device.receive(print)])
 def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device], object]) -> None:
-    """By whatever the device does, once; a device that only receives stays one as well."""
+    """Any activity renews it once, even on a device that only receives."""
     use(device)
     before = make_due(device)
     use(device)
@@ -141,7 +139,7 @@ def expiries(plane: Plane) -> list[datetime]:
 def test_a_renewal_whose_answer_is_lost_shortens_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old credential keeps its time, and the next sync gets the one that the service made already."""
+    """The old credential keeps its expiry, and the next sync fetches the one already issued."""
     before, [expires_at] = make_due(device), expiries(plane)
     cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
     device.send("heartbeat", beat(1))
@@ -161,7 +159,7 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(
 def test_a_full_disk_during_a_renewal_shortens_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, column: str, there: int
 ) -> None:
-    """A next credential that cannot be kept is not asked for; an answer that cannot be kept is had again."""
+    """The device requests no credential that it cannot store, and refetches a response that it failed to store."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     before, [expires_at] = make_due(device), expiries(plane)
 
@@ -205,8 +203,8 @@ def test_a_next_credential_that_was_revoked_is_replaced(
     assert device.status().identity.credential != before
 
 
-def test_upkeep_that_fails_stops_nothing(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rotation that was begun with a key that this account cannot read any more: events go out as before."""
+def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The key of an unfinished rotation is no longer readable."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     with device._store.transaction() as database:
         database.execute("UPDATE device SET rotating = 'gone'")
@@ -228,10 +226,9 @@ def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device) -> No
     assert device.status().conditions == []
 
 
-def test_a_rotation_that_cannot_begin_leaves_nothing(
+def test_rotation_with_an_unreadable_key_leaves_no_state_behind(
     device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither a key nor a note of one, where the present key cannot be read."""
     keys = set((home / "keys").iterdir())
 
     def fail(*_: object) -> None:
@@ -246,7 +243,7 @@ def test_a_rotation_that_cannot_begin_leaves_nothing(
 
 
 def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> None:
-    """Each holds what is newest: a renewal of the one never revokes what the other goes on with."""
+    """One process's renewal never revokes the credential that the other uses."""
     one, other = opened(home), opened(home)
     one.sync()
     other.sync()
@@ -260,8 +257,7 @@ def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> N
     assert row == (2,)
 
 
-def test_a_credential_that_is_not_taken(device: Device) -> None:
-    """Only an operator can help then, and what waits stays."""
+def test_refused_credential_needs_an_operator_and_keeps_pending_events(device: Device) -> None:
     device.send("heartbeat", beat(1))
     with device._store.transaction() as database:
         database.execute("UPDATE device SET credential = ?", [f"ps_{'0' * 32}_{'0' * 43}"])

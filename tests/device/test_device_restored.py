@@ -1,4 +1,4 @@
-"""A service, or a device, that was restored from an older copy: nothing is lost in silence, and nothing comes twice."""
+"""Restoring a service or device from a backup causes no silent loss and no duplicates."""
 
 import shutil
 from collections.abc import Callable
@@ -29,16 +29,15 @@ def running(tmp_path: Path) -> Running:
 
 
 def renew(device: Device) -> None:
-    """Let it have another credential and another key."""
+    """Renew the credential and rotate the key."""
     with device._store.transaction() as database:
         database.execute("UPDATE device SET credential_renews_ms = contact_ms - 1")
     device.rotate_key()
 
 
-def test_a_restored_service_gets_again_what_it_lost(
+def test_restored_service_recovers_lost_events_key_and_credential(
     access: Access, running: Running, tmp_path: Path, opened: Opened
 ) -> None:
-    """Everything since the backup: events in their places, and the key and credential that the device has had since."""
     sent: dict[str, int] = {}
 
     def send(device: Device, *numbers: int) -> None:
@@ -64,7 +63,7 @@ def test_a_restored_service_gets_again_what_it_lost(
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
             assert plane.cursor("sensor") == (3, 3)
-            with Device(tmp_path / "home") as again:  # as after a restart; the one that runs finds out by itself
+            with Device(tmp_path / "home") as again:  # as after a restart; a running device detects it
                 report = again.sync()
             assert (report.lost, report.filled, report.blocked) == (146, 0, {})
             send(device, 150)
@@ -74,8 +73,10 @@ def test_a_restored_service_gets_again_what_it_lost(
             assert [event.sequence for event in kept] == [1, 2, 2]
 
 
-def test_a_device_that_runs_notices(access: Access, running: Running, tmp_path: Path, opened: Opened) -> None:
-    """An acknowledgement tells that the service stands further back than before; what is too old has a heartbeat."""
+def test_running_device_detects_a_restored_service(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+) -> None:
+    """An acknowledgement shows that the cursor moved back. Heartbeats replace events that are too old."""
     with running(access) as fresh:
         plane = fresh.with_tenant()
         plane.enrol(tmp_path / "home", "sensor")
@@ -96,8 +97,8 @@ def test_a_device_that_runs_notices(access: Access, running: Running, tmp_path: 
             assert plane.cursor("sensor") == (6, 6)
 
 
-def test_a_clone_stops(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
-    """Of two devices with one name the second to send stops and says why. It goes on once it is told to."""
+def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
+    """The second device to send stops and reports why."""
     with Device(home) as device:
         device.send("heartbeat", beat(1))
         device.sync()
@@ -119,8 +120,8 @@ def test_a_clone_stops(plane: Plane, home: Path, tmp_path: Path, opened: Opened)
     assert kept > sent.keys() | cloned.keys()
 
 
-def test_a_restored_device_stops(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
-    """It is told before anything is sent; then it goes on behind what its other life had sent, and no gap stays."""
+def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
+    """It then resumes after the sequences used before the restore, leaving no gap."""
     with Device(home) as device:
         device.send("heartbeat", beat(1))
         device.sync()
@@ -145,10 +146,9 @@ def test_a_restored_device_stops(plane: Plane, home: Path, tmp_path: Path, opene
 
 
 @pytest.mark.parametrize("more", [0, 2])
-def test_a_restored_device_repeats_its_work(
+def test_restored_device_resends_idempotently_without_rejections(
     plane: Plane, home: Path, tmp_path: Path, opened: Opened, more: int
 ) -> None:
-    """With the same idempotency keys: the service has the events once, and none of them is refused for good."""
     shutil.copytree(home, tmp_path / "backup")
     with Device(home) as device:
         for number in range(1, 5 + more):
@@ -168,8 +168,8 @@ def test_a_restored_device_repeats_its_work(
     assert [number for number in said if number] == list(range(1, 5 + more))
 
 
-def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch, device: Device) -> None:
-    """A service that lost more than a device keeps gets heartbeats in several transactions."""
+def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device) -> None:
+    """The device uses several transactions."""
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 10)
     with device._store.transaction() as database:
         database.execute("UPDATE streams SET next = 36")

@@ -1,4 +1,4 @@
-"""What an application keeps arrives: in order, once, whatever the service thinks of the single event."""
+"""Stored events arrive once and in order, even when the service refuses some of them."""
 
 import datetime as dt
 import sqlite3
@@ -21,20 +21,19 @@ OWN_KIND = "acme.thing"
 
 
 def send(device: Device, *numbers: int, **options: Any) -> dict[str, int]:
-    """Heartbeats with these numbers: the numbers by event id."""
+    """Send heartbeats with these numbers, and return the numbers by event id."""
     return {device.send("heartbeat", beat(n), **options).event_id: n for n in numbers}
 
 
 def nested(depth: int) -> list[Any]:
-    """A list in a list in a list."""
+    """Build a deeply nested list."""
     found: list[Any] = []
     for _ in range(depth):
         found = [found]
     return found
 
 
-def test_sent_arrives(plane: Plane, device: Device) -> None:
-    """What `send` returned is on the service after a sync, under the ids and sequences that it said."""
+def test_events_arrive_with_the_ids_and_sequences_that_send_returned(plane: Plane, device: Device) -> None:
     wanted = [Event("heartbeat", beat(n)) for n in range(1, 2 * BATCH_EVENTS + 10)]
     sent = device.send_all(wanted)
     report = device.sync()
@@ -45,8 +44,7 @@ def test_sent_arrives(plane: Plane, device: Device) -> None:
     assert device.sync().acknowledged == 0
 
 
-def test_the_same_bytes_until_they_are_acknowledged(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However often an answer is lost, by whichever process: nothing is signed or counted anew."""
+def test_retries_send_identical_bytes_until_acknowledged(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     bodies: list[bytes] = []
     post = HttpClient.send
 
@@ -67,8 +65,7 @@ def test_the_same_bytes_until_they_are_acknowledged(device: Device, monkeypatch:
     assert len(set(bodies)) == 1
 
 
-def test_a_key_that_comes_again_sends_nothing_new(plane: Plane, device: Device) -> None:
-    """The same event under the same idempotency key is the one before, sent or not; another one is a conflict."""
+def test_repeated_idempotency_key_returns_the_original_event_or_conflicts(plane: Plane, device: Device) -> None:
     first = device.send("heartbeat", beat(1), idempotency_key="order-0001")
     again = Sent("apollo", first.sequence, first.event_id, again=True)
     assert device.send("heartbeat", beat(1), idempotency_key="order-0001") == again
@@ -98,10 +95,9 @@ def test_a_key_that_comes_again_sends_nothing_new(plane: Plane, device: Device) 
         (OWN_KIND, {"deep": nested(100_000)}, {}),
     ],
 )
-def test_what_breaks_a_rule_is_not_kept(
+def test_invalid_event_is_refused_locally_and_uses_no_sequence(
     plane: Plane, device: Device, kind: str, data: dict[str, Any], options: dict[str, Any]
 ) -> None:
-    """An event that the service would refuse is refused at once where that can be known; it uses no number."""
     with pytest.raises(EventInvalid) as caught:
         device.send(kind, data, **options)
     assert "`str`" not in str(caught.value)
@@ -112,7 +108,7 @@ def test_what_breaks_a_rule_is_not_kept(
 
 
 def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
-    """What the service refuses for good is rejected and listed, and a heartbeat has its place: no gap stays."""
+    """A permanently refused event is listed as rejected, and a heartbeat fills its sequence."""
     sent = send(device, 1)
     bad = device.send(OWN_KIND, {"x": 1}, idempotency_key="order-0001")
     sent |= send(device, 2) | {bad.event_id: 0}
@@ -133,8 +129,7 @@ def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
     assert plane.cursor("sensor") == (4, 4)
 
 
-def test_a_rejected_event_is_found_at_once(plane: Plane, device: Device) -> None:
-    """Without reading the many that wait."""
+def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, device: Device) -> None:
     device.send(OWN_KIND, {"x": 1})
     device.sync()
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 1001)])
@@ -147,8 +142,8 @@ def test_a_rejected_event_is_found_at_once(plane: Plane, device: Device) -> None
 
 
 @pytest.mark.parametrize("where", [b'"kind"', b"controlplane/v1", b'"route"', b"apollo", b"sensor", b"{"])
-def test_an_event_that_the_disk_has_damaged(plane: Plane, device: Device, where: bytes) -> None:
-    """Whatever the service makes of the changed bytes, they are rejected, can be looked at, and stop no other event."""
+def test_corrupted_event_is_rejected_and_blocks_no_others(plane: Plane, device: Device, where: bytes) -> None:
+    """It can still be inspected."""
     sent = send(device, 1, 2, 3)
     with device._store.transaction() as database:
         [payload] = database.execute("SELECT payload FROM events WHERE sequence = 2").fetchone()
@@ -162,8 +157,8 @@ def test_an_event_that_the_disk_has_damaged(plane: Plane, device: Device, where:
     assert len(sent) == 3
 
 
-def test_a_full_outbox_says_so(home: Path, opened: Opened) -> None:
-    """Beyond its bound `send` fails and keeps nothing. What was refused for good counts too."""
+def test_send_fails_when_the_outbox_is_full(home: Path, opened: Opened) -> None:
+    """Rejected events count towards the limit."""
     device = opened(home, max_pending=2)
     device.send(OWN_KIND, {"x": 1})
     device.send("heartbeat", beat(1))
@@ -176,7 +171,7 @@ def test_a_full_outbox_says_so(home: Path, opened: Opened) -> None:
 
 
 def test_a_retired_device_stops(plane: Plane, device: Device) -> None:
-    """The reason is told; what waits stays, and one event at a time shows whether that has changed."""
+    """The device reports the reason, keeps pending events and probes with one event at a time."""
     send(device, *range(1, 6))
     plane.retire("sensor")
     for _ in range(3):
@@ -189,8 +184,7 @@ def test_a_retired_device_stops(plane: Plane, device: Device) -> None:
     assert row == (5 + 1 + 1,)
 
 
-def test_one_stream_stops_no_other(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """A project in which nothing can be taken now, or ever, keeps nothing back of another one."""
+def test_blocked_stream_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened) -> None:
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
@@ -198,7 +192,7 @@ def test_one_stream_stops_no_other(plane: Plane, tmp_path: Path, opened: Opened)
         streams = "UPDATE streams SET {} WHERE (tenant, project) = (%s, %s)"
         owner.execute(streams.format("floor = 1100, contiguous = 1100, highest = 1100"), [plane.tenant, "apollo"])
         device.sync()
-        # Now nothing that comes is within apollo's window, and hermes takes nothing any more.
+        # New events are now outside apollo's window, and hermes accepts nothing.
         owner.execute(streams.format("floor = 0, contiguous = 0, highest = 0"), [plane.tenant, "apollo"])
         owner.execute(streams.format("retired = true"), [plane.tenant, "hermes"])
     for project in ("apollo", "hermes", "zeus"):
@@ -206,12 +200,11 @@ def test_one_stream_stops_no_other(plane: Plane, tmp_path: Path, opened: Opened)
     with pytest.raises(Unreachable, match="deferred"):
         device.sync(patience_s=0)
     assert len(plane.retained("sensor", "zeus")) == 2
-    device.sync()  # which has looked at what apollo lacks, and filled it
+    device.sync()  # the sync filled apollo's gaps
     assert plane.cursor("sensor", "apollo") == (1102, 1102)
 
 
-def test_a_raised_floor_renumbers(plane: Plane, device: Device) -> None:
-    """What waits under numbers that an operator has closed goes out in its order under the next free ones."""
+def test_raised_floor_renumbers_pending_events_in_order(plane: Plane, device: Device) -> None:
     sent = send(device, 1, 2)
     device.sync()
     sent |= send(device, 3, 4, 5)
@@ -225,8 +218,7 @@ def test_a_raised_floor_renumbers(plane: Plane, device: Device) -> None:
     assert {payload["eventId"]: payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()} == sent
 
 
-def test_a_floor_above_all_that_was_sent(plane: Plane, device: Device) -> None:
-    """The device goes on behind it, whether something waits or not."""
+def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, device: Device) -> None:
     plane.raise_floor("sensor", 10, force=True)
     device.sync()
     assert device.send("heartbeat", beat(1)).sequence == 11
@@ -235,8 +227,7 @@ def test_a_floor_above_all_that_was_sent(plane: Plane, device: Device) -> None:
     assert list(plane.retained("sensor")) == [2001]
 
 
-def test_an_answer_counts_once(device: Device, home: Path) -> None:
-    """What was settled already is not settled again, whoever did it."""
+def test_event_is_settled_only_once(device: Device, home: Path) -> None:
     send(device, 1)
     [event] = device.outbox.pending("apollo", 1)
     assert device.outbox.settle([(event, None)], 0) == [None]
@@ -244,10 +235,9 @@ def test_an_answer_counts_once(device: Device, home: Path) -> None:
     assert counted(home) == [(0, 0, 0, 0)]
 
 
-def test_what_was_acknowledged_is_forgotten_in_time(
+def test_acknowledged_events_are_pruned_by_count_and_age(
     device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk does not fill with what the service has: only so many are kept, and only for so long."""
     monkeypatch.setattr(outbox, "RETAINED_EVENTS", 10)
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 7)
     send(device, *range(1, 41))
@@ -260,7 +250,7 @@ def test_what_was_acknowledged_is_forgotten_in_time(
 
 
 def counted(home: Path) -> list[Any]:
-    """For each stream what its counters say, and how many events there are."""
+    """Return each stream's counters and actual event counts."""
     with sqlite3.connect(home / "device.db") as database:
         rows = database.execute(
             "SELECT pending, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'pending'),"

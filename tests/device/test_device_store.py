@@ -1,4 +1,4 @@
-"""A device's files: what is damaged, missing, full or read-only is told in one line, and stays as it is."""
+"""Device storage that is damaged, missing, full or read-only is reported in one line and preserved."""
 
 import errno
 import os
@@ -31,7 +31,7 @@ os._exit(0)
 
 
 def files_of(home: Path) -> dict[str, bytes]:
-    """What the database consists of."""
+    """Return the database's files."""
     return {file.name: file.read_bytes() for file in home.iterdir() if file.name.startswith("device.db")}
 
 
@@ -43,7 +43,7 @@ def events_page(file: Path) -> int:
 
 
 def scribble(file: Path, page: int, content: bytes | None = None) -> None:
-    """Other bytes in one page."""
+    """Corrupt one page."""
     with file.open("r+b") as opened:
         opened.seek(page * 4096)
         opened.write(os.urandom(4096) if content is None else content)
@@ -65,7 +65,7 @@ def scribble(file: Path, page: int, content: bytes | None = None) -> None:
 def test_a_damaged_database_is_repaired(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None], at_least: int
 ) -> None:
-    """What can be read arrives, the device goes on without a person, and says how much may be lost."""
+    """Readable events arrive. The device continues unattended and reports how many may be lost."""
     with Device(home) as device:
         device.send("heartbeat", beat(1))
         device.sync()
@@ -96,7 +96,7 @@ def test_a_damaged_database_is_repaired(
 def test_a_damaged_log_loses_only_what_was_damaged(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None]
 ) -> None:
-    """SQLite ignores all of its log behind a damaged page: the events there are read, and no sequence is used again."""
+    """SQLite ignores its WAL after a damaged page. Repair reads those events and reuses no sequence."""
     subprocess.run([sys.executable, "-c", DIES, home, BOOT_ID], check=True, timeout=60)
     damage(home / "device.db-wal")
     device = opened(home)
@@ -108,7 +108,7 @@ def test_a_damaged_log_loses_only_what_was_damaged(
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
-def test_what_a_dead_process_left_outlives_its_database(
+def test_wal_of_a_dead_process_outlives_its_database(
     home: Path, opened: Opened, damage: Callable[[Path], None]
 ) -> None:
     """SQLite's log has the newest events: it is neither deleted nor mixed into a new database."""
@@ -117,8 +117,7 @@ def test_what_a_dead_process_left_outlives_its_database(
     assert opened(home).status().streams[0].pending == 60
 
 
-def test_processes_go_on_after_another_one_has_repaired(home: Path, opened: Opened) -> None:
-    """Each notices that the database has another file, and what it keeps from then on is in that one."""
+def test_processes_switch_to_the_database_that_another_one_repaired(home: Path, opened: Opened) -> None:
     one, other = opened(home), Device(home)
     for device, number in ((one, 1), (other, 2)):
         device.send("heartbeat", beat(number))
@@ -133,7 +132,7 @@ def test_processes_go_on_after_another_one_has_repaired(home: Path, opened: Open
 
 
 def test_a_deleted_log_loses_nothing(home: Path) -> None:
-    """What a process keeps after somebody has deleted SQLite's log is not written into the deleted file."""
+    """Events stored after the WAL is deleted must not go to the deleted file."""
     device = Device(home)
     device.send("heartbeat", beat(1))
     (home / "device.db-wal").unlink()
@@ -144,8 +143,8 @@ def test_a_deleted_log_loses_nothing(home: Path) -> None:
     device.close()
 
 
-def test_a_disk_that_is_away_for_a_while(home: Path, opened: Opened) -> None:
-    """A home whose disk is not mounted is told, nothing is made in its place, and the device goes on afterwards."""
+def test_unmounted_disk_is_reported_and_the_device_recovers(home: Path, opened: Opened) -> None:
+    """Nothing is created at the mount point."""
     device = opened(home)
     device.send("heartbeat", beat(1))
     home.rename(home.with_name("disk"))
@@ -164,15 +163,13 @@ def test_a_disk_that_is_away_for_a_while(home: Path, opened: Opened) -> None:
     assert device.status().conditions == []
 
 
-def test_a_new_home_says_what_to_do(tmp_path: Path) -> None:
-    """Where no device ever was, that is told, and no file is made."""
+def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path) -> None:
     with pytest.raises(NotEnrolled, match="postseal device init"):
         Device(tmp_path / "home")
     assert not (tmp_path / "home").exists()
 
 
-def test_another_database_is_left_alone(home: Path) -> None:
-    """A file of another program, or of another release, is not written to."""
+def test_database_of_another_program_or_release_is_not_modified(home: Path) -> None:
     database = home / "device.db"
     with closing(sqlite3.connect(database)) as other:
         other.execute("PRAGMA user_version = 99")
@@ -185,8 +182,8 @@ def test_another_database_is_left_alone(home: Path) -> None:
         Device(home)
 
 
-def test_files_are_for_this_account_alone(plane: Plane, tmp_path: Path) -> None:
-    """Whatever the process allows others by default, they can read nothing of a device; nor is an open folder used."""
+def test_files_are_private_regardless_of_umask(plane: Plane, tmp_path: Path) -> None:
+    """A directory that others can access is not used."""
     before = os.umask(0)
     try:
         plane.enrol(tmp_path / "home", "sensor")
@@ -205,8 +202,8 @@ def test_files_are_for_this_account_alone(plane: Plane, tmp_path: Path) -> None:
         os.umask(before)
 
 
-def test_a_volume_that_the_group_may_use(home: Path, opened: Opened) -> None:
-    """With `fsGroup`, Kubernetes opens all files to the group at each mount: the device closes its home."""
+def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: Opened) -> None:
+    """With `fsGroup`, Kubernetes grants group access to all files on every mount."""
     for path in (home, *home.rglob("*")):
         path.chmod(path.stat().st_mode | 0o2070)
     device = opened(home)
@@ -245,7 +242,7 @@ for condition in Device.inspect(sys.argv[1]).conditions:
 
 
 def test_a_file_of_another_account_is_named(home: Path) -> None:
-    """As after a restore by root. It was called a full disk."""
+    """Regression: after a restore by root, the error reported a full disk."""
     (home / "device.db").chmod(0)
     as_others = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
     command = [*as_others, sys.executable, "-c", LOOKS, home]
@@ -271,7 +268,7 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
 
 @pytest.mark.parametrize("is_full", [True, False], ids=["full", "read-only"])
 def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: Path, *, is_full: bool) -> None:
-    """Only the first batch left, again and again."""
+    """Regression: only the first batch was sent, repeatedly."""
     if in_own_namespace(f"{__file__}::test_all_events_leave_a_disk_that_cannot_be_written"):
         return
     with mounted(tmp_path / "disk", 2) as disk:
@@ -315,8 +312,8 @@ with Device(home) as device:
 """
 
 
-def test_what_is_not_certain_is_not_kept(plane: Plane, home: Path, opened: Opened, tmp_path: Path) -> None:
-    """`send` returns only once the disk has the event for certain. Where that fails the same one can be sent again."""
+def test_event_is_not_stored_if_fsync_fails(plane: Plane, home: Path, opened: Opened, tmp_path: Path) -> None:
+    """`send` returns only once the event is durable. A failed send can be retried."""
     library, flag = build_sync_shim(tmp_path)
     done = subprocess.run(
         [sys.executable, "-c", SENDS, home, BOOT_ID, flag],
@@ -330,7 +327,7 @@ def test_what_is_not_certain_is_not_kept(plane: Plane, home: Path, opened: Opene
 
 
 def test_a_read_only_disk_is_told(plane: Plane, tmp_path: Path, opened: Opened) -> None:
-    """Nothing is kept or sent from a disk that cannot be written, with the device open before or not."""
+    """Nothing is stored or sent, whether or not the device was already open."""
     if in_own_namespace(f"{__file__}::test_a_read_only_disk_is_told"):
         return
     with mounted(tmp_path / "disk", 8) as disk:
@@ -358,7 +355,7 @@ def test_a_read_only_disk_is_told(plane: Plane, tmp_path: Path, opened: Opened) 
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["closed", "killed"])
 def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Opened, *, is_killed: bool) -> None:
-    """SQLite has no room for the index of its log there. What waits is sent, and the status says what to do."""
+    """SQLite has no room for its WAL index. Pending events are sent, and the status gives the remedy."""
     if in_own_namespace(f"{__file__}::test_a_device_opens_on_a_full_disk"):
         return
     with mounted(tmp_path / "disk", 2) as disk:
@@ -412,8 +409,8 @@ device.send("heartbeat", {"bootId": sys.argv[2], "uptimeMs": 2, "queueDepth": 0}
 """
 
 
-def test_a_child_that_was_forked_amid_a_transaction_is_told(home: Path, opened: Opened) -> None:
-    """A signal handler may fork at any time: the child has a connection with which it could damage the file."""
+def test_child_forked_during_a_transaction_gets_an_error(home: Path, opened: Opened) -> None:
+    """A signal handler may fork at any time, and the inherited connection could corrupt the file."""
     done = subprocess.run(
         [sys.executable, "-c", FORKS_WHILE_IT_WRITES, home, BOOT_ID],
         check=True, capture_output=True, text=True, timeout=60,
@@ -450,7 +447,7 @@ os.wait()
 
 @pytest.mark.parametrize("how", ["inherited", "own"])
 def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, how: str) -> None:
-    """What it sends outlives the end of its parent's Device, by which SQLite deletes the log, and its own end."""
+    """The child's events survive its exit and the parent's close, which makes SQLite delete the WAL."""
     subprocess.run(
         [sys.executable, "-c", f"import signal; signal.pthread_sigmask(0, [10]){FORKS}", home, BOOT_ID, how],
         check=True, timeout=60,
@@ -488,8 +485,7 @@ def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Open
         device.rotate_key()
 
 
-def test_a_closed_device_says_so(home: Path) -> None:
-    """Whoever goes on with it hears what is wrong."""
+def test_using_a_closed_device_raises_a_clear_error(home: Path) -> None:
     with Device(home) as device:
         pass
     with pytest.raises(HomeUnusable, match="was closed"):
@@ -497,8 +493,7 @@ def test_a_closed_device_says_so(home: Path) -> None:
     device.close()
 
 
-def test_making_a_database_leaves_or_takes_nothing(tmp_path: Path) -> None:
-    """What a process that died half-way left is no hindrance, and an existing database is never replaced."""
+def test_database_creation_tolerates_leftovers_and_never_overwrites(tmp_path: Path) -> None:
     for end in ("", "-wal", "-journal"):
         (tmp_path / f"device.db.new{end}").write_bytes(b"left over")
     create(tmp_path / "device.db")
@@ -511,8 +506,9 @@ def test_making_a_database_leaves_or_takes_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda file: file.chmod(0o644), lambda file: file.write_text("x")])
-def test_a_lost_key_is_told(home: Path, spoil: Callable[[Path], None]) -> None:
-    """Without its private key a device keeps nothing that it could not sign; nor does it use one that others had."""
+def test_missing_or_exposed_private_key_is_reported_and_nothing_is_stored(
+    home: Path, spoil: Callable[[Path], None]
+) -> None:
     with Device(home) as device:
         spoil(next((home / "keys").iterdir()))
         [condition] = device.status().conditions
