@@ -1,8 +1,8 @@
-"""Run as a program: one service under load, which tells each acknowledgement on stdout the moment it has it.
+"""A program that runs a service under load and prints each acknowledgement immediately.
 
-Standard input holds one JSON document: how to reach the database, and for each device its credential and envelopes.
-A line `device number, envelope number, outcome` follows for each acknowledged envelope. What is `unavailable` is sent
-again until it is acknowledged; with all of it acknowledged the program ends with exit code 0.
+Standard input is one JSON document with the database access and each device's credential and envelopes. Each
+acknowledgement prints `device number, envelope number, outcome`. Envelopes that get `unavailable` are retried. The
+program exits with 0 once all are acknowledged.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ PAUSE_S = 0.05
 
 
 async def main(plan: dict[str, Any]) -> None:
-    """Send all of it, every device at once."""
+    """Send all envelopes, with the devices running concurrently."""
     logs.configure("error")  # to stderr: standard output is for acknowledgements
     access = Access(plan["owner"], Path(plan["passfile"]), "postseal")
     async with running_service(Settings(window=8192, sync_burst=10**9), access) as service:

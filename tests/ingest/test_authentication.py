@@ -1,4 +1,4 @@
-"""The authenticator in front of all work: whom it charges, and whom not."""
+"""Authentication, and which callers it rate-limits."""
 
 import asyncio
 import itertools
@@ -24,23 +24,23 @@ from postseal.settings import Settings
 
 
 class Outage:
-    """A verifier whose database is away."""
+    """A verifier whose database is unavailable."""
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Say that nothing can be said."""
+        """Fail as unavailable."""
         raise Unavailable(f"no answer for a credential of {len(credential)} characters")
 
 
 class Strict:
-    """A verifier that knows nobody."""
+    """A verifier that rejects every credential."""
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Know nobody."""
+        """Reject the credential."""
         _ = credential
 
 
-def test_an_outage_costs_its_callers_nothing():
-    """Whoever cannot be verified for want of a database keeps their permit: the outage does not end in 429."""
+def test_database_outage_uses_no_permits():
+    """Otherwise callers would get 429 after the outage."""
     authenticator = Authenticator(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask() -> None:
@@ -66,8 +66,7 @@ def test_wrong_credentials_use_up_the_peers_permits():
     assert asyncio.run(story()) == [Reason.UNAUTHENTICATED] * 3 + [Reason.PEER_RATE_LIMITED, Reason.UNAUTHENTICATED]
 
 
-def test_a_service_without_room_is_not_ready(access: Access):
-    """While the disk is almost full nothing is taken in, and readiness says so."""
+def test_service_with_a_nearly_full_disk_is_not_ready(access: Access):
 
     async def ask(*, accepting: bool) -> None:
         async with running_service(Settings(), access) as service:
@@ -79,7 +78,7 @@ def test_a_service_without_room_is_not_ready(access: Access):
 
 
 def test_a_kind_of_request_that_always_fails_is_noticed(access: Access):
-    """The probe's own transactions work all the while. One request that works again is enough."""
+    """The probe's own transactions succeed throughout. One successful request clears the failure."""
 
     async def work(connection: Connection, *, fails: bool) -> None:
         await connection.execute("EXECUTE nothing" if fails else "SELECT 1")
@@ -104,14 +103,14 @@ class Once:
     revoked = False
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Know `good`."""
+        """Accept `good`."""
         if self.revoked or credential != "good":
             return None
         return VerifiedIdentity("acme", "ops", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
 
 
-def test_a_flood_behind_an_address_keeps_no_known_device_out():
-    """A credential that was valid here is verified again without a permit; once revoked it is charged as any other."""
+def test_flood_from_a_shared_address_blocks_no_known_device():
+    """A previously valid credential needs no permit until it is revoked."""
     now_s, verifier = [0.0], Once()
     authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
 
@@ -134,8 +133,8 @@ def test_a_flood_behind_an_address_keeps_no_known_device_out():
     asyncio.run(story())
 
 
-def test_a_bad_neighbour_costs_others_a_moment():
-    """After a start no credential is known. Who is behind the address of a flood waits for a permit, and gets it."""
+def test_flood_from_a_shared_address_only_delays_unknown_devices():
+    """No credential is cached after a start, so the device waits for a permit."""
     authenticator = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)
 
     async def flood() -> None:
@@ -152,13 +151,13 @@ def test_a_bad_neighbour_costs_others_a_moment():
 
 
 class OneAtATime:
-    """A verifier of an operator that must not be asked twice at the same time."""
+    """An operator verifier that must not be called concurrently."""
 
     asked = 0
     busy = False
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Know everybody."""
+        """Accept any credential."""
         assert not self.busy
         self.asked += 1
         self.busy = True
@@ -168,7 +167,7 @@ class OneAtATime:
 
 
 def test_many_requests_of_one_operator_use_one_connection():
-    """They share a verification that began after they came, since a revoked operator is refused at once."""
+    """Requests share only a verification that began after they arrived, so revocation is immediate."""
     verifier = OneAtATime()
     authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
 
@@ -181,14 +180,14 @@ def test_many_requests_of_one_operator_use_one_connection():
 
 
 class Slow:
-    """A verifier whose answers are waited for, and that can lose its database."""
+    """A verifier that blocks until given a result, and can simulate an outage."""
 
     def __init__(self, role: Role) -> None:
         self.role = role
         self.answers: list[asyncio.Future[bool]] = []
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Know everybody, or nobody, as the next answer says."""
+        """Accept or reject according to the next result."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.answers.append(answer)
         known = await answer
@@ -196,14 +195,13 @@ class Slow:
 
 
 async def turns() -> None:
-    """Let all others go on until they wait."""
+    """Let other tasks run until they block."""
     for _ in range(10):
         await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("role", [Role.CONSUMER, Role.OPERATOR])
-def test_an_outage_is_waited_for_once(role: Role):
-    """Requests with one credential that wait together are all answered when the first one is."""
+def test_concurrent_requests_with_one_credential_fail_together_in_an_outage(role: Role):
     now_s, verifier = [0.0], Slow(role)
     authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
 
@@ -223,8 +221,7 @@ def test_an_outage_is_waited_for_once(role: Role):
     asyncio.run(story())
 
 
-def test_a_revoked_operator_gets_in_with_no_earlier_request():
-    """A verification that began before the revocation does not count for a request that came after it."""
+def test_revoked_operator_cannot_reuse_an_earlier_verification():
     verifier = Slow(Role.OPERATOR)
     authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
 
@@ -243,8 +240,7 @@ def test_a_revoked_operator_gets_in_with_no_earlier_request():
     asyncio.run(story())
 
 
-def test_a_long_request_passes_the_event_loop_on(monkeypatch: pytest.MonkeyPatch):
-    """Once it has had its time, and not before."""
+def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypatch: pytest.MonkeyPatch):
     ran: list[str] = []
 
     async def work() -> None:

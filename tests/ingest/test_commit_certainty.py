@@ -1,7 +1,7 @@
-"""Nothing is acknowledged that is not committed for certain, and the retry finds it there exactly once.
+"""Only certain commits are acknowledged, and a retry stores each envelope exactly once.
 
-Each fault is a real one: a trigger that fails or sleeps, a server process that is cancelled or ended, a wire that is
-cut. After it the same service, without a restart, acknowledges the same envelopes.
+The faults are real: failing or sleeping triggers, cancelled or terminated backends, and cut connections. Afterwards the
+same service acknowledges the same envelopes without a restart.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ def batch(device: Device) -> list[bytes]:
 
 
 async def send(service: Service, device: Device, bodies: list[bytes]) -> list[Verdict]:
-    """Their verdicts, within the bound that every caller can rely on."""
+    """Return the verdicts, which must arrive within the guaranteed time."""
     async with asyncio.timeout(BOUND_S):
         verdicts = await service.inbox.receive_batch(device.inbound(b"\n".join(bodies)))
     assert isinstance(verdicts, list)
@@ -61,18 +61,18 @@ def words(verdicts: list[Verdict]) -> list[Outcome | Reason]:
 
 
 def require_unavailable(verdicts: list[Verdict]) -> None:
-    """Nothing of it is acknowledged."""
+    """Assert that no envelope is acknowledged."""
     assert words(verdicts) == [Reason.UNAVAILABLE] * len(verdicts)
 
 
 async def require_retry(access: Access, service: Service, device: Device, bodies: list[bytes]) -> set[Outcome]:
-    """Send again until all is acknowledged; then each is there exactly once. Returns the outcomes told."""
+    """Retry until all envelopes are acknowledged, assert that each is stored once, and return the outcomes."""
     told: list[Outcome | Reason] = []
     for _ in range(RETRIES):
         told = words(await send(service, device, bodies))
         if Reason.UNAVAILABLE not in told:
             break
-        await asyncio.sleep(RETRY_PAUSE_S)  # what became of the first try is still under its locks
+        await asyncio.sleep(RETRY_PAUSE_S)  # the first attempt still holds its locks
     assert set(told) <= {Outcome.ACCEPTED, Outcome.DUPLICATE}
     kept = stored(access, device)
     assert kept.cursor == (0, len(bodies), len(bodies))
@@ -83,14 +83,15 @@ async def require_retry(access: Access, service: Service, device: Device, bodies
 
 
 def require_nothing_written(access: Access, device: Device) -> None:
-    """Neither identity, payload, audit event nor cursor."""
+    """Assert that no identity, payload, audit event or cursor was written."""
     kept = stored(access, device)
     assert (kept.cursor, kept.sequences, kept.payloads, kept.audits) == ((0, 0, 0), {}, set(), [])
 
 
 @pytest.mark.parametrize("sqlstate", ["22000", "23505", "40001", "53100", "P0001", "XX000"])
-async def test_a_write_that_fails_acknowledges_and_leaves_nothing(access: Access, service: Service, sqlstate: str):
-    """Whichever of the four writes fails, and however, nothing of the group is half written."""
+async def test_failed_write_acknowledges_nothing_and_rolls_back_the_group(
+    access: Access, service: Service, sqlstate: str
+):
     for number, table in enumerate(WRITES):
         device = enrol(access, tenant=f"tenant-{number}")
         bodies = batch(device)
@@ -101,8 +102,8 @@ async def test_a_write_that_fails_acknowledges_and_leaves_nothing(access: Access
 
 
 @pytest.mark.parametrize("sqlstate", ["22003", "23514"])
-async def test_one_poisonous_envelope_fails_alone(access: Access, service: Service, device: Device, sqlstate: str):
-    """Class 22 and 23 are a fault of one envelope's: the others of its group are acknowledged."""
+async def test_poison_envelope_fails_alone(access: Access, service: Service, device: Device, sqlstate: str):
+    """SQLSTATE classes 22 and 23 are caused by one envelope, so the rest of the group is acknowledged."""
     event = "00000000-0000-4000-8000-000000000002"
     bodies = [device.envelope(1), device.envelope(2, eventId=event), device.envelope(3)]
     with trigger(access, "identities", raising(sqlstate, only_event=event)):
@@ -127,7 +128,7 @@ def tries(access: Access) -> Iterator[None]:
 
 
 def tried(access: Access) -> int:
-    """How often `raising_first` was met."""
+    """Return how often the `raising_first` trigger fired."""
     with as_owner(access) as owner:
         row = owner.execute("SELECT last_value FROM tries").fetchone()
     assert row is not None
@@ -138,7 +139,7 @@ def tried(access: Access) -> int:
 async def test_a_group_that_lost_a_race_runs_once_more(
     access: Access, service: Service, device: Device, tries: None, sqlstate: str
 ):
-    """Class 40 once is not the caller's concern."""
+    """A single SQLSTATE class 40 error is hidden from the caller."""
     with trigger(access, "streams", raising_first(1, sqlstate)):
         assert words(await send(service, device, batch(device))) == [Outcome.ACCEPTED] * ENVELOPES
     assert tried(access) == 2
@@ -157,7 +158,7 @@ async def test_a_group_that_lost_two_races_is_unavailable(
 
 @contextmanager
 def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
-    """A group's bound of the server's is 150 ms in place of `from_`, until the block ends."""
+    """Temporarily lower a group's server-side timeout from `from_` to 150 ms."""
     changed = SET_BOUNDS_AND_PLANS.replace(f"'{bound}', '{from_}'", f"'{bound}', '150ms'")
     assert changed != SET_BOUNDS_AND_PLANS
     with pytest.MonkeyPatch.context() as patched:
@@ -165,10 +166,9 @@ def shorter(bound: LiteralString, from_: LiteralString) -> Generator[None]:
         yield
 
 
-async def test_a_lock_that_is_not_had_in_time(
+async def test_lock_timeout_is_unavailable_and_later_commits_work(
     access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    """Someone sits on the stream: `unavailable` after the lock time-out, and the lane goes on."""
     monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0.1)
     bodies = batch(device)
     with as_owner(access) as owner, owner.transaction(), capture_logs() as log:
@@ -199,8 +199,9 @@ async def test_a_locked_stream_fails_no_other_stream(
     assert sorted(outcome for outcome, _ in kept.audits) == [*["accepted"] * 6, "refused"]
 
 
-async def test_a_statement_that_takes_too_long(access: Access, service: Service, device: Device):
-    """The server ends it after its own time-out, well before the client's deadline."""
+async def test_slow_statement_times_out_on_the_server_before_the_client_deadline(
+    access: Access, service: Service, device: Device
+):
     bodies = batch(device)
     with trigger(access, "payloads", "PERFORM pg_sleep(60);"):
         with shorter("statement_timeout", STATEMENT_TIMEOUT), capture_logs() as log:
@@ -210,8 +211,7 @@ async def test_a_statement_that_takes_too_long(access: Access, service: Service,
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
 
 
-async def test_a_cursor_that_does_not_move(access: Access, service: Service, device: Device):
-    """Whatever keeps the update of a locked stream from happening, nothing of the group is committed."""
+async def test_skipped_cursor_update_rolls_back_the_group(access: Access, service: Service, device: Device):
     bodies = batch(device)
     with trigger(access, "streams", "RETURN NULL;"):
         require_unavailable(await send(service, device, bodies))
@@ -219,8 +219,9 @@ async def test_a_cursor_that_does_not_move(access: Access, service: Service, dev
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
 
 
-async def test_a_hint_that_fails_undoes_nothing(access: Access, device: Device, monkeypatch: pytest.MonkeyPatch):
-    """What is committed for certain is acknowledged and not tried again, though nobody could be told of it."""
+async def test_failed_notification_does_not_affect_a_committed_group(
+    access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
+):
 
     def moved(_hints: Notifier, cursors: object) -> None:
         raise RuntimeError(cursors)
@@ -231,8 +232,7 @@ async def test_a_hint_that_fails_undoes_nothing(access: Access, device: Device, 
     assert stored(access, device).audits == [(Outcome.ACCEPTED, None)] * ENVELOPES
 
 
-async def test_a_commit_that_fails(access: Access, service: Service, device: Device):
-    """A constraint that is checked at COMMIT undoes all of it."""
+async def test_deferred_constraint_failure_rolls_back_the_group(access: Access, service: Service, device: Device):
     bodies = batch(device)
     with trigger(access, "identities", raising("23514"), at_commit=True):
         require_unavailable(await send(service, device, bodies))
@@ -240,15 +240,15 @@ async def test_a_commit_that_fails(access: Access, service: Service, device: Dev
     assert await require_retry(access, service, device, bodies) == {Outcome.ACCEPTED}
 
 
-async def test_a_commit_that_comes_back_with_a_warning(access: Access, service: Service, device: Device):
-    """It is what a cancelled wait for a standby looks like: committed here, certain nowhere."""
+async def test_commit_with_a_warning_is_not_acknowledged(access: Access, service: Service, device: Device):
+    """A cancelled wait for a standby looks like this: committed locally, but possibly not replicated."""
     bodies = batch(device)
     with trigger(access, "streams", "RAISE WARNING 'canceling wait';", at_commit=True):
         require_unavailable(await send(service, device, bodies))
     assert await require_retry(access, service, device, bodies) == {Outcome.DUPLICATE}
 
 
-async def test_a_notice_is_no_warning(access: Access, service: Service, device: Device):
+async def test_commit_with_a_notice_is_acknowledged(access: Access, service: Service, device: Device):
     """Only WARNING and above make a COMMIT uncertain."""
     with trigger(access, "streams", "RAISE NOTICE 'by the way';", at_commit=True):
         assert words(await send(service, device, batch(device))) == [Outcome.ACCEPTED] * ENVELOPES
@@ -256,14 +256,14 @@ async def test_a_notice_is_no_warning(access: Access, service: Service, device: 
 
 @contextmanager
 def impatient() -> Generator[None]:
-    """The deadline of a lane is SHORT_DEADLINE_S until the block ends, so that it does not cut retries off."""
+    """Set the commit deadline to SHORT_DEADLINE_S within the block only, so that retries do not time out."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(commit, "DATABASE_DEADLINE_S", SHORT_DEADLINE_S)
         yield
 
 
-async def test_a_commit_that_hangs(access: Access, service: Service, device: Device):
-    """Past the deadline the connection is thrown away; the COMMIT may still happen, and the retry is a duplicate."""
+async def test_hung_commit_discards_the_connection_at_the_deadline(access: Access, service: Service, device: Device):
+    """The COMMIT may still succeed, which makes the retry a duplicate."""
     bodies = batch(device)
     with trigger(access, "streams", AT_COMMIT_SLEEP, at_commit=True), impatient():
         require_unavailable(await send(service, device, bodies))
@@ -271,8 +271,9 @@ async def test_a_commit_that_hangs(access: Access, service: Service, device: Dev
 
 
 @pytest.mark.parametrize("ending", ["pg_cancel_backend", "pg_terminate_backend"])
-async def test_a_commit_whose_server_process_is_stopped(access: Access, service: Service, device: Device, ending: str):
-    """Cancelled or ended in the middle of COMMIT: an error either way, never an acknowledgement."""
+async def test_commit_on_a_cancelled_or_terminated_backend_is_not_acknowledged(
+    access: Access, service: Service, device: Device, ending: str
+):
     bodies = batch(device)
     with trigger(access, "streams", AT_COMMIT_SLEEP, at_commit=True):
         sending = asyncio.create_task(send(service, device, bodies))
@@ -289,7 +290,7 @@ async def _stop_committing(access: Access, ending: str) -> None:
 
 @pytest.fixture
 async def wire(access: Access) -> AsyncIterator[tuple[Service, WireProxy]]:
-    """A service whose way to the database can be spoiled."""
+    """A service that reaches the database through a fault-injecting proxy."""
     with tempfile.TemporaryDirectory() as folder:
         async with (
             proxied(access, Path(folder)) as (through, proxy),
@@ -308,14 +309,13 @@ async def wire(access: Access) -> AsyncIterator[tuple[Service, WireProxy]]:
         (Deed.KEEP_ANSWER, Outcome.DUPLICATE),
     ],
 )
-async def test_a_wire_that_fails_around_the_commit(
+async def test_retry_after_a_connection_failure_around_commit_stores_once(
     access: Access,
     wire: tuple[Service, WireProxy],
     device: Device,
     deed: Deed,
     retried: Outcome,
 ):
-    """Before, after, or in silence: unknown to the caller, and exactly once after the retry."""
     service, proxy = wire
     bodies = batch(device)
     proxy.deed = deed
@@ -325,16 +325,16 @@ async def test_a_wire_that_fails_around_the_commit(
     assert await require_retry(access, service, device, bodies) == {retried}
 
 
-async def test_the_wire_alone_spoils_nothing(access: Access, wire: tuple[Service, WireProxy], device: Device):
-    """The proxy carries a group unharmed, so the refusals above are the deeds'."""
+async def test_proxy_without_faults_passes_a_group(access: Access, wire: tuple[Service, WireProxy], device: Device):
+    """Control case: the injected faults cause the refusals above."""
     service, _ = wire
     assert words(await send(service, device, batch(device))) == [Outcome.ACCEPTED] * ENVELOPES
 
 
-async def test_a_fault_of_our_own_does_not_end_a_lane(
+async def test_internal_error_fails_only_the_affected_envelopes(
     access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    """A stream that vanished, which no part of the service can do, fails its own envelopes and no others, ever."""
+    """The stream is deleted, which the service itself never does."""
     monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0.0)
     other = enrol(access, "device-02")
     first, second = device.envelope(1), device.envelope(2)
@@ -350,8 +350,8 @@ async def test_a_fault_of_our_own_does_not_end_a_lane(
 
 
 @pytest.mark.usefixtures("long_lock_wait")
-async def test_a_caller_that_goes_away_takes_nothing_back(access: Access, service: Service, device: Device):
-    """Its envelope is committed or not at all, and the next one gets its answer."""
+async def test_cancelled_caller_does_not_affect_the_next_caller(access: Access, service: Service, device: Device):
+    """Its envelope is committed completely or not at all."""
     body = device.envelope(1)
     with locked_stream(access, device):
         gone = asyncio.create_task(service.inbox.receive(device.inbound(body)))
@@ -404,10 +404,10 @@ async def test_a_failed_commit_of_a_cancelled_caller_leaves_no_unretrieved_excep
 
 
 @pytest.mark.usefixtures("one_pass")
-async def test_what_waits_when_the_service_stops_is_committed(access: Access, device: Device):
-    """Leaving the service answers everyone who had submitted; later ones are told `unavailable`."""
+async def test_queued_envelopes_are_committed_at_shutdown(access: Access, device: Device):
+    """Later submissions get `unavailable`."""
     async with running_service(Settings(), access) as service:
-        await service.inbox.receive(device.inbound(device.envelope(1)))  # its key is remembered
+        await service.inbox.receive(device.inbound(device.envelope(1)))  # caches the key
         waiting = [
             asyncio.create_task(service.inbox.receive(device.inbound(device.envelope(sequence))))
             for sequence in range(2, 31)
@@ -423,7 +423,7 @@ async def test_what_waits_when_the_service_stops_is_committed(access: Access, de
 async def test_a_tenant_that_fills_its_queue_is_refused_alone(
     access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    """What exceeds its share is `unavailable` without a wait. Its earlier entries and other tenants' are committed."""
+    """Entries over its share get `unavailable` immediately. All other entries are committed."""
     monkeypatch.setattr(commit, "QUEUE_ENTRIES", 4)
     other = enrol(access, tenant="other")
     senders = [device] * 6 + [other] * 2
@@ -439,7 +439,7 @@ async def test_a_tenant_that_fills_its_queue_is_refused_alone(
 async def test_tenants_take_turns_in_the_queue(
     access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
-    """One envelope waits for no more than the groups that were begun, however many another tenant sent before."""
+    """An envelope waits only for groups already started, regardless of another tenant's backlog."""
     monkeypatch.setattr(commit, "GROUP_ENTRIES", 2)
     other = enrol(access, tenant="other")
     committed: list[str] = []

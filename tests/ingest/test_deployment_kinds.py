@@ -1,4 +1,4 @@
-"""A kind of the deployment's own, from its file to the database."""
+"""Custom event kinds, from the schema file to the database."""
 
 import json
 from pathlib import Path
@@ -26,12 +26,12 @@ GOOD = {"kind": "acme.note", "note": "\u00fcber\n"}
 
 
 def kinds_dir(folder: Path, schema: dict[str, Any]) -> Settings:
-    """Settings with a folder of the one kind."""
+    """Settings with a directory that defines one kind."""
     (folder / "acme.note.json").write_text(json.dumps(schema))
     return Settings(kinds_dir=str(folder))
 
 
-async def test_it_is_received(access: Access, device: Device, tmp_path: Path):
+async def test_custom_kind_is_validated_and_stored(access: Access, device: Device, tmp_path: Path):
     """Valid data is accepted and kept; data that its schema refuses is `payload_invalid` and audited."""
     async with running_service(kinds_dir(tmp_path, SCHEMA), access) as service:
         good = await service.inbox.receive(device.inbound(device.envelope(1, data=GOOD)))
@@ -48,16 +48,14 @@ async def test_it_is_received(access: Access, device: Device, tmp_path: Path):
     assert ("refused", "payload_invalid") in kept.audits
 
 
-async def test_it_is_unknown_without_the_folder(access: Access, device: Device):
-    """A deployment that adds no kinds refuses it with `payload_invalid`."""
+async def test_custom_kind_is_refused_when_not_configured(access: Access, device: Device):
     async with running_service(Settings(), access) as service:
         verdict = await service.inbox.receive(device.inbound(device.envelope(1, data=GOOD)))
     assert isinstance(verdict, Refusal)
     assert verdict.reason is Reason.PAYLOAD_INVALID
 
 
-async def test_an_open_schema_stops_the_start(access: Access, tmp_path: Path):
-    """Nothing runs under a schema that is open; the one line says where."""
+async def test_open_schema_prevents_startup_and_its_location_is_reported(access: Access, tmp_path: Path):
     settings = kinds_dir(tmp_path, SCHEMA | {"additionalProperties": True})
     with pytest.raises(StartupError, match=r"^kind schema acme\.note\.json, at #/additionalProperties: "):
         async with running_service(settings, access):

@@ -1,4 +1,4 @@
-"""A key that changes between the check of its signature and the lock of the stream is judged by what it is then."""
+"""A key that changes after signature verification is judged by its state under the stream lock."""
 
 import asyncio
 
@@ -22,10 +22,9 @@ CHANGES = {
 
 @pytest.mark.usefixtures("long_lock_wait")
 @pytest.mark.parametrize(("answer", "change"), CHANGES.items(), ids=map(str, CHANGES))
-async def test_the_state_under_the_lock_decides(
+async def test_key_state_under_the_stream_lock_decides(
     access: Access, service: Service, device: Device, answer: Outcome | Reason, change: str
 ) -> None:
-    """The envelope waits for the lock, its signature verified, while the key changes; then nothing old counts."""
     with locked_stream(access, device) as other:
         receiving = asyncio.create_task(service.inbox.receive(device.inbound(device.envelope(1))))
         await until_async(lambda: waits_for_lock(access))

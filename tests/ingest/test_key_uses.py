@@ -1,4 +1,4 @@
-"""When a key was last used: noted with the envelopes themselves, once a minute for each key and stream."""
+"""A key's last use is recorded with the envelopes, once a minute per key and stream."""
 
 from datetime import datetime
 from typing import Any
@@ -39,10 +39,8 @@ def row(keyid: str, stream: int = 1, retention_s: int = DAY_S) -> RetainedRow:
     return RetainedRow(names, 1, b"i" * 32, b"", b"", retention_s)
 
 
-async def test_the_first_use_is_noted_at_once_and_the_next_is_not(
-    access: Access, service: Service, device: Device
-) -> None:
-    """With the time and the expiry of the envelope that it came with; the usual group writes no note."""
+async def test_only_the_first_use_is_recorded_immediately(access: Access, service: Service, device: Device) -> None:
+    """The record has the envelope's time and expiry."""
     assert await send(service, device, 1) == [Outcome.ACCEPTED]
     [(place, (last_at, kept_until))] = uses(access).items()
     assert place == (device.stream, device.keyid)
@@ -56,8 +54,8 @@ async def test_the_first_use_is_noted_at_once_and_the_next_is_not(
         assert owner.execute("SELECT xmin::text, ctid FROM key_uses").fetchall() == before
 
 
-async def test_each_key_is_noted_by_itself(access: Access, service: Service, device: Device) -> None:
-    """A further key of the device's is another use; what brings nothing new is none."""
+async def test_each_key_is_recorded_separately(access: Access, service: Service, device: Device) -> None:
+    """Only new envelopes count as a use."""
     other = ed25519.generate()
     keyid = add_key(access, device, other)
     body = device.envelope(1)
@@ -69,10 +67,9 @@ async def test_each_key_is_noted_by_itself(access: Access, service: Service, dev
     assert set(uses(access)) == {(device.stream, device.keyid), (device.stream, keyid)}
 
 
-async def test_a_use_whose_commit_failed_is_noted_with_the_next(
+async def test_use_is_recorded_with_the_next_group_after_a_failed_commit(
     access: Access, service: Service, device: Device
 ) -> None:
-    """Nothing counts as noted that was not committed for certain."""
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE key_uses ADD CONSTRAINT broken CHECK (last_at IS NULL)")
         assert await send(service, device, 1) == [Reason.UNAVAILABLE]
@@ -82,10 +79,8 @@ async def test_a_use_whose_commit_failed_is_noted_with_the_next(
     assert set(uses(access)) == {(device.stream, device.keyid)}
 
 
-async def test_payloads_that_are_kept_longer_are_noted_at_once(
-    access: Access, service: Service, device: Device
-) -> None:
-    """A project whose retention rises within the minute holds the key as long; one whose falls holds it no less."""
+async def test_longer_retention_is_recorded_immediately(access: Access, service: Service, device: Device) -> None:
+    """A longer retention extends how long the key is kept. A shorter one does not reduce it."""
     await send(service, device, 1)
     [(_, first)] = uses(access).values()
     with as_owner(access) as owner:
@@ -100,8 +95,7 @@ async def test_payloads_that_are_kept_longer_are_noted_at_once(
     assert after == longer
 
 
-def test_what_is_due_to_be_noted() -> None:
-    """Each key and stream once, with the longest retention; again after a minute, or for a longer one."""
+def test_use_is_due_after_a_minute_or_for_a_longer_retention() -> None:
     now = [0.0]
     noted = RecentKeyUses(lambda: now[0])
     rows = [row("a"), row("a", retention_s=5 * DAY_S), row("a"), row("b"), row("a", stream=2)]
@@ -119,8 +113,8 @@ def test_what_is_due_to_be_noted() -> None:
     assert [use.keyid for use in noted.due([row("b")])] == ["b"]
 
 
-async def test_a_note_never_goes_back(access: Access, service: Service, device: Device) -> None:
-    """A clock that was set back, or a second process, leaves the later times."""
+async def test_recorded_times_never_decrease(access: Access, service: Service, device: Device) -> None:
+    """The clock may be set back, or a second process may write."""
     with as_owner(access) as owner:
         later = "clock_timestamp() + interval '1000 days'"
         owner.execute(

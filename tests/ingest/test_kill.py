@@ -1,8 +1,7 @@
-"""`kill -9` of the service or of the whole database under load: what was acknowledged is there, exactly once.
+"""Acknowledged envelopes survive `kill -9` of the service or database exactly once.
 
-A process of its own runs the service, sends it the envelopes of several devices and tells each acknowledgement. It is
-killed, or its database is, after a random while. Then all envelopes are sent again to a fresh service: each is new or a
-duplicate, and what had been acknowledged is a duplicate.
+A child process runs the service under load and reports each acknowledgement. The process or its database is killed at a
+random time. All envelopes are then resent to a fresh service, and the acknowledged ones must be duplicates.
 """
 
 import asyncio
@@ -43,13 +42,13 @@ Acknowledged = dict[tuple[int, int], str]
 
 @pytest.fixture
 def server() -> Iterator[OwnServer]:
-    """A database of this test's own."""
+    """A dedicated database server."""
     with own_server() as server:
         yield server
 
 
 def fleet(access: Access) -> tuple[list[Device], Envelopes]:
-    """Devices of a tenant of their own, and what they have to say."""
+    """Create devices in a new tenant, with their envelopes."""
     tenant = f"tenant-{next(TENANTS)}"
     devices = [enrol(access, f"device-{n}", tenant=tenant) for n in range(DEVICES)]
     sequences = range(1, ENVELOPES + 1)
@@ -60,7 +59,7 @@ def fleet(access: Access) -> tuple[list[Device], Envelopes]:
 async def load(
     access: Access, devices: list[Device], envelopes: Envelopes
 ) -> AsyncGenerator[tuple[Process, asyncio.Task[Acknowledged]]]:
-    """The process that sends, from its first acknowledgement on, and what it has told when its output ends."""
+    """Start the load process, wait for its first acknowledgement and collect its output."""
     plan = {
         "owner": access.owner,
         "passfile": str(access.passfile),
@@ -110,7 +109,7 @@ def require_kept(access: Access, devices: list[Device], acknowledged: Acknowledg
 async def require_all_after_retry(
     access: Access, devices: list[Device], envelopes: Envelopes, acknowledged: Acknowledged
 ) -> None:
-    """Sent again, each is new or a duplicate, a duplicate where it was acknowledged; all is there once."""
+    """Resend everything. Assert that acknowledged envelopes are duplicates and each is stored once."""
     async with running_service(SETTINGS, access) as service:
         for number, device in enumerate(devices):
             for start in range(0, ENVELOPES, LINES):
@@ -134,7 +133,7 @@ async def kill_service_round(access: Access, chance: random.Random) -> int:
     devices, envelopes = fleet(access)
     async with load(access, devices, envelopes) as (process, telling):
         await asyncio.sleep(chance.uniform(0, UP_TO_S))
-        with suppress(ProcessLookupError):  # a fast machine can have done all of it before
+        with suppress(ProcessLookupError):  # a fast machine may have finished already
             process.kill()
         acknowledged = await telling
     require_kept(access, devices, acknowledged)
@@ -157,7 +156,7 @@ async def kill_database_round(server: OwnServer, chance: random.Random) -> None:
     await require_all_after_retry(server.access, devices, envelopes, acknowledged)
 
 
-async def test_a_service_that_is_killed(access: Access, seed: int):
+async def test_acknowledged_envelopes_survive_a_service_kill(access: Access, seed: int):
     """Two rounds, killed at a random moment of the load."""
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
@@ -165,8 +164,8 @@ async def test_a_service_that_is_killed(access: Access, seed: int):
         assert await kill_service_round(access, chance)
 
 
-async def test_a_database_that_is_killed(server: OwnServer, seed: int):
-    """Two rounds; the service that loses its database goes on by itself when it is back."""
+async def test_acknowledged_envelopes_survive_a_database_kill(server: OwnServer, seed: int):
+    """The service resumes when the database is back."""
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     for _ in range(2):
@@ -175,8 +174,7 @@ async def test_a_database_that_is_killed(server: OwnServer, seed: int):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-async def test_a_service_that_is_killed_often(access: Access, seed: int):
-    """The same, 120 times."""
+async def test_acknowledged_envelopes_survive_many_service_kills(access: Access, seed: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     for number in range(120):
@@ -186,8 +184,7 @@ async def test_a_service_that_is_killed_often(access: Access, seed: int):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-async def test_a_database_that_is_killed_often(server: OwnServer, seed: int):
-    """The same, 60 times."""
+async def test_acknowledged_envelopes_survive_many_database_kills(server: OwnServer, seed: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     for _ in range(60):

@@ -17,8 +17,8 @@ from postseal.wire import dsse, ed25519
 pytestmark = pytest.mark.anyio
 
 
-async def test_what_was_counted_is_committed_when_the_service_stops(access: Access, device: Device):
-    """The first refusal has its event at once, under the id that its caller was told; the rest is one count."""
+async def test_refusal_counts_are_committed_at_shutdown(access: Access, device: Device):
+    """The first refusal is audited immediately under the id that its caller got. The rest share one count."""
     limited: list[RateLimited] = []
     async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
         await service.inbox.receive_batch(device.inbound(b"\n".join(device.envelope(n) for n in range(1, 101))))

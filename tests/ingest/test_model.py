@@ -1,8 +1,8 @@
-"""The inbound path on a real database does what a model of one page says, whatever is sent in whatever order.
+"""Ingest on a real database matches a small model for any sequence of requests.
 
-Hypothesis draws batches of new, repeated, re-signed and conflicting envelopes, and administrators' acts between them.
-After every step the answers, the cursor, what is retained and the audit must be the model's. A failure prints the
-steps; the run's seed brings them back: POSTSEAL_TEST_SEED=... pytest tests/ingest/test_model.py
+Hypothesis draws batches of new, repeated, re-signed and conflicting envelopes, mixed with administrative actions. After
+each step the responses, cursor, retained events and audit log must match the model. A failure prints the steps. Run
+`POSTSEAL_TEST_SEED=... pytest tests/ingest/test_model.py` to reproduce it.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ TENANTS = count()
 
 @dataclass
 class StreamModel:
-    """What protocol section 5 says of one device's stream, with sets in the place of cursors and indexes."""
+    """A model of one stream (protocol section 5), with sets instead of cursors and indexes."""
 
     device: Device
     seeds: list[bytes]
@@ -62,7 +62,7 @@ class StreamModel:
         return max(self.retained | {self.floor})
 
     def receive(self, payload: dict[str, Any], identity: bytes, key_state: str) -> Outcome | Reason:
-        """The answer, and what is kept of it."""
+        """Return the expected response and update the model."""
         event, key, sequence = payload["eventId"], payload["idempotencyKey"], payload["sequence"]
         answer = self._refusal_or_duplicate(event, key, sequence, identity, key_state)
         if answer is not None:
@@ -96,7 +96,7 @@ class StreamModel:
 
 @dataclass(frozen=True)
 class World:
-    """One database and one service for all that hypothesis tries; each try has a tenant of its own."""
+    """The database and service shared by all Hypothesis examples. Each example has its own tenant."""
 
     access: Access
     owner: psycopg.Connection[tuple[Any, ...]]
@@ -118,7 +118,7 @@ DRAFTS = st.lists(
 
 
 class InboundMachine(RuleBasedStateMachine):
-    """Batches and administrators' acts on the streams of a few devices."""
+    """Batches and administrative actions on the streams of a few devices."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ class InboundMachine(RuleBasedStateMachine):
 
     @initialize()
     def enrol_devices(self):
-        """A tenant of its own for this try."""
+        """Enrol devices in a new tenant for this example."""
         tenant = f"tenant-{next(TENANTS)}"
         for number in range(DEVICES):
             device = enrol(self.world.access, f"device-{number}", tenant=tenant)
@@ -136,7 +136,7 @@ class InboundMachine(RuleBasedStateMachine):
 
     @rule(which=st.integers(0, DEVICES - 1), drafts=DRAFTS)
     def send(self, which: int, drafts: list[tuple[str, int, int, int]]):
-        """One envelope, or a batch that is judged in its order."""
+        """Send one envelope or an ordered batch."""
         model = self.models[which]
         bodies: list[bytes] = []
         expected: list[tuple[Outcome | Reason, int, int]] = []
@@ -192,7 +192,7 @@ class InboundMachine(RuleBasedStateMachine):
         state=st.sampled_from(["active", "verify-only", "revoked", "removed"]),
     )
     def change_key(self, which: int, key: int, state: str):
-        """Retire, revoke, remove or restore one."""
+        """Retire, revoke, remove or restore a key."""
         model = self.models[which]
         key %= len(model.seeds)
         model.key_states[key] = state
@@ -202,7 +202,7 @@ class InboundMachine(RuleBasedStateMachine):
 
     @rule(which=st.integers(0, DEVICES - 1), up=st.integers(0, 4))
     def raise_floor(self, which: int, up: int):
-        """Close the holes below it."""
+        """Raise the floor, closing the gaps below it."""
         model = self.models[which]
         model.floor += up
         row = self.world.owner.execute(
@@ -227,7 +227,7 @@ class InboundMachine(RuleBasedStateMachine):
 
     @rule(which=st.integers(0, DEVICES - 1))
     def expire_payloads(self, which: int):
-        """Payloads go, identities stay."""
+        """Delete payloads and keep identities."""
         model = self.models[which]
         model.expired |= model.retained
         self._under_lock(model, "DELETE FROM payloads WHERE stream = %s", [model.device.stream])
@@ -288,13 +288,12 @@ def _campaign(world: World, seed: int, *, examples: int, steps: int, phases: lis
     run_state_machine_as_test(machine, settings=budget)
 
 
-def test_the_inbound_path_does_what_the_model_says(world: World, seed: int):
-    """A seeded small budget of random histories; a failure is told as found, since making it small takes minutes."""
+def test_ingest_matches_the_model(world: World, seed: int):
+    """Failures are not shrunk, because shrinking takes minutes."""
     _campaign(world, seed, examples=20, steps=30, phases=[Phase.generate])
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_the_inbound_path_does_what_the_model_says_for_long(world: World, seed: int):
-    """The same, for many more and longer histories."""
+def test_ingest_matches_the_model_over_long_histories(world: World, seed: int):
     _campaign(world, seed, examples=600, steps=60, phases=[Phase.generate, Phase.shrink])

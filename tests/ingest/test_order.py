@@ -1,10 +1,10 @@
-"""The checks run in their order: the earliest that fails decides, and nothing after it runs.
+"""Checks run in order, and the first failure decides the response and skips the rest.
 
-One request carries two faults of the table below; the answer must be the earlier one's. What ran is taken from the
-server's own count of statements, and from the two pure steps that no statement shows.
+A request carries two faults from the table below. The server's statement counts, and spies on the two pure steps, show
+which checks ran.
 """
 
-# Empties what the service remembers, and its limits:
+# Clears the service's caches and rate limits:
 # pyright: reportPrivateUsage=false
 
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -39,7 +39,7 @@ PAYLOAD = frozenset({"route", "event", "idempotency", "sequence", "version", "da
 
 @dataclass
 class Draft:
-    """A request in the making: good as it is, spoiled by the faults below."""
+    """A valid request that the faults below modify."""
 
     peer: str = PEER
     credential: str = "device"
@@ -56,7 +56,7 @@ class Draft:
 
 @dataclass(frozen=True)
 class Fault:
-    """A way to spoil a draft; two faults that spoil the same input cannot come together."""
+    """A way to invalidate a draft. Faults on the same input cannot be combined."""
 
     answer: Outcome | Reason
     inputs: frozenset[str]
@@ -134,7 +134,7 @@ EVERYTHING = {CREDENTIAL, KEY, VERIFY, OPEN, LOCK, AUDIT}
 
 @dataclass
 class Scene:
-    """A service, a device for each state of stream and key, and what the last request made run."""
+    """A service, a device for each stream and key state, and the steps that the last request ran."""
 
     service: Service
     owner: psycopg.Connection[tuple[Any, ...]]
@@ -144,14 +144,14 @@ class Scene:
     called: set[str]
 
     async def answer(self, draft: Draft) -> Outcome | Reason:
-        """Send it to a service that remembers nothing, and forget what ran before."""
+        """Clear the caches and step records, then send the request."""
         inbox, authenticator = self.service.inbox, self.service.authenticator
         authenticator._verified._values.clear()
         authenticator._once_valid._values.clear()
         inbox._signers._values.clear()
         body = self._body(draft)
         spent = [self._drain(draft)] if draft.limited else []
-        # Of all databases: what the other tests' servers count would push this one's out. Nobody else looks.
+        # Reset all databases, or other tests' statistics would evict ours. No other test reads them.
         self.owner.execute("SELECT public.pg_stat_statements_reset()")
         self.called.clear()
         try:
@@ -214,7 +214,7 @@ class Scene:
 
 @pytest.fixture
 def called(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Notes the two pure steps when they run; the real ones run."""
+    """Spy on the two pure steps."""
     called: set[str] = set()
 
     def noting(step: str, real: Callable[..., Any]) -> Callable[..., Any]:
@@ -263,7 +263,7 @@ async def scene(access: Access, owner: psycopg.Connection[tuple[Any, ...]], call
 
 
 async def test_an_envelope_without_fault_passes_every_check(scene: Scene):
-    """The draft itself is accepted, so each refusal below is its fault's; and every step is seen to run."""
+    """Control case: the unmodified draft is accepted, and every step is seen to run."""
     assert await scene.answer(Draft()) is Outcome.ACCEPTED
     assert scene.ran() == EVERYTHING
 
@@ -295,7 +295,7 @@ def _require_nothing_later(scene: Scene, fault: Fault) -> None:
 
 
 async def test_the_table_holds_every_reason_of_an_envelope():
-    """A reason that is added to the protocol must get its place here."""
+    """A reason added to the protocol must be added to the table."""
     elsewhere = {
         Reason.BODY_TOO_LARGE,
         Reason.REQUEST_TIMEOUT,
@@ -306,8 +306,8 @@ async def test_the_table_holds_every_reason_of_an_envelope():
     assert len(PAIRS) > 150
 
 
-async def test_a_removed_key_is_unknown_even_while_it_is_remembered(scene: Scene, access: Access):
-    """Whether a key still counts is read under the stream's lock, never from what the process remembers."""
+async def test_removed_key_is_unknown_even_while_cached(scene: Scene, access: Access):
+    """Key state is read under the stream lock, never from the cache."""
     device = scene.devices[False, "active"]
     seed = ed25519.generate()
     keyid = add_key(access, device, seed)

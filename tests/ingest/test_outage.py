@@ -1,4 +1,4 @@
-"""The database goes away and comes back: `unavailable` within bounds meanwhile, and work again without a restart."""
+"""During a database outage the service returns `unavailable` in bounded time, then recovers without a restart."""
 
 import asyncio
 import time
@@ -33,7 +33,7 @@ OUTAGE_S = 2.5
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same bounds, in seconds that a test has."""
+    """Shorten the timeouts for tests."""
     monkeypatch.setattr(pool, "POOL_WAIT_S", POOL_WAIT_S)
     # An outage of minutes: the pool's own back-off has grown to this by then.
     monkeypatch.setattr(AttemptWithBackoff, "INITIAL_DELAY", 60.0)
@@ -51,7 +51,7 @@ def impatient() -> Generator[None]:
 
 @pytest.fixture
 def server() -> Iterator[OwnServer]:
-    """A database of this test's own."""
+    """A dedicated database server."""
     with own_server() as server:
         yield server
 
@@ -68,7 +68,7 @@ async def answer(service: Service, device: Device, body: bytes) -> Outcome | Rea
 
 
 async def require_back(service: Service, device: Device, body: bytes) -> Outcome | Reason:
-    """Try until it is no more `unavailable`, for a bounded time."""
+    """Retry for a bounded time until the result is not `unavailable`."""
     give_up = time.monotonic() + BACK_WITHIN_S
     while (told := await answer(service, device, body)) is Reason.UNAVAILABLE:
         assert time.monotonic() < give_up, "the service did not come back"
@@ -76,8 +76,8 @@ async def require_back(service: Service, device: Device, body: bytes) -> Outcome
     return told
 
 
-async def test_a_database_that_stops_and_comes_back(server: OwnServer):
-    """For a device that is remembered and for one that must be looked up first."""
+async def test_service_recovers_after_a_database_restart(server: OwnServer):
+    """Covers both a cached and an uncached device."""
     known, stranger = enrol(server.access, "known"), enrol(server.access, "stranger")
     async with running_service(Settings(), server.access) as service:
         assert await answer(service, known, known.envelope(1)) is Outcome.ACCEPTED
@@ -96,8 +96,8 @@ async def test_a_database_that_stops_and_comes_back(server: OwnServer):
     assert stored(server.access, stranger).cursor == (0, 1, 1)
 
 
-async def test_a_database_that_freezes_and_thaws(server: OwnServer):
-    """It holds its connections and says nothing: the client's own deadlines are all there is."""
+async def test_service_recovers_after_a_database_freeze(server: OwnServer):
+    """Connections stay open but silent, so only client deadlines apply."""
     known, stranger = enrol(server.access, "known"), enrol(server.access, "stranger")
     async with running_service(Settings(), server.access) as service:
         assert await answer(service, known, known.envelope(1)) is Outcome.ACCEPTED
@@ -106,7 +106,7 @@ async def test_a_database_that_freezes_and_thaws(server: OwnServer):
             for device in (known, stranger, known):
                 assert await answer(service, device, missed[device.name]) is Reason.UNAVAILABLE
         for device in (known, stranger):
-            # What was on its way when it froze may have been committed after the thaw.
+            # A request in flight during the freeze may have committed afterwards.
             told = await require_back(service, device, missed[device.name])
             assert told in (Outcome.ACCEPTED, Outcome.DUPLICATE)
     assert stored(server.access, known).cursor == (0, 2, 2)

@@ -1,10 +1,10 @@
-"""No credential, signature, payload or password is ever audited, logged, shown in an error or in an object's repr.
+"""No credential, signature, payload or password appears in audit events, logs, errors or reprs.
 
-Each outcome and reason is brought about once with strings that can be found again; then everything that people read is
-searched for them: audit rows, all log lines at the most talkative level, the server's own log, errors and reprs.
+Each outcome and reason is triggered with marker strings. The test then searches audit rows, the most verbose logs, the
+server log, errors and reprs for the markers.
 """
 
-# Empties what the service remembers, and its limits:
+# Clears the service's caches and rate limits:
 # pyright: reportPrivateUsage=false
 
 import base64
@@ -41,7 +41,7 @@ POISON = 77
 
 @pytest.fixture
 def talkative(capfd: pytest.CaptureFixture[str]) -> Iterator[pytest.CaptureFixture[str]]:
-    """Everything that is logged, by us and by libraries, goes to the captured stderr."""
+    """Send all logging, including that of libraries, to the captured stderr."""
     root = logging.getLogger()
     before, level, configured = root.handlers[:], root.level, structlog.get_config()
     logs.configure("debug")
@@ -52,7 +52,7 @@ def talkative(capfd: pytest.CaptureFixture[str]) -> Iterator[pytest.CaptureFixtu
 
 
 class Witnessed:
-    """Notes what passes by on the way to a commit, as its repr."""
+    """Records the repr of everything submitted for commit."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seen: list[str] = []

@@ -1,4 +1,4 @@
-"""Two processes' worth of service on one database: whoever commits first decides, and nobody waits for ever."""
+"""Two services on one database: the first commit wins, and neither blocks forever."""
 
 import asyncio
 import random
@@ -37,7 +37,7 @@ def outcomes(verdicts: list[Verdict]) -> list[str]:
 
 
 async def test_the_same_envelope_at_two_services_is_new_once(access: Access, device: Device):
-    """Each of 60 envelopes is sent to both at once; one brings it, the other one hears `duplicate`."""
+    """Each of 60 envelopes goes to both services concurrently. One of them returns `duplicate`."""
     async with running_service(SETTINGS, access) as one, running_service(SETTINGS, access) as other:
         bodies = [device.envelope(sequence) for sequence in range(1, 61)]
         answers = await asyncio.gather(

@@ -1,4 +1,4 @@
-"""Faults that a real PostgreSQL has: triggers of the owner's that fail, sleep or warn, on the tables of a group."""
+"""Fault injection with triggers that fail, sleep or warn on the tables of a group commit."""
 
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -30,11 +30,14 @@ def trigger(access: Access, table: str, body: str, *, at_commit: bool = False) -
 
 
 def raising(sqlstate: str, *, only_event: str | None = None) -> str:
-    """A body that fails with `sqlstate`; for the identities of one event alone if that is named."""
+    """Return a trigger body that raises `sqlstate`, optionally for one event only."""
     fail = f"RAISE EXCEPTION 'a fault' USING ERRCODE = '{sqlstate}';"
     return f"IF new.event_id = '{only_event}' THEN {fail} END IF;" if only_event else fail
 
 
 def raising_first(times: int, sqlstate: str) -> str:
-    """A body that fails so often and then no more; the sequence `tries` counts, since nothing rolls it back."""
+    """Return a trigger body that fails the first few times.
+
+    It counts in the sequence `tries`, which survives rollbacks.
+    """
     return f"IF nextval('tries') <= {times} THEN {raising(sqlstate)} END IF;"

@@ -1,6 +1,6 @@
-"""A proxy between libpq and PostgreSQL that does one thing to the next COMMIT of a group, then nothing any more.
+"""A proxy between libpq and PostgreSQL that injects one fault into the next group COMMIT.
 
-It stands on a unix socket. Statements must not be prepared, so that each COMMIT is seen as the text of a Parse message
+It listens on a Unix socket. Statements must not be prepared, so that each COMMIT appears as the text of a Parse message
 (protocol 3: `P`, length, name, text).
 """
 
@@ -24,7 +24,7 @@ AUDITED = b"INSERT INTO audit_events"
 
 
 class Deed(StrEnum):
-    """What is done to the next COMMIT."""
+    """The fault to inject into the next COMMIT."""
 
     NOTHING = "nothing"
     CUT_BEFORE = "the connection is cut before the COMMIT reaches the server"
@@ -36,13 +36,13 @@ class Deed(StrEnum):
 
 @dataclass
 class WireProxy:
-    """Set `deed`; it is done once and `done` tells."""
+    """Injects the fault in `deed` once, and reports it in `done`."""
 
     deed: Deed = Deed.NOTHING
     done: int = 0
 
     async def serve(self, client: asyncio.StreamReader, to_client: asyncio.StreamWriter, socket: str) -> None:
-        """Carry one connection until either side ends it."""
+        """Proxy a connection until either side closes it."""
         server, to_server = await asyncio.open_unix_connection(socket)
         line = _Line(self, to_client, to_server)
         ways = [asyncio.create_task(line.upwards(client)), asyncio.create_task(line.downwards(server))]
