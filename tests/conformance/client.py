@@ -1,7 +1,7 @@
-"""A second client of controlplane/v1, written from docs/protocol.md alone: it shares no line with the package.
+"""An independent controlplane/v1 client, written only from docs/protocol.md.
 
-Where the package and this file disagree about a byte, the page decides which of them is wrong. It has keys, canonical
-JSON, the PAE, envelopes, enrolment proofs, and HTTP with one connection a request.
+If this client and the package disagree, the specification decides. The client implements keys, canonical JSON, the PAE,
+envelopes, enrolment proofs, and HTTP with one connection per request.
 """
 
 import base64
@@ -30,17 +30,17 @@ def canonical(value: Any) -> bytes:
 
 
 def pae(kind: str, payload: bytes) -> bytes:
-    """What is signed (protocol section 2)."""
+    """Return the bytes to sign (protocol section 2)."""
     return b"DSSEv1 %d %s %d %s" % (len(kind), kind.encode(), len(payload), payload)
 
 
 def event_identity(payload: bytes) -> str:
-    """The name of an event in answers and audit (protocol section 1)."""
+    """Return an event's identity in responses and audit events (protocol section 1)."""
     return hashlib.sha256(pae(EVENT, payload)).hexdigest()
 
 
 def undecodable_identity(body: bytes) -> str:
-    """The name of a body whose outer form does not hold, or was not looked into (protocol section 6)."""
+    """Return the identity of a malformed or unparsed body (protocol section 6)."""
     return hashlib.sha256(b"postseal-undecodable\0" + body).hexdigest()
 
 
@@ -114,7 +114,7 @@ def proof(key: Key, code: str, tenant: str, device: str) -> str:
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back: header names in lower case, the JSON of the body or of its lines."""
+    """A response, with lower-case header names and a JSON or JSON Lines body."""
 
     status: int
     headers: dict[str, str]
@@ -123,7 +123,7 @@ class Answer:
 
     @classmethod
     def parsed(cls, received: bytes, sent: bytes) -> "Answer":
-        """Read an answer whose end is the end of the connection."""
+        """Parse a response that ends when the connection closes."""
         top, _, raw = received.partition(b"\r\n\r\n")
         status, *fields = top.decode().split("\r\n")
         headers = {name.lower(): value for name, value in (line.split(": ", 1) for line in fields)}
@@ -147,7 +147,7 @@ class Answer:
 
 @dataclass
 class Caller:
-    """Whoever calls the service, with or without a credential."""
+    """An HTTP client with an optional credential."""
 
     address: str
     credential: str | None = None
@@ -165,7 +165,7 @@ class Caller:
             connection.close()
 
     def get(self, path: str) -> Answer:
-        """Read."""
+        """Send a GET request."""
         return self.call("GET", path)
 
     def send(self, body: bytes, media_type: str = ENVELOPE) -> Answer:
@@ -187,7 +187,7 @@ class Device(Caller):
     key: Key = field(default_factory=Key)
 
     def enrol(self, code: str) -> Answer:
-        """Show the code and prove the key; keep the credential that comes back."""
+        """Enrol with the code and a key proof, and store the credential."""
         claim = {"code": code, "publicKey": base64url(self.key.public)}
         claim["proof"] = proof(self.key, code, self.tenant, self.name)
         answer = Caller(self.address).call(

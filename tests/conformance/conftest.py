@@ -11,7 +11,7 @@ from world import World, populated
 
 @pytest.fixture(scope="session")
 def world(run_folder: Path) -> Iterator[World]:
-    """The service and all that lives in it; PostgreSQL's own user has to reach the home."""
+    """The populated service. The PostgreSQL user needs access to the home directory."""
     folder = Path(tempfile.mkdtemp(prefix="conformance-", dir=run_folder))
     folder.chmod(0o711)
     program = Program(folder / "home")

@@ -30,7 +30,7 @@ def raw(payload: bytes) -> Body:
 
 
 def spelled(old: bytes, new: bytes) -> Body:
-    """A signed envelope whose payload is written otherwise."""
+    """A signed envelope whose payload is serialised differently."""
 
     def body(device: Device) -> bytes:
         payload = fresh(device)
@@ -73,7 +73,7 @@ def without(member: str) -> Body:
 
 
 def replaced(old: str, new: str) -> Body:
-    """An envelope whose text is written otherwise."""
+    """An envelope whose text is modified."""
     return lambda device: device.seal(SEQUENCE).replace(old.encode(), new.encode(), 1)
 
 

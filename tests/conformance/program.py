@@ -1,4 +1,4 @@
-"""The program as a stranger runs it: `postseal serve` beside other commands, one home, in processes of their own."""
+"""Runs `postseal serve` and other commands as subprocesses that share one home directory."""
 
 import json
 import os
@@ -29,7 +29,7 @@ class Program:
     rows: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
 
     def run(self, *words: str) -> dict[str, Any]:
-        """What a command prints with `--json`; fails unless its exit code is 0."""
+        """Run a command with `--json`, require exit code 0 and return its output."""
         done = subprocess.run(
             [COMMAND, *words, "--json"],
             env=self.environment(),
@@ -42,7 +42,7 @@ class Program:
         return json.loads(done.stdout)
 
     def run_all(self, *commands: str) -> list[dict[str, Any]]:
-        """What these commands print, in their order; they run beside each other."""
+        """Run commands concurrently and return their outputs in order."""
 
         def run(command: str) -> dict[str, Any]:
             return self.run(*command.split())
@@ -51,7 +51,7 @@ class Program:
             return list(pool.map(run, commands))
 
     def trail(self, tenant: str) -> dict[str, dict[str, Any]]:
-        """The tenant's audit events by correlation id, which each has to itself."""
+        """Return the tenant's audit events by their unique correlation ids."""
         rows = self.rows.setdefault(tenant, [])
         while True:
             after = ["--after", str(rows[-1]["id"])] if rows else ["--after", "0"]
@@ -89,7 +89,7 @@ class Program:
                     raise
 
     def environment(self) -> dict[str, str]:
-        """Nothing of the caller's own settings, and this home."""
+        """Return an environment with this home and none of the caller's settings."""
         others = {name: value for name, value in os.environ.items() if not name.startswith("POSTSEAL_")}
         return others | {"POSTSEAL_DATA_DIR": str(self.home)}
 

@@ -1,4 +1,4 @@
-"""What an answer has to look like, word by word from protocol sections 5, 6 and 10."""
+"""Assertions on responses, taken from protocol sections 5, 6 and 10."""
 
 import re
 from typing import Any

@@ -1,4 +1,4 @@
-"""What a stream ought to answer, told from protocol section 5 alone, with a plain set of retained sequences."""
+"""A set-based model of a stream's responses, written only from protocol section 5."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,7 +31,7 @@ class Model:
 
     @property
     def missing(self) -> list[dict[str, int]]:
-        """The ranges of holes between the cursor and the highest."""
+        """The gaps between the cursor and the highest sequence."""
         ranges: list[dict[str, int]] = []
         for hole in sorted(set(range(self.contiguous + 1, self.highest)) - self.sequences):
             if ranges and ranges[-1]["to"] == hole - 1:
@@ -42,11 +42,11 @@ class Model:
 
     @property
     def cursor(self) -> dict[str, int]:
-        """What answers say of the stream."""
+        """The stream position that responses report."""
         return {"contiguousThrough": self.contiguous, "highest": self.highest}
 
     def judge(self, event: dict[str, Any], identity: str) -> str:
-        """The outcome or reason that this event ought to meet, under rules 1 and 4 to 9; new ones are retained."""
+        """Return the expected outcome or reason under rules 1 and 4 to 9, and retain new events."""
         name, key, sequence = event["eventId"], event["idempotencyKey"], event["sequence"]
         if self.identities.get(name) == identity:
             return "duplicate"
@@ -67,7 +67,7 @@ class Model:
         return outcome
 
     def placed(self, sequence: int) -> str:
-        """Where a new sequence stands."""
+        """Classify a new sequence."""
         if sequence < self.highest:
             return "reordered"
         return "accepted" if sequence == self.contiguous + 1 else "gap"

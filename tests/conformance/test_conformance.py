@@ -1,4 +1,4 @@
-"""Outcomes and reasons, one after the other, as a client reads them in protocol sections 2 to 6 and 12."""
+"""Outcomes and reasons as specified in protocol sections 2 to 6 and 12."""
 
 import json
 import random
@@ -39,8 +39,7 @@ SEED_KEY = Key(SigningKey(bytes(range(32))))
 STEPS_OF_WALK = 150
 
 
-def test_the_numbers_of_section_12():
-    """Keys, PAE, canonical form, envelope, identities and proof come out as the page prints them."""
+def test_vectors_of_section_12_match():
     page = PAGE.read_text()
     vectors = dict(re.findall(r"<!-- vector: (\w+) -->\n```json\n(.*)\n```", page))
     payload = canonical(json.loads(vectors["payload"]))
@@ -60,8 +59,7 @@ def test_the_numbers_of_section_12():
         assert f"`{number}`" in page
 
 
-def test_the_four_outcomes(world: World):
-    """Next, one further, the one between, the first again: accepted, gap, reordered, duplicate, with their cursors."""
+def test_accepted_gap_reordered_and_duplicate_outcomes_have_correct_cursors(world: World):
     device = world.devices["faulty"]
     floor = device.get(f"/v1/projects/{PROJECT}/streams/{device.name}").body["highest"]
     payloads = {step: canonical(device.event(floor + step)) for step in (1, 2, 3)}
@@ -77,8 +75,8 @@ def test_the_four_outcomes(world: World):
         world.owes(answer.body, audited(device, outcome, PROJECT, event_identity(payloads[step])))
 
 
-def test_another_spelling_of_the_outer_form_is_the_same_event(world: World):
-    """White space and the order of members are free; a correlation id that a client sends is not taken."""
+def test_reformatted_envelope_is_the_same_event(world: World):
+    """Whitespace and member order do not matter. A client's correlation id is ignored."""
     device = world.devices["faulty"]
     floor = device.get(f"/v1/projects/{PROJECT}/streams/{device.name}").body["highest"]
     payload = canonical(device.event(floor + 1))
@@ -89,8 +87,7 @@ def test_another_spelling_of_the_outer_form_is_the_same_event(world: World):
     assert again.body["correlationId"] not in {"mine", first.body["correlationId"]}
 
 
-def test_a_random_walk_is_answered_as_the_model_says(world: World, seed: int):
-    """Fresh, repeated and colliding events in any order meet the model's word and cursor."""
+def test_random_events_get_the_outcomes_and_cursors_of_the_model(world: World, seed: int):
     randomness, device, model = random.Random(seed), world.devices["walker"], Model()
     known: list[dict[str, Any]] = []
     for _ in range(STEPS_OF_WALK):
@@ -153,7 +150,7 @@ KINDS: list[dict[str, Any]] = [
 
 
 def batch_of(*bodies: bytes) -> bytes:
-    """Lines, each ended."""
+    """Build a batch of newline-terminated lines."""
     return b"".join(body + b"\n" for body in bodies)
 
 

@@ -27,7 +27,7 @@ def test_each_fault_has_its_reason_and_its_audit_event(world: World):
 
 
 def provoked(device: Device, faults: list[Fault]) -> list[tuple[Fault, Answer]]:
-    """The answer to each fault alone, with its reason checked; none leaves a trace in the stream."""
+    """Send each fault, check its reason and that the stream is unchanged, and return the responses."""
     stream = f"/v1/projects/{PROJECT}/streams/{device.name}"
     state = device.get(stream).body
     answers: list[tuple[Fault, Answer]] = []
@@ -41,7 +41,7 @@ def provoked(device: Device, faults: list[Fault]) -> list[tuple[Fault, Answer]]:
 
 
 def test_the_adapter_refuses_size_media_type_and_encoding(world: World):
-    """Before all else; a valid caller's refusals are in its tenant's trail, named by what had come of the body."""
+    """These checks come first. A valid caller's refusal is audited, identified by the bytes received."""
     device = world.devices["faulty"]
     body, path = device.seal(9), "/v1/envelopes"
     encoded = {"Content-Type": ENVELOPE, "Content-Encoding": "identity"}
@@ -72,13 +72,12 @@ def chunked(device: Device, body: bytes) -> Answer:
 
 
 @pytest.mark.parametrize("credential", [None, "", "x", "ps_" + "0" * 32 + "_" + "a" * 43])
-def test_unauthenticated(world: World, credential: str | None):
-    """Whatever is no valid credential is 401 with its challenge."""
+def test_invalid_credential_gets_401_with_a_challenge(world: World, credential: str | None):
     assert_refused(Caller(world.address, credential).send(b"{}"), "unauthenticated")
 
 
-def test_role_forbidden(world: World):
-    """A consumer or operator sends nothing; the trail names a body that was not looked into."""
+def test_consumers_and_operators_cannot_send(world: World):
+    """The audit event identifies the body as unparsed."""
     device = world.devices["faulty"]
     body = device.seal(9)
     answers = {"consumer": world.consumer.send(body), "operator": world.operator.send(body)}

@@ -1,4 +1,4 @@
-"""What a service answers that has too many callers, too slow ones, or a database that does not commit."""
+"""Responses under rate limits, with slow callers, and when the database cannot commit."""
 
 import socket
 from collections.abc import Generator
@@ -24,8 +24,8 @@ NO_ROOM = {"min_free_disk_mb": str(10**9)}
 SOCKET_TIMEOUT_S = 10
 
 
-def test_permits_are_counted_by_line_and_by_stranger(world: World):
-    """A batch takes a permit a line, all or none; strangers end at their limit; a body must arrive in time."""
+def test_rate_limits_and_body_timeout_are_enforced(world: World):
+    """A batch takes one permit per line, all or none. Unauthenticated callers are limited too."""
     with world.program.serve(**SCARCE) as address:
         device = replace(world.devices["faulty"], address=address)
         assert [line["reason"] for line in device.send_batch(b"\n" * 98).lines] == ["envelope_malformed"] * 98
@@ -55,12 +55,12 @@ def test_permits_are_counted_by_line_and_by_stranger(world: World):
 
 
 def highest_of(device: Device) -> int:
-    """Where the device's stream stands."""
+    """Return the highest sequence of the device's stream."""
     return device.get(f"/v1/projects/{PROJECT}/streams/{device.name}").body["highest"]
 
 
 def sent_in_part(caller: Caller, part: bytes) -> Answer:
-    """Begin a body, never end it, and take the answer that comes."""
+    """Send an incomplete body and return the response."""
     head = f"POST /v1/envelopes HTTP/1.1\r\nHost: {caller.address}\r\nAuthorization: Bearer {caller.credential}\r\n"
     head += f"Content-Type: {ENVELOPE}\r\nContent-Length: 1000\r\n\r\n"
     host, port = caller.address.split(":")
@@ -70,8 +70,8 @@ def sent_in_part(caller: Caller, part: bytes) -> Answer:
     return Answer.parsed(received, part)
 
 
-def test_without_room_on_the_disk_nothing_is_taken_in(world: World):
-    """Every envelope is `unavailable` before all checks; reads go on, and so does a service that has room."""
+def test_full_disk_makes_ingest_unavailable(world: World):
+    """The refusal precedes all checks. Reads still work, as does a service with free space."""
     device = world.devices["faulty"]
     with world.program.serve(**NO_ROOM) as address:
         full = replace(device, address=address)
@@ -86,8 +86,8 @@ def test_without_room_on_the_disk_nothing_is_taken_in(world: World):
         assert device.send(b"{").word == "envelope_malformed"
 
 
-def test_a_database_that_stands_still_is_unavailable(world: World):
-    """Acceptance and refusal alike, in no trail; the same bytes are taken in once it moves."""
+def test_stalled_database_makes_ingest_unavailable(world: World):
+    """Nothing is audited. The same bytes are accepted once the database resumes."""
     device = world.devices["faulty"]
     highest = highest_of(device)
     assert device.send(device.seal(highest + 1)).word == "accepted"

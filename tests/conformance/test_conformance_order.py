@@ -1,4 +1,4 @@
-"""Of two faults in one request, the earlier in protocol section 4 is answered, and under the lock in section 5."""
+"""A request with two faults is refused for the one that comes first in protocol sections 4 and 5."""
 
 import base64
 import json
@@ -20,7 +20,7 @@ CURSOR = {"contiguousThrough": FLOOR, "highest": 5}
 
 @dataclass
 class Staged:
-    """A device whose stream can refuse for any reason: what it retained, and a key of its that was revoked."""
+    """A device with retained events and a revoked key, so that any refusal can be triggered."""
 
     device: Device
     revoked: Device
@@ -30,7 +30,7 @@ class Staged:
 
 @dataclass
 class Draft:
-    """A request in the making; faults change it one after the other."""
+    """A request that faults modify in turn."""
 
     staged: Staged
     event: dict[str, Any]
@@ -42,7 +42,7 @@ class Draft:
     padding_bytes: int = 0
 
     def send(self) -> Answer:
-        """Sign what has become of it, and send it."""
+        """Sign and send the request."""
         envelope = envelope_of((self.signer or self.staged.device).key, canonical(self.event))
         if self.signature:
             envelope["signatures"][0]["sig"] = base64.b64encode(self.signature).decode()
@@ -92,7 +92,7 @@ def sent_by_a_consumer(draft: Draft) -> None:
 
 @dataclass(frozen=True)
 class Fault:
-    """A reason, the part of the request that this fault takes, and what it does to it."""
+    """A reason, the part of the request that the fault affects, and the modification."""
 
     reason: str
     part: str
@@ -158,7 +158,7 @@ def test_the_earlier_of_two_faults_is_answered(world: World):
 
 
 def wrong(stage: Staged, pairs: list[tuple[Fault, Fault]]) -> dict[tuple[str, str], str]:
-    """The pairs that were not answered with the reason of the first, and the word that came."""
+    """Return the pairs that did not get the first fault's reason, with the actual result."""
     found: dict[tuple[str, str], str] = {}
     for earlier, later in pairs:
         answer = drafted(stage, later, earlier).send()

@@ -1,4 +1,4 @@
-"""What consumers and devices read, what raising a floor and changing keys does to it, and how a device comes in."""
+"""Reads by consumers and devices, the effect of floor and key changes on them, and enrolment."""
 
 import json
 import time
@@ -41,7 +41,7 @@ def sent(device: Device, *sequences: int) -> dict[int, bytes]:
 
 
 def test_a_consumer_reads_in_order_and_verifies_for_itself(world: World):
-    """Only through the cursor, each envelope with its published key; a closed range stands where it was closed."""
+    """Reads stop at the cursor. Envelopes verify with published keys, and closed ranges appear in position."""
     device, consumer = world.devices["reader"], world.consumer
     path = f"/v1/projects/{PROJECT}/streams/{device.name}"
     payloads = sent(device, 1, 2, 3, 6, 7)
@@ -75,7 +75,7 @@ def test_a_consumer_reads_in_order_and_verifies_for_itself(world: World):
 
 
 def assert_wakes_a_waiting_reader(device: Device, consumer: Caller, path: str) -> None:
-    """A read that waits is answered by what comes, long before its time is over."""
+    """Assert that a new event ends a long poll well before its timeout."""
     began = time.monotonic()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(consumer.get, f"{path}/envelopes?after=7&wait=30")
@@ -86,7 +86,7 @@ def assert_wakes_a_waiting_reader(device: Device, consumer: Caller, path: str) -
 
 
 def assert_verified(items: list[dict[str, Any]], payloads: dict[int, bytes], publics: dict[str, bytes]) -> None:
-    """These events and no others, each with its name and a signature that holds."""
+    """Assert exactly these events, each with its identity and a valid signature."""
     assert [item["sequence"] for item in items] == list(payloads)
     for item in items:
         payload = opened(item["envelope"], publics)
@@ -95,8 +95,8 @@ def assert_verified(items: list[dict[str, Any]], payloads: dict[int, bytes], pub
         assert abs(item["acceptedAtMs"] - time.time() * 1000) < DAY_MS
 
 
-def test_what_a_key_may_bring_ends_and_what_it_brought_stays(world: World):
-    """Retired and revoked keys bring nothing new; duplicates, re-signed ones too, are answered; old events verify."""
+def test_retired_and_revoked_keys_add_no_events_but_old_events_still_verify(world: World):
+    """Duplicates are still acknowledged, including re-signed ones."""
     first = world.devices["keeper"]
     second, third = world.keys_added(first, 2)
     first = replace(first, credential=third.credential)
@@ -123,7 +123,7 @@ def test_what_a_key_may_bring_ends_and_what_it_brought_stays(world: World):
 
 
 def test_reads_stay_in_their_scope(world: World):
-    """Other streams, projects and tenants are `not_found`; a wrong role, no credential and bad queries are told."""
+    """Other streams, projects and tenants are `not_found`. Bad roles, credentials and queries are refused."""
     device, consumer = world.devices["walker"], world.consumer
     streams = f"/v1/projects/{PROJECT}/streams"
     own = device.get(streams).body
@@ -165,8 +165,8 @@ def enrolled(address: str, claim: dict[str, str]) -> Answer:
     )
 
 
-def test_an_enrolment_serves_one_key_and_can_be_had_again(world: World):
-    """Another key, proof or code is refused alike; the same once more brings a new credential and ends the old one."""
+def test_enrolment_is_bound_to_one_key_and_is_repeatable(world: World):
+    """A wrong key, proof or code gets the same refusal. A repeat replaces the credential."""
     name, key = "newcomer", Key()
     code = world.program.run("device", "invite", TENANT, name, "--project", PROJECT)["code"]
     good = {"code": code, "publicKey": base64url(key.public), "proof": proof(key, code, TENANT, name)}
@@ -214,8 +214,8 @@ def test_an_enrolment_serves_one_key_and_can_be_had_again(world: World):
         (b" " * 4097, "application/json", "body_too_large"),
     ],
 )
-def test_an_enrolment_of_another_form_is_refused(world: World, body: bytes, media_type: str, reason: str):
-    """Form, media type and size are told apart from what is refused."""
+def test_malformed_enrolment_is_refused(world: World, body: bytes, media_type: str, reason: str):
+    """Format, media type and size errors are distinct from a denied enrolment."""
     answer = Caller(world.address).call("POST", "/v1/enrolments", body, {"Content-Type": media_type})
     assert_refused(answer, reason)
 

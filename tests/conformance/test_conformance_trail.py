@@ -1,12 +1,12 @@
-"""The audit trail of all that the tests before this one were answered; it is the last of its folder (section 6)."""
+"""Checks the audit events of all earlier conformance tests, so it runs last (protocol section 6)."""
 
 from client import canonical, event_identity, sealed
 from promises import ANY_IDENTITY, audited, told
 from world import PROJECT, TENANT, World
 
 
-def test_each_answer_has_the_one_audit_event_that_it_ought_to_have(world: World):
-    """Committed before the answer, with its outcome, names and correlation id; an `unavailable` has none."""
+def test_each_response_has_exactly_the_expected_audit_event(world: World):
+    """The event is committed before the response. An `unavailable` response has none."""
     device = world.devices["walker"]
     payload = canonical(device.event(2**53 - 1))
     answer = device.send(sealed(device.key, payload))

@@ -1,4 +1,4 @@
-"""A running service and what an administrator and the devices make first: tenants, projects, streams, credentials."""
+"""A running service populated with tenants, projects, streams and credentials."""
 
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -29,12 +29,12 @@ class World:
     """By the correlation id of an answer, the audit event that it ought to have; None if it ought to have none."""
 
     def owes(self, answer: dict[str, Any], event: dict[str, Any] | None) -> None:
-        """Note what the trail ought to say of an answer."""
+        """Record the audit event expected for a response."""
         assert answer["correlationId"] not in self.ledger
         self.ledger[answer["correlationId"]] = event
 
     def keys_added(self, device: Device, count: int) -> list[Device]:
-        """The same device with each of so many further keys, and with the credential that came last."""
+        """Add keys, and return a copy of the device for each one, with the latest credential."""
         command = f"device invite {TENANT} {device.name} --project {PROJECT} --add-key"
         others = [replace(device, key=Key()) for _ in range(count)]
         for other, made in zip(others, self.program.run_all(*[command] * count), strict=True):
