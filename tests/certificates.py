@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class Authority:
-    """An authority that nobody trusts unless told to."""
+    """A certificate authority that is not trusted by default."""
 
     folder: Path
 
@@ -18,7 +18,7 @@ class Authority:
         return self.folder / "ca.pem"
 
     def serving(self, name: str) -> ssl.SSLContext:
-        """What a server needs to be `name`: DNS:… or IP:…."""
+        """Set up TLS for a server with the alternative name `name` (DNS:… or IP:…)."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         stem = self.folder / name.replace(":", "-")
         request = ["req", "-new", "-subj", "/CN=test", "-keyout", f"{stem}.key", "-out", f"{stem}.csr", *NEW_KEY]
@@ -37,7 +37,7 @@ NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"
 
 
 def make_authority(folder: Path) -> Authority:
-    """A new one, whose files stand in `folder`."""
+    """Create a certificate authority in `folder`."""
     constraints = ["-addext", "basicConstraints=critical,CA:TRUE", "-addext", "keyUsage=critical,keyCertSign"]
     openssl(
         "req", "-x509", "-days", "2", "-subj", "/CN=postseal test authority", *NEW_KEY, *constraints,
@@ -47,5 +47,5 @@ def make_authority(folder: Path) -> Authority:
 
 
 def openssl(*arguments: str) -> None:
-    """Run it."""
+    """Run the openssl command."""
     subprocess.run(["openssl", *arguments], check=True, capture_output=True, timeout=30)

@@ -1,4 +1,4 @@
-"""Real PostgreSQL for every test: one embedded server a run, one migrated template, one clone of it a test."""
+"""Real PostgreSQL: one embedded server per run, one migrated template, and one clone per test."""
 
 import os
 import shutil
@@ -41,7 +41,7 @@ ROOM_BYTES = 2 << 30
 
 
 class ModulesTogether(LoadScopeScheduling):
-    """The tests of a module go to one worker, which makes but once what they share; so do those of one service."""
+    """Sends tests that share a module or service to one worker, so that their fixtures are built once."""
 
     def _split_scope(self, nodeid: str) -> str:
         return CONFORMANCE if nodeid.startswith(CONFORMANCE) else nodeid.partition("::")[0]
@@ -49,20 +49,20 @@ class ModulesTogether(LoadScopeScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ModulesTogether:
-    """How tests are dealt to workers."""
+    """Choose how tests are distributed to workers."""
     config.option.loadscopereorder = False  # by pytest_collection_modifyitems instead
     return ModulesTogether(config, log)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with what takes longest, so that no worker is left alone with it at the end."""
+    """Run the slowest tests first, so that workers finish together."""
     items.sort(key=lambda item: next((n for n, name in enumerate(LONGEST) if name in item.nodeid), len(LONGEST)))
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the run's folder, before there are workers; and let the programs that tests start hear SIGINT.
+    """Create the run's directory before the workers start, and enable SIGINT for subprocesses.
 
-    A shell starts what runs in the background with SIGINT ignored, and so would everything that this run starts be.
+    A shell starts background jobs with SIGINT ignored, and subprocesses would inherit that.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -76,14 +76,14 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["POSTSEAL_DATA_DIR"] = str(data)
         # Each process of a server maps this memory: tests start thousands.
         os.environ.setdefault(BUFFERS_VARIABLE, "64")
-        # They start hundreds of programs. Each would compile the package for itself, and read the system's authorities,
-        # which takes longer than most tests; those that need one name it.
+        # Tests start hundreds of programs. Each would compile the package and load the system CA certificates, which
+        # takes longer than most tests. Tests that need a CA specify it.
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
         os.environ["SSL_CERT_FILE"] = os.devnull
 
 
 def _quick_place() -> Path:
-    """Memory, if it has room: a database for each test is made and dropped there in half the time."""
+    """Prefer a RAM disk with enough space, which halves the time to create and drop databases."""
     if not os.access(MEMORY, os.W_OK):
         return DISK
     found = os.statvfs(MEMORY)
@@ -93,7 +93,7 @@ def _quick_place() -> Path:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Remove it when the workers have ended, and stop the server that a killed one left."""
+    """Remove the run's directory, and stop any server that a killed worker left."""
     if not hasattr(config, "workerinput"):
         root = Path(os.environ.pop(ROOT_VARIABLE))
         if (root / "home").exists() and server_lives(Home(root / "home")):
@@ -109,7 +109,7 @@ def run_folder() -> Path:
 
 @pytest.fixture(scope="session")
 def cluster(run_folder: Path) -> Iterator[Access]:
-    """The owner's way to the run's embedded server, whose template database is migrated."""
+    """Owner access to the run's embedded server, whose template database is migrated."""
     home = run_folder / "home"
     with only_one(run_folder / "home.lock"):
         if not home.exists():
@@ -126,7 +126,7 @@ def cluster(run_folder: Path) -> Iterator[Access]:
 
 @pytest.fixture
 def access(cluster: Access) -> Iterator[Access]:
-    """A database of this test alone, up to date and empty."""
+    """An empty, migrated database for this test."""
     with copied(in_database(cluster, TEMPLATE)) as clone:
         yield clone
 
@@ -152,7 +152,7 @@ def make_template(cluster: Access) -> None:
         if owner.execute("SELECT FROM pg_database WHERE datname = %s", [TEMPLATE]).rowcount:
             return
         owner.execute(sql.SQL("CREATE DATABASE {} TEMPLATE postseal").format(name))
-        # The first session writes what each later one needs of the catalogues into a file, which clones inherit.
+        # The first session writes the catalogue cache file, which clones inherit.
         psycopg.connect(in_database(cluster, TEMPLATE).owner).close()
         owner.execute(sql.SQL("ALTER DATABASE {} IS_TEMPLATE true ALLOW_CONNECTIONS false").format(name))
 

@@ -1,4 +1,4 @@
-"""Databases of one test each, as copies of another one, in the run's server."""
+"""Per-test database copies on the run's server."""
 
 import time
 from collections.abc import Iterator
@@ -22,14 +22,14 @@ def in_database(access: Access, name: str) -> Access:
 
 @contextmanager
 def copied(access: Access) -> Iterator[Access]:
-    """A copy of a database to which nobody is connected, dropped at the end whoever is still connected to it."""
+    """Copy a database that has no connections, and force-drop the copy afterwards."""
     let_go(access)
     template, name = str(conninfo_to_dict(access.owner)["dbname"]), f"test_{uuid4().hex}"
     copy, server = in_database(access, name), in_database(access, "postgres")
     with as_owner(server) as owner:
         _let_sessions_end(owner, template)
         owner.execute(
-            # The other strategy writes each page to the log, and leaves out what sessions have noted of the catalogues.
+            # The other strategy writes every page to the WAL and omits the catalogue cache file.
             sql.SQL("CREATE DATABASE {} TEMPLATE {} STRATEGY file_copy").format(
                 sql.Identifier(name), sql.Identifier(template)
             )
@@ -46,7 +46,7 @@ def copied(access: Access) -> Iterator[Access]:
 
 
 def _let_sessions_end(owner: Owner, database: str) -> None:
-    """Give those that were just closed a moment: whoever copies or drops it looks again after 100 ms."""
+    """Wait briefly for closed sessions to exit, because a copy or drop rechecks only every 100 ms."""
     for _ in range(ENDING_LOOKS):
         if owner.execute("SELECT FROM pg_stat_activity WHERE datname = %s", [database]).rowcount == 0:
             return

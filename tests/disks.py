@@ -1,4 +1,4 @@
-"""Disks of one test's own, to be filled and to be made read-only; and those on which nothing can be made certain."""
+"""Per-test disks that can be filled or made read-only, and a shim that makes fsync fail."""
 
 import ctypes
 import os
@@ -33,7 +33,7 @@ def mounted(folder: Path, mib: int) -> Generator[Path]:
     try:
         yield folder
     finally:
-        ctypes.CDLL(None).umount2(bytes(folder), DETACH)  # also where a process is left on it
+        ctypes.CDLL(None).umount2(bytes(folder), DETACH)  # even if a process still uses it
 
 
 @contextmanager
@@ -47,7 +47,7 @@ def read_only(disk: Path) -> Generator[None]:
 
 
 def in_own_namespace(test: str) -> bool:
-    """For a normal user: run `test` (file::name) again where it may mount, and tell that this was done."""
+    """For a non-root user, rerun `test` (file::name) in a mount namespace. Return whether it was rerun."""
     if os.geteuid() == 0 or os.environ.get("POSTSEAL_TEST_NAMESPACE"):
         return False
     unshare = ["unshare", "--user", "--map-current-user", "--keep-caps", "--mount"]
@@ -57,7 +57,7 @@ def in_own_namespace(test: str) -> bool:
 
 
 def build_sync_shim(folder: Path) -> tuple[Path, Path]:
-    """A library to preload, and the file in whose presence each fsync fails."""
+    """Build a preload library. Return it and the file whose presence makes fsync fail."""
     library, flag = folder / "sync_shim.so", folder / "sync_is_broken"
     command = ["gcc", "-shared", "-fPIC", f'-DFLAG="{flag}"', "-x", "c", "-", "-o", str(library)]
     subprocess.run(command, input=SYNC_SHIM, text=True, check=True)

@@ -1,4 +1,4 @@
-"""Several processes behind one port, without the command line around them; and what /proc says of a process."""
+"""A multi-process server on one port, without the CLI, and helpers that read /proc."""
 
 import os
 import signal
@@ -58,7 +58,7 @@ class Family:
 
 @contextmanager
 def running_family(access: Access, folder: Path) -> Generator[Family]:
-    """A family that keeps its numbers in `folder`; it must end well, whatever state its children are in."""
+    """Run the processes with their counters in `folder`. They must shut down cleanly, whatever the children's state."""
     data = os.environ["POSTSEAL_DATA_DIR"]
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), data_dir=data)
     command = [sys.executable, "-c", PROGRAM, msgspec.json.encode(settings).decode(), str(folder)]
@@ -78,7 +78,7 @@ def running_family(access: Access, folder: Path) -> Generator[Family]:
 
 
 def stat_of(pid: int) -> list[str]:
-    """What /proc says behind a process's name, its state first; nothing if there is none."""
+    """Return the /proc stat fields after the process name, or nothing if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -96,7 +96,7 @@ def _children_of(pid: int) -> list[int]:
 
 
 def _target(link: Path) -> str:
-    """Where a link points; nowhere if it is gone by now."""
+    """Return a symlink's target, tolerating a link that has disappeared."""
     try:
         return str(link.readlink())
     except FileNotFoundError:

@@ -66,7 +66,7 @@ class Device:
         return {name.replace("-", "_"): value for name, value in fields.items()}
 
     def inbound(self, body: bytes) -> Inbound:
-        """A request of this device, which the authenticator knows."""
+        """Build an authenticated request from this device."""
         known = VerifiedIdentity(
             self.tenant, ACCOUNT, self.name, Role.DEVICE, str(self.token.credential_id), frozenset({self.project})
         )
@@ -80,7 +80,7 @@ def signed(payload: dict[str, Any], seed: bytes) -> bytes:
 
 
 def payload_of(body: bytes) -> dict[str, Any]:
-    """What an envelope carries."""
+    """Return an envelope's payload."""
     return json.loads(dsse.unwrap(body).payload)
 
 
@@ -143,7 +143,7 @@ _kept: dict[str, list[Owner]] = {}
 
 @contextmanager
 def kept_connections(access: Access) -> Iterator[None]:
-    """Within it `as_owner` takes connections again that were given back: to make one takes longer than most uses."""
+    """Let `as_owner` reuse connections within the block, because connecting takes longer than most uses."""
     _kept[access.owner] = []
     try:
         yield
@@ -153,7 +153,7 @@ def kept_connections(access: Access) -> Iterator[None]:
 
 
 def let_go(access: Access) -> None:
-    """Close what is kept: nobody else may be connected to a database that is copied."""
+    """Close the pooled connections. A database cannot be copied while it has any."""
     kept = _kept.get(access.owner, [])
     while kept:
         kept.pop().close()
@@ -161,7 +161,7 @@ def let_go(access: Access) -> None:
 
 @contextmanager
 def as_owner(access: Access) -> Iterator[Owner]:
-    """A connection that may do anything, in the schema of postseal; every statement commits by itself."""
+    """An autocommit owner connection in the postseal schema."""
     owner = _taken(access) or psycopg.connect(
         access.owner, autocommit=True, options="-c search_path=postseal", prepare_threshold=None
     )
@@ -176,7 +176,7 @@ def as_owner(access: Access) -> Iterator[Owner]:
 
 
 def _taken(access: Access) -> Owner | None:
-    """One that was given back, if its server has not ended it: to a session that waits it says nothing else."""
+    """Take a live pooled connection. An idle session receives data only when the server terminates it."""
     kept = _kept.get(access.owner, [])
     while True:
         try:
@@ -200,7 +200,7 @@ def locked_stream(access: Access, device: Device) -> Iterator[psycopg.Connection
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What the database keeps of one stream."""
+    """The stored state of one stream."""
 
     cursor: tuple[int, int, int]
     """floor, contiguous, highest"""
@@ -211,7 +211,7 @@ class Stored:
 
 
 def stored(access: Access, device: Device) -> Stored:
-    """Read all of it in one snapshot."""
+    """Read the stream's state in one snapshot."""
     stream = [device.tenant, device.stream]
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")

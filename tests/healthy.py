@@ -1,4 +1,4 @@
-"""A database in which something of everything is, written by the service's own parts: nothing in it is amiss."""
+"""A consistent database with every kind of record, written by the service's own code."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,7 +33,7 @@ SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND r
 
 @dataclass(frozen=True, slots=True)
 class Healthy:
-    """What was made."""
+    """The objects that `populate` created."""
 
     access: Access
     whole: Device
@@ -54,7 +54,7 @@ class Healthy:
 
 
 async def populate(access: Access, folder: Path) -> Healthy:
-    """Make all of it in an empty database; signing keys get into `folder`."""
+    """Populate an empty database, writing signing keys to `folder`."""
     whole, raised = enrol(access, "device-01"), enrol(access, "device-02")
     foreign = enrol(access, "device-01", tenant="umbra")
     async with running_service(Settings(window=64), access) as service:

@@ -1,4 +1,4 @@
-"""Homes of embedded databases that were started before: making one anew takes a second, of which few tests tell."""
+"""Pre-initialised homes for embedded databases. Creating one takes a second, and few tests cover that step."""
 
 import fcntl
 import os
@@ -21,9 +21,9 @@ ROLES = "roles.pgpass"
 
 
 def put_made_home(home: Path) -> None:
-    """Let `home` be as a service leaves it that has stopped: its database is there, up to date, and empty.
+    """Set up `home` as a stopped service leaves it, with an empty, migrated database.
 
-    What logs in there has its password stretched once, not 4096 times: tests do it ten thousand times.
+    Passwords use one hash iteration instead of 4096, because tests log in ten thousand times.
     """
     root = Path(os.environ[ROOT_VARIABLE])
     made = root / "made"

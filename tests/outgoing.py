@@ -1,4 +1,4 @@
-"""What is sent, to test with: signing keys, destinations, and what the database keeps of deliveries."""
+"""Outbound test helpers: signing keys, destinations and stored deliveries."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,7 +28,7 @@ class Destination:
     tenant: str = TENANT
 
     def rows(self) -> list["Kept"]:
-        """What is sealed for it, in order."""
+        """Return the destination's deliveries in order."""
         query = (
             "SELECT d.sequence, d.delivery, d.event_id, d.idempotency_key, d.event_identity, d.keyid, p.payload,"
             " p.signature, q.lane, q.attempt_limit, q.expires_at FROM deliveries d"
@@ -39,7 +39,7 @@ class Destination:
             return [Kept(*row) for row in owner.execute(query, [self.tenant, self.stream]).fetchall()]
 
     def end(self, sequence: int, state: str, code: str | None = None, *, attempts: int = 1) -> None:
-        """Let a delivery that waits have ended so, after so many attempts that failed with its code."""
+        """Finish a pending delivery with the given state, failed attempts and code."""
         place = {"tenant": self.tenant, "stream": self.stream, "sequence": sequence}
         project = self.project if state == "dead" else None
         given = place | {"state": state, "code": code, "project": project, "attempts": attempts}
@@ -65,13 +65,13 @@ class Destination:
                 )
 
     def queued(self, sequence: int, changes: str) -> None:
-        """Change the row of a delivery that waits, by the right side of an UPDATE."""
+        """Update a pending delivery with the given SET clause."""
         with as_owner(self.access) as owner:
             statement = f"UPDATE queue SET {changes} WHERE tenant = %s AND stream = %s AND sequence = %s"  # noqa: S608
             owner.execute(statement.encode(), [self.tenant, self.stream, sequence])
 
     def disable(self, reason: str = "operator") -> None:
-        """Disable it, and hold its mail."""
+        """Disable the destination and pause its deliveries."""
         with as_owner(self.access) as owner, owner.transaction():
             owner.execute(
                 "UPDATE destinations SET disabled_at = now(), disabled_reason = %s WHERE tenant = %s AND stream = %s",
@@ -79,7 +79,7 @@ class Destination:
             )
 
     def highest(self) -> int:
-        """The last sequence that was given out."""
+        """The last assigned sequence."""
         with as_owner(self.access) as owner:
             row = owner.execute(
                 "SELECT highest FROM destinations WHERE tenant = %s AND stream = %s", [self.tenant, self.stream]
@@ -106,7 +106,7 @@ class Kept:
 
     @property
     def event(self) -> dict[str, Any]:
-        """What its payload says."""
+        """The decoded payload."""
         return msgspec.json.decode(self.payload)
 
 
@@ -173,14 +173,14 @@ def decision(**changes: Any) -> dict[str, Any]:
 
 
 def wish(destination: str = DESTINATION, /, **members: Any) -> DeliveryRequest:
-    """A wish of a decision under a fresh key; `members` replaces what it has."""
+    """Build a delivery request for a decision, with a fresh key. `members` overrides fields."""
     return DeliveryRequest(
         **({"destination": destination, "data": decision(), "idempotency_key": str(uuid4())} | members)
     )
 
 
 def require_whole(destination: Destination, public_key: bytes) -> list[Kept]:
-    """Numbers go from 1 to the highest without a hole; each is signed over what its row says. Returns all."""
+    """Assert that sequences have no gap from 1 and each signed payload matches its row. Return the rows."""
     rows = destination.rows()
     assert [row.sequence for row in rows] == list(range(1, destination.highest() + 1))
     for row in rows:

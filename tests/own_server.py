@@ -1,4 +1,4 @@
-"""A PostgreSQL of one test's own, to be stopped, killed and frozen."""
+"""A dedicated PostgreSQL server that a test can stop, kill and freeze."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ from postseal.database.postmaster import Home, recorded_pid, server_lives, stop_
 
 @dataclass
 class OwnServer:
-    """The server of one home folder; `access` holds whether it runs or not."""
+    """The server of one home directory. `access` stays valid while it is stopped."""
 
     home: Home
     access: Access
@@ -39,18 +39,18 @@ class OwnServer:
         self.held.append(start_or_join(self.home.root, log=structlog.wrap_logger(structlog.ReturnLogger())))
 
     def stop(self) -> None:
-        """Stop it as an administrator would: sessions are ended, everything is written."""
+        """Shut down cleanly, ending sessions and flushing all data."""
         assert stop_postmaster(self.home, recorded_pid(self.home))
 
     def processes(self) -> list[int]:
-        """The postmaster and all that serve clients."""
+        """The postmaster and its client backends."""
         with psycopg.connect(self.access.owner) as owner:
             rows = owner.execute("SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()").fetchall()
         return [self.postmaster, *(pid for (pid,) in rows)]
 
     @contextmanager
     def frozen(self) -> Generator[None]:
-        """It keeps its connections, takes new ones, and answers nothing."""
+        """Freeze the server, so that it keeps and accepts connections but never responds."""
         stopped = self.processes()
         try:
             _signal(stopped, signal.SIGSTOP)
@@ -67,9 +67,9 @@ def _signal(pids: list[int], which: signal.Signals) -> None:
 
 @contextmanager
 def own_server(*, new: bool = False) -> Generator[OwnServer]:
-    """Start one with a database that is up to date; at the end nothing of it lives and its folder is gone.
+    """Start a server with a migrated database, and remove its processes and files afterwards.
 
-    A `new` one is made and migrated here and now, by the programs that are named now.
+    With `new`, the server is initialised and migrated from scratch by the currently configured binaries.
     """
     folder = Path(tempfile.mkdtemp(prefix="postseal-own-", dir="/tmp")).resolve()
     folder.chmod(0o711)

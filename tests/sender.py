@@ -1,4 +1,4 @@
-"""A device at work: it sends one envelope after another, each until it is acknowledged, over whichever port answers."""
+"""A simulated device that retries each envelope on any available port until it is acknowledged."""
 
 import http.client
 import json
@@ -34,7 +34,7 @@ class Sender(threading.Thread):
         self._connection: http.client.HTTPConnection | None = None
 
     def run(self) -> None:
-        """One envelope after another."""
+        """Send envelopes one at a time."""
         sequence = 0
         while not self._told.is_set() and self.fault is None:
             sequence += 1
@@ -45,11 +45,11 @@ class Sender(threading.Thread):
         self._close()
 
     def wait_for_first(self) -> None:
-        """Until the first envelope has its answer."""
+        """Wait for the first response."""
         assert self._begun.wait(FIRST_S)
 
     def stop(self) -> None:
-        """Once the envelope under way is acknowledged."""
+        """Stop once the envelope in flight is acknowledged."""
         self._told.set()
         self.join()
 
@@ -90,7 +90,7 @@ class Sender(threading.Thread):
 
 @contextmanager
 def sending(devices: Sequence[Device], *ports: int) -> Iterator[list[Sender]]:
-    """One sender a device, from everybody's first acknowledgement on; at the end none has a fault."""
+    """Run one sender per device, yield once each has an acknowledgement, and assert that none failed."""
     senders = [Sender(device, ports) for device in devices]
     for sender in senders:
         sender.start()

@@ -42,25 +42,25 @@ UNTOUCHED = (
 
 @pytest.fixture(scope="module")
 def signing(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the tenants' signing keys lie."""
+    """The directory of the tenants' signing keys."""
     return tmp_path_factory.mktemp("signing")
 
 
 @pytest.fixture(scope="module")
 def healthy(shared_access: Access, signing: Path) -> Healthy:
-    """One database in which something of everything is, to be copied."""
+    """A fully populated template database."""
     return asyncio.run(populate(shared_access, signing))
 
 
 @pytest.fixture
 def copy(healthy: Healthy) -> Iterator[Access]:
-    """A copy of it."""
+    """A copy of the healthy database."""
     with copied(healthy.access) as access:
         yield access
 
 
 def recovered(access: Access, *, since: datetime | None = None, skip: bool = False, writes: bool = True) -> Recovery:
-    """What a recovery finds and does."""
+    """Run a recovery and return its report."""
 
     async def flow() -> Recovery:
         async with Database(access.of(Part.DELIVERY), prepare=True, size=1) as delivery:
@@ -160,10 +160,10 @@ def test_dead_letters_and_gaps_are_reported(healthy: Healthy, copy: Access):
 def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out(
     copy: Access, signing: Path, noticed_by: str
 ):
-    """Once, behind all that any backup can lack; as much is pending as before, and every invariant holds."""
+    """The skip happens once and covers any backup. The pending count and all invariants are preserved."""
     assert recovered(copy).went_back is None
     if noticed_by == "service":
-        with as_owner(copy) as owner:  # the last server is another one
+        with as_owner(copy) as owner:  # simulates a different previous server
             owner.execute("UPDATE timelines SET server = 'primary'")
     else:
         assert recovered(copy, skip=True).went_back is not None

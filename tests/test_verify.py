@@ -58,7 +58,7 @@ UNCHECKED_ENDS = (
 
 
 def placed(statement: str, healthy: Healthy) -> bytes:
-    """A statement that breaks something, with the places of that database."""
+    """Fill in a corrupting statement with this database's identifiers."""
     whole, orders = healthy.whole.stream, healthy.orders.stream
     event = "(SELECT event_identity FROM {} WHERE tenant = 'acme' AND stream = {} AND sequence = 3)"
     return statement.format(
@@ -79,7 +79,7 @@ def inbound(invariant: str, sequence: int | None, producer: str = "device-01", t
 
 
 def outbound(invariant: str, sequence: int | None, destination: str = "orders") -> Found:
-    """A violation in acme's mail."""
+    """A violation in acme's deliveries."""
     return invariant, "acme", destination, sequence
 
 
@@ -478,13 +478,13 @@ BROKEN: dict[str, tuple[list[str], set[Found]]] = {
 
 @pytest.fixture(scope="module")
 def healthy(shared_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Healthy:
-    """One database in which nothing is amiss, to be copied."""
+    """A consistent template database."""
     return asyncio.run(populate(shared_access, tmp_path_factory.mktemp("signing")))
 
 
 @pytest.fixture
 def copy(healthy: Healthy) -> Iterator[Access]:
-    """A copy of it."""
+    """A copy of the healthy database."""
     with copied(healthy.access) as access:
         yield access
 
@@ -495,7 +495,7 @@ def proved(access: Access, signatures: Signatures = "all") -> Report:
 
 
 def found(violation: Violation) -> Found:
-    """What a test compares of it."""
+    """Return the parts of a report that tests compare."""
     return violation.invariant, violation.tenant, violation.producer or violation.destination, violation.sequence
 
 
@@ -629,7 +629,7 @@ def test_overprivileged_role_is_reported(cluster: Access, tmp_path: Path):
 
 
 async def _keep_sending(access: Access, device: Device, done: asyncio.Event) -> None:
-    """One batch of a device after another, each with a hole that the next one fills."""
+    """Keep sending batches, each with a gap that the next one fills."""
     async with running_service(Settings(window=64, sync_burst=10**9), access) as service:
         for first in count(1, 10):
             if done.is_set():
@@ -641,7 +641,7 @@ async def _keep_sending(access: Access, device: Device, done: asyncio.Event) -> 
 
 
 async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) -> None:
-    """Wishes are sealed, claimed, and settled this way and that."""
+    """Keep publishing, claiming and settling deliveries with varying outcomes."""
     orders = new_destination(access)
     async with Database(access.of(Part.DELIVERY), prepare=True) as database:
         outbox = Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=2)
@@ -697,7 +697,7 @@ FILL = (
 
 
 @pytest.mark.soak
-def test_a_large_database_is_proved_in_bounded_memory(access: Access):
+def test_large_database_is_verified_in_bounded_memory(access: Access):
     """A million identities whose payloads are gone, and a device that sends 20,000 beside them."""
     swept, device = enrol(access), enrol(access, "device-02")
     values = {"stream": swept.stream, "keyid": swept.keyid, "count": LARGE}

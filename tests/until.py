@@ -1,4 +1,4 @@
-"""Waiting for what another process or task does, for so long and no longer."""
+"""Wait for another process or task, with a timeout."""
 
 import asyncio
 import time
@@ -12,7 +12,7 @@ PAUSE_S = 0.01
 
 
 def until(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
-    """Return once something holds."""
+    """Wait until the condition is true."""
     give_up_s = time.monotonic() + within_s
     while not holds():
         assert time.monotonic() < give_up_s
@@ -20,7 +20,7 @@ def until(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
 
 
 async def until_async(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
-    """The same, while the loop goes on."""
+    """Wait until the condition is true, without blocking the event loop."""
     async with asyncio.timeout(within_s):
         while not holds():
             await asyncio.sleep(PAUSE_S)
