@@ -1,4 +1,4 @@
-"""A service on an embedded database of its own, the load that it is under, and the faults that it must live through."""
+"""Helpers that run a service under load on its own embedded database and inject faults."""
 
 import asyncio
 import os
@@ -29,12 +29,12 @@ SENDERS = 4
 
 
 def short_steps() -> tuple[tuple[signal.Signals, float], ...]:
-    """The steps that end a stuck server, with less patience but for the last."""
+    """Return the steps that stop a stuck server, with shorter timeouts for all but the last."""
     return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in postmaster.STUCK_STEPS_SECONDS)
 
 
 class Log:
-    """What was logged, and a way to wait for it."""
+    """Captured log events that a test can wait for."""
 
     def __init__(self) -> None:
         self._lines = CapturingLogger()
@@ -83,7 +83,7 @@ class Load:
         return {device: frozenset(sequences) for device, sequences in self._acknowledged.items()}
 
     def require_all_stored(self) -> None:
-        """Whatever was acknowledged is there."""
+        """Assert that every acknowledged envelope is stored."""
         assert missing(self._access, self.acknowledged()) == 0
 
     def _count(self) -> int:

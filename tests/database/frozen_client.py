@@ -1,6 +1,6 @@
-"""A process that freezes in the middle of transactions of each kind: prints the server's processes, and stops itself.
+"""A client that opens each kind of transaction, prints the backend ids and freezes.
 
-Usage: frozen_client.py CONNINFO. The server's time-outs for it are short.
+Usage: frozen_client.py CONNINFO. Its server-side timeouts are short.
 """
 
 import asyncio
@@ -18,19 +18,19 @@ IDLE = f"'{IDLE_IN_TRANSACTION_TIMEOUT}'"
 
 
 async def statement(connection: Connection) -> None:
-    """The last thing was a statement."""
+    """End with a single statement."""
     await connection.execute("SELECT 1")
 
 
 async def pipeline(connection: Connection) -> None:
-    """The last thing was a pipeline of psycopg's."""
+    """End with a psycopg pipeline."""
     async with connection.pipeline():
         await connection.execute("SELECT 1")
         await connection.execute("SELECT 2")
 
 
 async def several(connection: Connection) -> None:
-    """The last thing was an exchange, as of a group of envelopes."""
+    """End with an exchange, as a group commit does."""
     await exchange(connection, [Statement("SELECT 1")(), Statement("SELECT 2")()])
 
 
@@ -39,7 +39,7 @@ async def freeze(conninfo: str) -> None:
     bounds = SET_BOUNDS.replace(IDLE, "'200ms'")
     assert bounds != SET_BOUNDS
     transaction._ANY_BEGINNING = (Statement(BEGIN)(), Statement(bounds)())
-    kinds = (statement, pipeline, several) * 3  # whether a late Flush arrives in time for harm is a matter of luck
+    kinds = (statement, pipeline, several) * 3  # a late Flush triggers the failure only with unlucky timing
     all_there = asyncio.Barrier(len(kinds) + 1)
 
     async def work(connection: Connection, kind: Callable[[Connection], Awaitable[None]]) -> None:

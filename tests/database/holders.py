@@ -1,4 +1,4 @@
-"""Processes that hold an embedded database, and the folders that their homes are in."""
+"""Helpers for processes that use an embedded database, and for their data directories."""
 
 import shutil
 import subprocess

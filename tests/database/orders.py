@@ -1,4 +1,4 @@
-"""Destinations with mail in them, worked on by the functions of the service as the roles of the service."""
+"""Helpers that create destinations and process deliveries with the service's own functions and roles."""
 
 import asyncio
 import hashlib
@@ -47,7 +47,7 @@ def transact(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
 
 
 async def transact_in_loop(access: Access, work: Work[T], part: Part = Part.DELIVERY) -> T:
-    """The same for whoever is in an event loop."""
+    """Async version of `transact`."""
     connection = await connect(access.of(part), prepare=False)
     try:
         return await in_transaction(connection, work)
@@ -57,7 +57,7 @@ async def transact_in_loop(access: Access, work: Work[T], part: Part = Part.DELI
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A destination of a database, and what tests do with its mail."""
+    """A test destination, with helpers for its deliveries."""
 
     access: Access
     tenant: str
@@ -66,7 +66,7 @@ class Place:
     stream: int
 
     def seal(self, count: int = 1, **changes: Any) -> list[UUID]:
-        """Seal so many deliveries; returns their ids."""
+        """Publish deliveries and return their ids."""
 
         async def work(connection: Connection) -> list[UUID]:
             return await seal(connection, self, count, **changes)
@@ -83,7 +83,7 @@ class Place:
         return transact(self.access, work)
 
     def lease(self, **options: Any) -> Lease:
-        """Claim what is one delivery."""
+        """Claim exactly one delivery."""
         [lease] = self.claim(**options).leases
         return lease
 
@@ -96,28 +96,28 @@ class Place:
         return transact(self.access, work)
 
     def kill(self, count: int = 1, *, code: Code = Code.STATUS_5XX, **changes: Any) -> list[UUID]:
-        """Seal so many deliveries and give them up; returns their ids."""
+        """Create dead letters and return their ids."""
         deliveries = self.seal(count, **changes)
         leases = self.claim(fresh=count).leases
         assert not self.settle(*(settled(lease, Verdict.DEAD, code) for lease in leases))
         return deliveries
 
     def end_leases(self) -> None:
-        """Let all leases of the destination have ended a second ago."""
+        """Move the end of every lease to one second ago."""
         self.as_owner(
             "UPDATE queue SET due_at = clock_timestamp() - interval '1 second' "
             "WHERE tenant = %(tenant)s AND stream = %(stream)s AND stage = 'leased'"
         )
 
     def make_due(self) -> None:
-        """Let all that waits have been due for a second."""
+        """Make every waiting delivery due one second ago."""
         self.as_owner(
             "UPDATE queue SET due_at = clock_timestamp() - interval '1 second' "
             "WHERE tenant = %(tenant)s AND stream = %(stream)s AND stage <> 'leased'"
         )
 
     def expire(self) -> None:
-        """Let the expiry of all that is queued have passed a second ago."""
+        """Move the expiry of every queued delivery to one second ago."""
         self.as_owner(
             "UPDATE queue SET expires_at = clock_timestamp() - interval '1 second', "
             "due_at = least(due_at, clock_timestamp() - interval '1 second') "
@@ -142,13 +142,13 @@ class Place:
         assert transact(self.access, work, Part.ADMIN)
 
     def rows(self, columns: str, table: str, order: str = "sequence") -> list[tuple[Any, ...]]:
-        """What a table holds of this destination."""
+        """Return this destination's rows in a table."""
         with as_owner(self.access) as owner:
             statement = f"SELECT {columns} FROM {table} WHERE tenant = %s AND stream = %s ORDER BY {order}"  # noqa: S608
             return owner.execute(statement.encode(), [self.tenant, self.stream]).fetchall()
 
     def as_owner(self, statement: str) -> None:
-        """Change something behind the service's back."""
+        """Run a statement as the owner, bypassing the service."""
         with as_owner(self.access) as owner:
             owner.execute(statement.encode(), {"tenant": self.tenant, "stream": self.stream})
 
@@ -177,7 +177,7 @@ def place(
 
 
 async def seal(connection: Connection, place: Place, count: int, **changes: Any) -> list[UUID]:
-    """Seal so many deliveries inside the caller's transaction; returns their ids."""
+    """Publish deliveries in the caller's transaction and return their ids."""
     locked = await lock_destinations(connection, place.tenant, [(place.project, place.name)])
     destination = locked.destinations[place.project, place.name]
     rows = [
@@ -189,7 +189,7 @@ async def seal(connection: Connection, place: Place, count: int, **changes: Any)
 
 
 def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
-    """A delivery under fresh names; `changes` replaces members."""
+    """Build a delivery with new identifiers. `changes` overrides fields."""
     delivery = uuid4()
     members: dict[str, Any] = {
         "stream": place.stream,
@@ -213,17 +213,17 @@ def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
 
 
 def settled(lease: Lease, verdict: Verdict, code: Code | None = None, **more: Any) -> Settlement:
-    """What becomes of a lease."""
+    """Build a settlement for a lease."""
     return Settlement(lease.stream, lease.sequence, lease.attempt, lease.token, verdict, code, **more)
 
 
 def delivered(leases: Sequence[Lease]) -> list[Settlement]:
-    """All of them were."""
+    """Build a successful settlement for each lease."""
     return [settled(lease, Verdict.DELIVERED) for lease in leases]
 
 
 def require_whole(access: Access) -> None:
-    """Each delivery is in exactly one of queue and settlements, and what is pending is counted right."""
+    """Assert that each delivery is either queued or settled, and that the pending counts are correct."""
     with as_owner(access) as owner:
         astray = owner.execute(
             "SELECT v.stream, v.sequence, q.sequence, s.sequence FROM deliveries v "
@@ -242,14 +242,14 @@ def require_whole(access: Access) -> None:
 
 
 def empty(access: Access) -> None:
-    """Take everything out that tests of mail put in: a new clone a test would take longer than most of them."""
+    """Delete the test data. Cloning a database for each test would take longer than most tests."""
     with as_owner(access) as owner, owner.transaction():
         for table in TABLES:
             owner.execute(f"DELETE FROM {table}".encode())  # noqa: S608
 
 
 def moment(access: Access, offset_s: float = 0) -> Any:
-    """The database's time, so many seconds later."""
+    """Return the database time plus an offset in seconds."""
     with as_owner(access) as owner:
         row = owner.execute("SELECT clock_timestamp() + make_interval(secs => %s)", [offset_s]).fetchone()
     assert row is not None

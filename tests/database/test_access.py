@@ -1,4 +1,4 @@
-"""How the parts reach the database, whatever the environment tells libpq and wherever the files lie."""
+"""Database access with different libpq variables and file locations."""
 
 import os
 from collections.abc import Iterator
@@ -37,13 +37,12 @@ def place() -> Iterator[Path]:
 
 @pytest.fixture
 def settings(place: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
-    """Of an embedded database below the user's home folder."""
+    """Settings for an embedded database in the user's home directory."""
     monkeypatch.setenv("HOME", str(place))
     return load_settings({"POSTSEAL_DATA_DIR": "~/home", "POSTSEAL_MIN_FREE_DISK_MB": "0"})
 
 
-def test_a_data_folder_below_the_users_own(settings: Settings, place: Path):
-    """`~` is the user's home folder for everything that lies in the data folder."""
+def test_tilde_is_expanded_in_the_data_directory(settings: Settings, place: Path):
     home = place / "home"
     with open_access(settings, log=LOG) as access:
         access.check()
@@ -53,8 +52,8 @@ def test_a_data_folder_below_the_users_own(settings: Settings, place: Path):
     assert found == (home, home / "signing", home / "deployment.key")
 
 
-def test_the_embedded_database_is_reached_whatever_libpq_is_told(settings: Settings, monkeypatch: pytest.MonkeyPatch):
-    """Variables that mean another server count neither for the owner nor for a part; what only looks alike stays."""
+def test_the_embedded_database_ignores_libpq_variables(settings: Settings, monkeypatch: pytest.MonkeyPatch):
+    """Covers the owner and the service roles. Variables with similar names are preserved."""
     for name, value in (OF_ANOTHER_SERVER | {"PGP_KEY": "kept"}).items():
         monkeypatch.setenv(name, value)
     with open_access(settings, log=LOG) as access:
@@ -65,8 +64,8 @@ def test_the_embedded_database_is_reached_whatever_libpq_is_told(settings: Setti
     assert os.environ["PGP_KEY"] == "kept"
 
 
-def test_the_embedded_database_makes_a_lost_roles_file_anew(settings: Settings):
-    """Its roles are nobody else's, so it goes on by itself; a file that is there stays as it is."""
+def test_the_embedded_database_recreates_a_lost_roles_file(settings: Settings):
+    """Recreating it is safe because the roles are not shared. An existing file is left unchanged."""
     with open_access(settings, log=LOG) as access:
         access.passfile.unlink()
     with open_access(settings, log=LOG) as access:
@@ -76,8 +75,8 @@ def test_the_embedded_database_makes_a_lost_roles_file_anew(settings: Settings):
         assert access.passfile.read_bytes() == made
 
 
-def test_roles_have_their_passwords_from_their_file_alone(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """PGPASSWORD, which libpq prefers to a passfile, is for the user of the URL and for nobody else."""
+def test_role_passwords_come_only_from_the_roles_file(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """PGPASSWORD, which libpq prefers to a passfile, applies only to the user in the URL."""
     passfile = Path(str(conninfo_to_dict(access.owner)["passfile"]))
     monkeypatch.setenv("PGPASSWORD", passfile.read_text().strip().rpartition(":")[2])
     url = make_conninfo(access.owner, passfile="")
@@ -88,8 +87,8 @@ def test_roles_have_their_passwords_from_their_file_alone(access: Access, monkey
 
 
 @pytest.mark.parametrize("name", sorted(PATHS))
-def test_paths_below_a_home_folder(name: str):
-    """`~` stands for it in every setting that names a file or a folder, and one that nobody has is told."""
+def test_tilde_is_expanded_in_every_path_setting(name: str):
+    """An unknown user is reported."""
     variable = f"POSTSEAL_{name.upper()}"
     assert getattr(load_settings({variable: "~/there"}), name) == str(Path.home() / "there")
     assert getattr(load_settings({variable: "there/~"}), name) == "there/~"

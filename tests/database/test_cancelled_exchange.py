@@ -1,4 +1,4 @@
-"""Whoever is cancelled when the database has just answered leaves the others a connection that is good."""
+"""Cancelling a caller leaves the pool with usable connections."""
 
 import asyncio
 import gc
@@ -24,8 +24,7 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
-async def test_an_answer_that_is_there_is_no_reason_to_cut(shared_access: Access):
-    """The only connection of a pool is used on after a caller was cancelled between the answer and its return."""
+async def test_cancelling_after_the_response_keeps_the_connection(shared_access: Access):
     answered = asyncio.Event()
 
     async def ask(connection: Connection) -> int:
@@ -44,8 +43,7 @@ async def test_an_answer_that_is_there_is_no_reason_to_cut(shared_access: Access
         assert await database.exchange(ask, tenant=None) == 1
 
 
-async def test_whoever_is_cancelled_twice_leaves_no_error_behind(shared_access: Access):
-    """The error of an exchange that was cut under nobody is nobody's: the loop has nothing to complain about."""
+async def test_cancelling_twice_leaves_no_unhandled_exception(shared_access: Access):
     complaints: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: complaints.append(context["message"]))
     asking, cut, last, ended = (asyncio.Event() for _ in range(4))
@@ -74,8 +72,8 @@ async def test_whoever_is_cancelled_twice_leaves_no_error_behind(shared_access: 
     assert complaints == []
 
 
-async def test_whoever_is_cancelled_while_waiting_for_a_connection_stops(shared_access: Access):
-    """At whatever moment: also in the one in which the connection comes back."""
+async def test_waiting_for_a_connection_can_be_cancelled(shared_access: Access):
+    """Includes the moment when the connection returns to the pool."""
 
     async def ask(connection: Connection) -> None:
         await connection.execute("SELECT 1")
@@ -101,8 +99,8 @@ async def test_whoever_is_cancelled_while_waiting_for_a_connection_stops(shared_
             assert asking.cancelled()
 
 
-async def test_what_was_cut_between_two_statements_is_not_used_again(shared_access: Access):
-    """The only connection of a pool looks idle when its caller is cancelled; the next caller gets another one."""
+async def test_a_connection_aborted_between_statements_is_not_reused(shared_access: Access):
+    """The connection looks idle when its caller is cancelled."""
     idle = asyncio.Event()
 
     async def ask_and_wait(connection: Connection) -> None:
@@ -122,10 +120,10 @@ async def test_what_was_cut_between_two_statements_is_not_used_again(shared_acce
         await database.exchange(ask, tenant=None)
 
 
-async def test_a_connection_that_was_cut_is_no_news(
+async def test_an_aborted_connection_logs_no_warning(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    """Nothing is wrong where a caller left: the log has no warning of it, and still those of other libraries."""
+    """Cancellation is normal. Warnings from other libraries are still logged."""
     asking = asyncio.Event()
 
     async def ask(connection: Connection) -> None:

@@ -19,7 +19,7 @@ from until import until_async
 
 
 def set_back(access: Access) -> None:
-    """Set the clock back by an hour: what was noted before lies an hour ahead."""
+    """Simulate setting the clock back an hour by moving stored times forward."""
     with as_owner(access) as owner:
         owner.execute("UPDATE queue SET due_at = due_at + interval '1 hour'")
         owner.execute("UPDATE intents SET due_at = due_at + interval '1 hour'")
@@ -28,7 +28,7 @@ def set_back(access: Access) -> None:
 
 
 def follow(access: Access, walk: ClockScan = START) -> ClockScan:
-    """One step."""
+    """Run one step of the clock adjustment."""
 
     async def work(connection: Connection) -> ClockScan:
         return await follow_clock(connection, walk, lease_s=60)
@@ -43,8 +43,8 @@ def waits(access: Access, table: str = "queue") -> list[float]:
         return [wait_s for (wait_s,) in owner.execute(statement.encode())]
 
 
-def test_nothing_waits_for_a_clock_that_was_set_back(shared_access: Access) -> None:
-    """New deliveries are due at once, retries within their delay, and leases end; once, however many processes look."""
+def test_setting_the_clock_back_delays_nothing(shared_access: Access) -> None:
+    """Due times and leases are adjusted once, however many processes check the clock."""
     empty(shared_access)
     orders = place(shared_access)
     orders.seal(3)
@@ -73,8 +73,8 @@ def test_nothing_waits_for_a_clock_that_was_set_back(shared_access: Access) -> N
     assert orders.rows("paused_until", "destination_health", "stream") == [(None,)]
 
 
-def test_a_large_backlog_follows_the_clock_in_steps(shared_access: Access) -> None:
-    """No step has more to do than a statement has time for, and none waits for a lock or keeps others waiting."""
+def test_a_large_backlog_is_adjusted_in_batches(shared_access: Access) -> None:
+    """Each batch fits in the statement timeout, waits for no lock and blocks no other session."""
     empty(shared_access)
     orders = place(shared_access, max_pending=10_000)
     orders.seal(2)
@@ -101,8 +101,7 @@ def test_a_large_backlog_follows_the_clock_in_steps(shared_access: Access) -> No
     asyncio.run(serve())
 
 
-def test_a_locked_destination_is_paused_until_the_next_look(shared_access: Access) -> None:
-    """Nobody waits for its lock, and what was locked is not forgotten."""
+def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Access) -> None:
     empty(shared_access)
     orders = place(shared_access)
     set_back(shared_access)
@@ -113,8 +112,7 @@ def test_a_locked_destination_is_paused_until_the_next_look(shared_access: Acces
     assert orders.rows("paused_until", "destination_health", "stream") == [(None,)]
 
 
-def test_a_difference_between_clocks_is_logged(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With how much it is, once."""
+def test_clock_skew_is_logged_once_with_its_size(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     empty(shared_access)
     place(shared_access).seal()
     real = time.time

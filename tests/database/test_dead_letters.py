@@ -39,7 +39,7 @@ def listed(access: Access, project: str = "apollo", **filters: Any) -> list[Dead
 
 
 def redriven(access: Access, wanted: DeadFilter = ALL, *, project: str = "apollo", **bounds: int) -> int:
-    """Redrive some, as an administrator."""
+    """Redrive a batch of dead letters as an administrator."""
 
     async def work(connection: Connection) -> int:
         return await redrive_some(connection, "acme", project, wanted, **{"budget": 2} | bounds)
@@ -48,7 +48,7 @@ def redriven(access: Access, wanted: DeadFilter = ALL, *, project: str = "apollo
 
 
 def redrive(orders: Place, delivery: UUID, *, project: str = "apollo", budget: int = 2) -> bool:
-    """Redrive one, as an administrator."""
+    """Redrive one dead letter as an administrator."""
 
     async def work(connection: Connection) -> bool:
         return await redrive_one(connection, orders.tenant, project, delivery, budget=budget)
@@ -57,7 +57,7 @@ def redrive(orders: Place, delivery: UUID, *, project: str = "apollo", budget: i
 
 
 def age(orders: Place, **minutes_by_sequence: int) -> None:
-    """Let dead letters be so many minutes old."""
+    """Set the age of dead letters in minutes."""
     for sequence, minutes in minutes_by_sequence.items():
         orders.as_owner(
             f"UPDATE settlements SET settled_at = clock_timestamp() - interval '{minutes} minutes' "  # noqa: S608

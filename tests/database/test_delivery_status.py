@@ -49,7 +49,7 @@ def shown(orders: Place, delivery: UUID) -> DeliveryDetails:
 
 
 def cancelled(orders: Place, delivery: UUID, *, project: str = "apollo", part: Part = Part.ADMIN) -> Cancelled:
-    """Try to cancel one."""
+    """Try to cancel a delivery."""
 
     async def work(connection: Connection) -> Cancelled:
         return await cancel(connection, orders.tenant, project, delivery)
@@ -185,7 +185,7 @@ def test_another_tenant_cannot_see_a_delivery(access: Access):
 
 
 def leave(access: Access, **columns: str) -> UUID:
-    """An intent of acme for the orders of apollo, as if an application had left it."""
+    """Insert an intent for acme/apollo/orders, as an application would."""
     delivery = uuid4()
     with as_owner(access) as owner:
         owner.execute(
@@ -315,7 +315,7 @@ def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
 
 
 async def waits_behind(connection: Connection) -> None:
-    """Return as soon as somebody waits for a lock of this connection's."""
+    """Wait until this connection blocks another session."""
     waiting = "SELECT FROM pg_locks l WHERE NOT l.granted AND %s = ANY (pg_blocking_pids(l.pid))"
     while (await connection.execute(waiting, [connection.info.backend_pid])).rowcount == 0:
         pass

@@ -57,7 +57,6 @@ def test_a_new_destination_is_enabled_and_empty(access: Access):
 
 
 def test_a_destination_belongs_to_a_project(access: Access):
-    """There is none without."""
     place(access)
 
     async def work(connection: Connection) -> None:
@@ -68,8 +67,7 @@ def test_a_destination_belongs_to_a_project(access: Access):
 
 
 @pytest.mark.parametrize(("mode", "url"), [("push", None), ("pull", URL)])
-def test_what_is_pushed_and_only_that_has_an_address(access: Access, mode: destinations.Mode, url: str | None):
-    """One mode a destination."""
+def test_only_push_destinations_have_an_address(access: Access, mode: destinations.Mode, url: str | None):
     place(access)
 
     async def work(connection: Connection) -> None:
@@ -79,8 +77,7 @@ def test_what_is_pushed_and_only_that_has_an_address(access: Access, mode: desti
         transact(access, work, Part.ADMIN)
 
 
-def test_a_destination_tells_how_it_fares(access: Access):
-    """What is pending, when the next is due, since when it fails and with what."""
+def test_a_destination_reports_its_backlog_and_health(access: Access):
     orders = place(access)
     orders.seal(3)
     leases = orders.claim(lease_s=600).leases
@@ -111,8 +108,8 @@ def test_destinations_are_listed_in_pages(access: Access, tenant: str | None, pr
     assert names == expected
 
 
-def test_what_a_retired_device_pulls_is_disabled(access: Access):
-    """In each project, and for ever; one that was disabled keeps its time. No other device's, and nothing pushed."""
+def test_retiring_a_device_permanently_disables_its_pull_destinations(access: Access):
+    """A destination that was already disabled keeps its timestamp. Other destinations are unaffected."""
     mine = [place(access, "d1", project=project, mode="pull") for project in ("apollo", "gemini")]
     others = [
         place(access, "d2", mode="pull"),
@@ -138,7 +135,6 @@ def test_what_a_retired_device_pulls_is_disabled(access: Access):
 
 
 def add_secret(orders: Place, scheme: str, encrypted: bytes) -> UUID:
-    """Add a secret as an administrator."""
     secret = uuid4()
 
     async def work(connection: Connection) -> None:
@@ -152,7 +148,7 @@ def add_secret(orders: Place, scheme: str, encrypted: bytes) -> UUID:
 
 
 def targets(orders: Place, *streams: int) -> dict[int, TargetRow]:
-    """What a worker reads."""
+    """Read the targets as a worker."""
 
     async def work(connection: Connection) -> dict[int, TargetRow]:
         return await destinations.read_targets(connection, orders.tenant, streams)
@@ -160,8 +156,7 @@ def targets(orders: Place, *streams: int) -> dict[int, TargetRow]:
     return transact(orders.access, work)
 
 
-def test_a_target_has_the_secrets_that_sign_now(access: Access):
-    """Newest first; an older one goes on signing until its time comes, and not after."""
+def test_a_target_lists_unexpired_secrets_newest_first(access: Access):
     orders, device = place(access), place(access, "device-01", mode="pull")
     foreign = place(access, tenant="other")
     add_secret(orders, "v1", b"first")

@@ -1,4 +1,4 @@
-"""One round trip: statements that are sent together and answered together, on either event loop, prepared or not."""
+"""Pipelined statements in one round trip, on both event loops, prepared and unprepared."""
 
 import asyncio
 import os
@@ -52,7 +52,7 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, bool]]
 
 @pytest.fixture(params=[True, False], ids=["prepared", "unprepared"])
 async def connection(shared_access: Access, request: pytest.FixtureRequest) -> AsyncIterator[Connection]:
-    """A connection as a lane has it; unprepared is how it is behind PgBouncer in transaction mode."""
+    """A commit connection. The unprepared variant matches PgBouncer in transaction mode."""
     with as_owner(shared_access) as owner:
         owner.execute("CREATE TABLE IF NOT EXISTS noted (number bigint)")
         owner.execute("TRUNCATE noted")
@@ -66,13 +66,14 @@ async def connection(shared_access: Access, request: pytest.FixtureRequest) -> A
 
 
 def noted(access: Access) -> list[int]:
-    """What was written for certain."""
+    """Return the committed values."""
     with as_owner(access) as owner:
         return [number for (number,) in owner.execute("SELECT number FROM noted ORDER BY number").fetchall()]
 
 
-async def test_answers_come_in_order(shared_access: Access, connection: Connection) -> None:
-    """Each with its rows and its command tag, in the first exchange and in later ones, prepared or not."""
+async def test_results_arrive_in_order_with_rows_and_command_tags(
+    shared_access: Access, connection: Connection
+) -> None:
     for round_ in range(1, 4):
         calls = [BEGIN(), on(COUNT_UP, 3), on(NOTE, round_, round_), on(COUNT_UP, 0), COMMIT()]
         answers = await exchange(connection, calls)
@@ -82,16 +83,17 @@ async def test_answers_come_in_order(shared_access: Access, connection: Connecti
     assert noted(shared_access) == [1, 1, 2, 2, 3, 3]
 
 
-async def test_a_statement_is_prepared_once_a_connection(connection: Connection) -> None:
-    """Also where one exchange calls it twice; and never where a connection may be another session's the next time."""
+async def test_a_statement_is_prepared_once_per_connection(connection: Connection) -> None:
+    """Nothing is prepared if a pooler may switch the session."""
     for _ in range(3):
         await exchange(connection, [on(COUNT_UP, 1), BEGIN(), on(COUNT_UP, 2), COMMIT()])
     cursor = await connection.execute("SELECT count(*) FROM pg_prepared_statements WHERE name LIKE 'ps\\_%'")
     assert await cursor.fetchone() == (0 if connection.prepare_threshold is None else 3,)
 
 
-async def test_nothing_is_done_after_the_first_error(shared_access: Access, connection: Connection) -> None:
-    """That error is raised, with its SQLSTATE; neither what stands before it nor what stands behind it is done."""
+async def test_the_first_error_is_raised_and_rolls_back_the_exchange(
+    shared_access: Access, connection: Connection
+) -> None:
     calls = [BEGIN(), on(NOTE, 1), on(DIVIDE, 1, 0), on(NOTE, 2), ECHO(values=b"no array"), COMMIT()]
     with pytest.raises(errors.DivisionByZero):
         await exchange(connection, calls)
@@ -99,14 +101,12 @@ async def test_nothing_is_done_after_the_first_error(shared_access: Access, conn
     assert noted(shared_access) == []
 
 
-async def test_a_statement_that_cannot_be_prepared_is_the_first_error(connection: Connection) -> None:
-    """Its own error is raised, and not that what follows was left out."""
+async def test_a_prepare_error_is_raised_instead_of_the_pipeline_abort(connection: Connection) -> None:
     with pytest.raises(errors.UndefinedTable):
         await exchange(connection, [BEGIN(), Statement("SELECT FROM nowhere")(), COMMIT()])
 
 
-async def test_large_parameters_and_answers_pass(connection: Connection) -> None:
-    """20 MB up and down at once: neither side waits for the other to read first."""
+async def test_large_parameters_and_results_do_not_deadlock(connection: Connection) -> None:
     value = bytes(range(256)) * (LARGE_BYTES // 256)
     whole, parts = arrays.byteas([value]), arrays.byteas([value[: 1 << 20]] * 20)
     async with asyncio.timeout(DEADLINE_S):
@@ -116,14 +116,14 @@ async def test_large_parameters_and_answers_pass(connection: Connection) -> None
 
 
 @pytest.mark.parametrize("copy", [Statement("COPY (SELECT 1) TO STDOUT"), Statement("COPY noted FROM STDIN")])
-async def test_an_answer_of_another_kind_is_refused(connection: Connection, copy: Statement) -> None:
-    """COPY's comes again and again until somebody copies: taken for results, it would stop the whole loop."""
+async def test_a_copy_result_is_rejected(connection: Connection, copy: Statement) -> None:
+    """A COPY result repeats until the copy runs. Treating it as a normal result would block the event loop."""
     with pytest.raises(psycopg.OperationalError, match="answered with COPY_"):
         await exchange(connection, [copy()])
 
 
-async def test_notices_and_notifications_do_not_stand_in_the_way(shared_access: Access, connection: Connection) -> None:
-    """Notices come to the connection's handlers; what others send on a channel changes no answer."""
+async def test_notices_and_notifications_do_not_affect_results(shared_access: Access, connection: Connection) -> None:
+    """Notices still reach the connection's handlers."""
     heard: list[str] = []
     connection.add_notice_handler(lambda diagnostic: heard.append(diagnostic.message_primary or ""))
     await connection.execute("LISTEN talk")
@@ -144,7 +144,7 @@ def sleeps(access: Access, pid: int) -> bool:
 
 
 def is_open(descriptor: int) -> bool:
-    """Whether some file of this process has that number."""
+    """Whether the file descriptor is open in this process."""
     return Path(f"/proc/self/fd/{descriptor}").exists()
 
 
@@ -154,8 +154,9 @@ def terminate(access: Access, pid: int) -> None:
         assert owner.execute("SELECT pg_terminate_backend(%s, 10000)", [pid]).fetchone() == (True,)
 
 
-async def test_a_connection_that_is_ended_meanwhile_is_lost(shared_access: Access, connection: Connection) -> None:
-    """pg_terminate_backend in the middle of a pipeline: OperationalError at once, and nothing was done."""
+async def test_termination_during_an_exchange_raises_and_commits_nothing(
+    shared_access: Access, connection: Connection
+) -> None:
     pid = connection.info.backend_pid
     exchanging = asyncio.create_task(exchange(connection, [BEGIN(), on(NOTE, 1), on(SLEEP, 600), COMMIT()]))
     await until_async(lambda: sleeps(shared_access, pid))
@@ -167,10 +168,9 @@ async def test_a_connection_that_is_ended_meanwhile_is_lost(shared_access: Acces
 
 
 @pytest.mark.parametrize("size_bytes", [1, LARGE_BYTES])
-async def test_a_connection_that_was_ended_before_is_lost(
+async def test_an_already_terminated_connection_always_raises(
     shared_access: Access, connection: Connection, size_bytes: int
 ) -> None:
-    """The same for one that the server closed while nobody looked, and however much is to be sent; and ever after."""
     terminate(shared_access, connection.info.backend_pid)
     for _ in range(2):
         with pytest.raises(psycopg.OperationalError):
@@ -178,10 +178,8 @@ async def test_a_connection_that_was_ended_before_is_lost(
                 await exchange(connection, [ECHO(values=arrays.byteas([bytes(size_bytes)])), COMMIT()])
 
 
-async def test_whoever_gets_the_number_of_a_lost_socket_is_told_what_comes(
-    shared_access: Access, connection: Connection
-) -> None:
-    """A lost socket is closed while it is read, and a push that connects in the same moment gets its number."""
+async def test_a_reused_file_descriptor_still_receives_events(shared_access: Access, connection: Connection) -> None:
+    """A lost socket is closed during a read, and a concurrent push reuses its descriptor."""
     pid, descriptor = connection.info.backend_pid, connection.fileno()
     exchanging = asyncio.create_task(exchange(connection, [on(SLEEP, 600)]))
     await until_async(lambda: sleeps(shared_access, pid))
@@ -203,27 +201,27 @@ async def test_whoever_gets_the_number_of_a_lost_socket_is_told_what_comes(
         loop.remove_reader(descriptor)
 
 
-async def test_a_server_that_crashes_in_the_middle_is_noticed_at_once() -> None:
-    """It says so, which is no answer, and breaks off with much unread. Nobody may wait for more until a deadline."""
+async def test_a_server_crash_during_an_exchange_is_detected_immediately() -> None:
+    """The server sends a notice and disconnects with unread data. The client must not wait for a timeout."""
     with own_server() as server:
         connection = await connect(server.access.of(Part.INGEST), prepare=True)
-        await exchange(connection, [on(SLEEP, 0)])  # once prepared, it begins to answer with half a result
+        await exchange(connection, [on(SLEEP, 0)])  # once prepared, it starts with a partial result
         unread = ECHO(values=arrays.byteas([bytes(UNREAD_BYTES)]))
         exchanging = asyncio.create_task(exchange(connection, [on(SLEEP, 600), unread]))
         await until_async(lambda: sleeps(server.access, connection.info.backend_pid))
         other = await connect(server.access.of(Part.INGEST), prepare=True)
         os.kill(other.info.backend_pid, signal.SIGKILL)
-        until(lambda: not Path(f"/proc/{connection.info.backend_pid}").exists())  # all comes at once to a busy loop
+        until(
+            lambda: not Path(f"/proc/{connection.info.backend_pid}").exists()
+        )  # a busy loop receives everything at once
         with pytest.raises(psycopg.OperationalError):
             async with asyncio.timeout(TOLD_S):
                 await exchanging
         await other.close()
 
 
-async def test_an_exchange_that_is_cancelled_leaves_the_loop_alone(
-    shared_access: Access, connection: Connection
-) -> None:
-    """Nothing watches its socket any more, whose number the next connection may get."""
+async def test_a_cancelled_exchange_unregisters_its_socket(shared_access: Access, connection: Connection) -> None:
+    """The next connection may reuse the file descriptor."""
     pid, descriptor = connection.info.backend_pid, connection.fileno()
     exchanging = asyncio.create_task(exchange(connection, [on(SLEEP, 600)]))
     await until_async(lambda: sleeps(shared_access, pid))
@@ -237,9 +235,9 @@ async def test_an_exchange_that_is_cancelled_leaves_the_loop_alone(
 
 
 async def test_a_pool_works_after_the_first_statement_of_a_pipeline_failed(shared_access: Access) -> None:
-    """Psycopg takes the statements behind it for prepared, and the next transactions must not use them.
+    """Psycopg wrongly records the later statements as prepared.
 
-    Two failures on one connection made every later transaction of the pool fail.
+    Regression: two failures on one connection made every later transaction of the pool fail.
     """
 
     async def divide(connection: Connection, divisor: int) -> int:
@@ -260,8 +258,7 @@ async def test_a_pool_works_after_the_first_statement_of_a_pipeline_failed(share
                     await dividing
 
 
-async def test_an_error_of_our_own_costs_no_connection(shared_access: Access) -> None:
-    """The transaction is rolled back, and what is prepared stays so, by exchanges and by psycopg."""
+async def test_an_application_error_keeps_the_connection_and_its_prepared_statements(shared_access: Access) -> None:
 
     async def refuse(connection: Connection) -> None:
         await connection.execute("SELECT 1")
@@ -277,8 +274,8 @@ async def test_an_error_of_our_own_costs_no_connection(shared_access: Access) ->
         assert len(pids) == 1
 
 
-async def test_a_pool_is_good_after_a_call_that_failed(shared_access: Access) -> None:
-    """What the first exchange of a connection did not get to prepare is not taken for prepared by the next one."""
+async def test_a_pool_works_after_a_failed_call(shared_access: Access) -> None:
+    """Statements that the failed exchange skipped must not be recorded as prepared."""
     async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
         with pytest.raises(errors.DivisionByZero):
             await database.exchange(lambda connection: in_one_exchange(connection, [on(DIVIDE, 0)]), tenant=None)

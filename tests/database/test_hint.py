@@ -1,4 +1,4 @@
-"""Hints between processes: told only where somebody listens, and heard."""
+"""Notifications between processes, which are sent only while there is a listener."""
 
 import asyncio
 
@@ -19,8 +19,8 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
-async def test_a_hint_is_told_while_somebody_listens(access: Access) -> None:
-    """A listener hears first an empty hint, for what it may have missed, and then each as it was told."""
+async def test_hints_are_sent_only_while_there_is_a_listener(access: Access) -> None:
+    """A listener first receives an empty hint, in case it missed any."""
     heard = asyncio.Queue[str]()
     async with Database(access.of(Part.INGEST), prepare=True, size=2) as database, asyncio.timeout(DEADLINE_S):
         assert not await send_hint(database, "1:1")
@@ -37,7 +37,6 @@ async def test_a_hint_is_told_while_somebody_listens(access: Access) -> None:
     assert heard.empty()
 
 
-async def test_nobody_listens_where_connections_keep_no_session(access: Access) -> None:
-    """Behind PgBouncer in transaction mode listening ends at once, without a connection."""
+async def test_listening_is_disabled_behind_a_transaction_pooler(access: Access) -> None:
     async with Database(access.of(Part.INGEST), prepare=False, size=1) as database:
         await asyncio.wait_for(listen(database, pytest.fail), DEADLINE_S)

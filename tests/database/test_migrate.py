@@ -476,8 +476,7 @@ EVERY_HOT_TABLE = "".join(
 
 
 @pytest.mark.anyio
-async def test_a_migration_under_load(access: Access, monkeypatch: pytest.MonkeyPatch):
-    """All hot tables are changed in one transaction; the service that runs meanwhile loses nothing, and goes on."""
+async def test_migrating_all_hot_tables_under_load_loses_nothing(access: Access, monkeypatch: pytest.MonkeyPatch):
     async with running_service(Settings(), access) as service:
         load = Load(service, access)
         sending_on = asyncio.create_task(load.run())

@@ -33,7 +33,7 @@ def access(shared_access: Access) -> Access:
 
 
 class Crowd:
-    """Everybody who works on the mail of a few destinations, with random choices."""
+    """Concurrent actors that perform random operations on a few destinations."""
 
     def __init__(self, access: Access, places: list[Place], chance: random.Random) -> None:
         self.access = access
@@ -42,7 +42,7 @@ class Crowd:
         self.leases: list[Lease] = []
 
     async def many(self, act: Callable[[Connection], Awaitable[None]], part: Part, rounds: int) -> None:
-        """Do one thing again and again on one connection."""
+        """Repeat an operation on one connection."""
         connection = await connect(self.access.of(part), prepare=True)
         try:
             for _ in range(rounds):
@@ -51,7 +51,7 @@ class Crowd:
             await connection.close()
 
     async def seal(self, connection: Connection) -> None:
-        """Into all destinations at once, named in any order."""
+        """Publish to all destinations in random order."""
 
         async def work(connection: Connection) -> None:
             places = self.chance.sample(self.places, len(self.places))
@@ -62,7 +62,7 @@ class Crowd:
         await in_transaction(connection, work)
 
     async def claim(self, connection: Connection) -> None:
-        """From all destinations, in any order: in a transaction that stays open for a while, or in one exchange."""
+        """Claim from all destinations in random order, in a slow transaction or in one exchange."""
         wanted = [ClaimLimit(each.stream, 5, 5) for each in self.chance.sample(self.places, len(self.places))]
 
         async def slowly(connection: Connection) -> list[Lease]:
@@ -77,22 +77,22 @@ class Crowd:
             self.leases += claimed.leases
 
     def some(self) -> list[Lease]:
-        """Some leases, perhaps the same that somebody else has in hand, in any order."""
+        """Pick random leases, which another actor may also be using."""
         return self.chance.sample(self.leases, min(len(self.leases), self.chance.randint(1, 30)))
 
     def decided(self, lease: Lease) -> Settlement:
-        """Any verdict; now and then the destination is gone."""
+        """Pick a random outcome, which occasionally marks the destination as gone."""
         verdict = self.chance.choice(list(Verdict))
         code = Code.STATUS_5XX if verdict in (Verdict.RETRY, Verdict.DEAD) else None
         return settled(lease, verdict, code, gone=code is not None and self.chance.random() < 0.05)
 
     async def settle(self, connection: Connection) -> None:
-        """Whatever is at hand."""
+        """Settle random leases."""
         if settles := [self.decided(lease) for lease in self.some()]:
             await settle(connection, "acme", settles, commit=True)
 
     async def settle_all_alike(self, connection: Connection) -> None:
-        """The short way, in a transaction that does more afterwards."""
+        """Settle through the fast path, then continue the transaction."""
         verdict = self.chance.choice((Verdict.DELIVERED, Verdict.DEAD))
         code = Code.STATUS_5XX if verdict is Verdict.DEAD else None
 
@@ -103,7 +103,7 @@ class Crowd:
         await in_transaction(connection, work)
 
     async def renew(self, connection: Connection) -> None:
-        """Some leases."""
+        """Renew random leases."""
 
         async def work(connection: Connection) -> None:
             await renew(connection, "acme", self.some(), lease_s=60)
@@ -133,7 +133,7 @@ class Crowd:
         await in_transaction(connection, self.chance.choice((redrive, take_back, disable, enable)))
 
     async def together(self, rounds: int) -> None:
-        """Everybody at once."""
+        """Run all actors concurrently."""
         acts = [self.seal, self.claim, self.claim, self.settle, self.settle, self.settle_all_alike, self.renew]
         async with asyncio.TaskGroup() as group:
             for act in acts:

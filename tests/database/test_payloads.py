@@ -30,7 +30,7 @@ def access(shared_access: Access) -> Access:
 
 
 def dated(access: Access, *, most: int = 1000, default_s: int = 90 * DAY_S) -> int:
-    """Date some, as administrators' role."""
+    """Set a batch of payload expiries with the admin role."""
 
     async def work(connection: Connection) -> int:
         return await set_expiries(connection, default_retention_s=default_s, most=most)
@@ -39,7 +39,7 @@ def dated(access: Access, *, most: int = 1000, default_s: int = 90 * DAY_S) -> i
 
 
 def swept(access: Access, *, after: str = "", most: int = 1000) -> Swept:
-    """Delete some, as the sweep."""
+    """Delete a batch of payloads with the sweep role."""
 
     async def work(connection: Connection) -> Swept:
         return await delete_expired(connection, after=after, most=most)
@@ -48,7 +48,7 @@ def swept(access: Access, *, after: str = "", most: int = 1000) -> Swept:
 
 
 def redriven(orders: Place, delivery: UUID) -> bool:
-    """Redrive one, as an administrator."""
+    """Redrive one dead letter as an administrator."""
 
     async def work(connection: Connection) -> bool:
         return await redrive_one(connection, orders.tenant, orders.project, delivery, budget=2)
@@ -57,7 +57,7 @@ def redriven(orders: Place, delivery: UUID) -> bool:
 
 
 def stock(access: Access, tenant: str, count: int, *, ago_s: float = 60.0) -> None:
-    """So many payloads of a tenant, the first of which expired `ago_s` ago, each further one a millisecond later."""
+    """Insert payloads that expired one millisecond apart, starting `ago_s` seconds ago."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%s) ON CONFLICT DO NOTHING", [tenant])
         owner.execute(
@@ -74,7 +74,7 @@ def left(access: Access) -> dict[str, int]:
 
 
 def hold(access: Access, tenant: str) -> None:
-    """Place a hold behind the service's back."""
+    """Insert a legal hold directly."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO holds (tenant, hold, reason, account) VALUES (%s, 'case', '', '')", [tenant])
 

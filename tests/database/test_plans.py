@@ -1,7 +1,6 @@
-"""The hot statements keep their plans: a few index probes an envelope, regardless of statistics.
+"""Hot statements need only a few index probes per envelope, regardless of statistics.
 
-Each is planned as a group commit plans it, by a generic plan under its own settings: with empty tables that were never
-analysed, and with some ten thousand rows that were.
+The tests use generic plans and the group commit's settings, on empty unanalysed tables and on large analysed tables.
 """
 
 import asyncio
@@ -37,7 +36,7 @@ ANALYZE;
 
 @dataclass
 class Plan:
-    """What a plan is made of."""
+    """The nodes of a query plan."""
 
     nodes: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])
 
@@ -55,7 +54,7 @@ class Plan:
 
     @property
     def filters(self) -> list[str]:
-        """What is read and then thrown away."""
+        """The filters that discard rows after reading them."""
         return [node["Filter"] for node in self.nodes if "Filter" in node]
 
 
@@ -116,7 +115,7 @@ PROBES: dict[str, dict[str, set[str]]] = {
 
 
 def require_probes(access: Access, statement: str) -> None:
-    """Nested loops over index probes alone: nothing is read through, thrown away, hashed or merged."""
+    """Assert that the plan uses only nested loops over index probes."""
     plan = planned(access, statement)
     assert plan.probes == sorted(PROBES[statement].items())
     assert plan.filters == []
@@ -126,7 +125,7 @@ def require_probes(access: Access, statement: str) -> None:
 
 
 def test_hot_statements_probe_their_indexes_by_every_column(database: Access):
-    """And the streams are locked in the order of their ids, so that two groups cannot deadlock."""
+    """Streams are also locked in id order, so that two groups cannot deadlock."""
     for statement in PROBES:
         require_probes(database, statement)
     lock, sort, *_ = planned(database, LOCK_STREAMS).nodes
@@ -134,15 +133,15 @@ def test_hot_statements_probe_their_indexes_by_every_column(database: Access):
     assert sort["Sort Key"] == ["s.stream"]
 
 
-def test_the_look_up_keeps_its_plan_in_a_table_of_one_row(access: Access):
-    """There every index costs the same; the one that a busy stream will need must be taken all the same."""
+def test_the_lookup_keeps_its_plan_on_a_single_row_table(access: Access):
+    """All indexes cost the same there, but the planner must pick the index that a busy stream needs."""
     with as_owner(access) as owner:
         owner.execute(re.sub(r"1, \d+\)", "1, 1)", FILL).encode())
     require_probes(access, LOOK_UP)
 
 
 def test_updates_of_a_stream_are_heap_only(access: Access):
-    """No index holds what changes and half of each page is free: a busy stream makes no index grow."""
+    """No changing column is indexed and pages are half empty, so a busy stream does not grow any index."""
     devices = [enrol(access, f"device-{n}") for n in range(4)]
 
     async def run() -> None:
@@ -164,4 +163,4 @@ def test_updates_of_a_stream_are_heap_only(access: Access):
             assert row is not None
             updated, hot = row
     assert updated == 400
-    assert hot >= 0.95 * updated  # a snapshot of another lane can keep a full page from being pruned
+    assert hot >= 0.95 * updated  # another session's snapshot can prevent page pruning

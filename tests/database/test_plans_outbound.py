@@ -1,8 +1,7 @@
-"""The statements of the outbound path keep their plans: a few index probes a delivery, regardless of statistics.
+"""Outbound statements need only a few index probes per delivery, regardless of statistics.
 
-Each is planned as a worker plans it, by a generic plan under the same settings: with empty tables that were never
-analysed, with tables of one row that were, as a queue that was drained leaves them, and with 20,000 deliveries of one
-tenant or of many.
+The tests use generic plans and the worker's settings. The tables are empty and unanalysed, analysed with one row (like
+a drained queue), or filled with 20,000 deliveries of one or many tenants.
 """
 
 import re
@@ -59,7 +58,7 @@ STATES = {
 
 @pytest.fixture(scope="module", params=STATES)
 def database(request: pytest.FixtureRequest, shared_access: Access) -> Access:
-    """Each state after another; the first is that of a new database."""
+    """The database in each state, starting with a new database."""
     with as_owner(shared_access) as owner:
         if request.param != "empty":
             owner.execute(
@@ -100,12 +99,12 @@ INTENT = ("intents_pkey", {"tenant", "delivery"})
 
 
 def in_lane(lane: str) -> tuple[str, set[str]]:
-    """A range of what waits in a lane, in the order of time."""
+    """Describe a time-ordered range scan of one queue lane."""
     return (f"queue_{lane}", {"tenant", "stream", "stage", "due_at"})
 
 
 def claim_in(lane: str) -> list[tuple[str, set[str]]]:
-    """What a claim probes."""
+    """Return the expected index probes of a claim."""
     return [DESTINATION, in_lane(lane), in_lane(lane), HEALTH, HEALTH, HEALTH, PAYLOAD]
 
 
@@ -203,12 +202,12 @@ def columns_of(condition: str) -> set[str]:
 
 
 def in_order(probes: list[tuple[str, set[str]]]) -> list[tuple[str, list[str]]]:
-    """Probes, whatever their order in the plan."""
+    """Sort probes so that their order in the plan does not matter."""
     return sorted((index, sorted(columns)) for index, columns in probes)
 
 
 def test_statements_probe_their_indexes(database: Access):
-    """Nested loops alone; no table is read through, and no index but from the row that is wanted on."""
+    """Plans use only nested loops, with no full table or index scans."""
     for name, statement, expected in PROBES:
         plan = planned(database, statement)
         probes = [
@@ -220,7 +219,7 @@ def test_statements_probe_their_indexes(database: Access):
 
 
 def test_tenants_with_intents_are_found_by_index(database: Access):
-    """Of each tenant the first intent that is due, of either kind."""
+    """The query reads each tenant's first due intent of either kind."""
     plan = planned(database, TENANTS_WITH_INTENTS)
     probes = [(node["Index Name"], columns_of(node["Index Cond"])) for node in plan.nodes if "Index Name" in node]
     due = {"tenant", "due_at"}
@@ -265,8 +264,7 @@ def _rows(node: dict[str, Any]) -> int:
     return round(max(node["Actual Rows"], thrown_away) * node["Actual Loops"])
 
 
-def test_a_claim_reads_what_it_claims(access: Access):
-    """No step has more than 100 rows, however many wait: nothing is sorted that is not taken."""
+def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
     with as_owner(access) as owner:
         owner.execute(STATES["many tenants"].encode())
     orders = place(access)

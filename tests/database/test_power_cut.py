@@ -1,7 +1,7 @@
-"""A power cut: what was acknowledged is on the disk itself, not in the memory of the system above it.
+"""Acknowledged envelopes survive a power cut.
 
-The home is on an ext4 file system in a file. The cut is a copy of that file, taken while the server is frozen: what
-was written and not synced is in the page cache of the mounted file system, and so not in the copy. Needs root.
+The data directory is on an ext4 image. Copying the image while the server is frozen simulates the cut: unsynced writes
+are in the page cache of the mounted file system, so the copy lacks them. Needs root.
 """
 
 import os
@@ -35,7 +35,7 @@ def anyio_backend() -> str:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A folder of this test alone."""
+    """A directory private to this test."""
     with own_folder() as folder:
         yield folder
 
@@ -44,7 +44,7 @@ def place() -> Iterator[Path]:
 def mounted(image: Path, folder: Path) -> Generator[Path]:
     """The ext4 file system in `image`, at `folder`; no server is left on it at the end."""
     folder.mkdir()
-    # A commit of the journal's own within the test would write what nobody asked to be synced.
+    # A periodic journal commit during the test would flush unsynced data.
     subprocess.run(["mount", "-o", "loop,commit=300", image, folder], check=True)
     try:
         yield folder
@@ -55,7 +55,7 @@ def mounted(image: Path, folder: Path) -> Generator[Path]:
 
 @contextmanager
 def frozen(home: Path) -> Generator[None]:
-    """The postmaster and all its children stand still."""
+    """Suspend the postmaster and all its children."""
     pid = living_pid(Home(home))
     assert pid is not None
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
@@ -70,7 +70,7 @@ def frozen(home: Path) -> Generator[None]:
 
 
 async def lost_by_power_cut(place: Path) -> int:
-    """Acknowledge under load, cut the power, recover from what the disk has: how many acknowledged are not there."""
+    """Cut the power under load, recover, and count the acknowledged envelopes that are missing."""
     image, copy = place / "image", place / "copy"
     with image.open("wb") as file:
         file.truncate(IMAGE_MIB * 1024 * 1024)
@@ -92,11 +92,10 @@ async def lost_by_power_cut(place: Path) -> int:
 
 
 async def test_acknowledged_envelopes_survive_a_power_cut(place: Path):
-    """Every envelope that was acknowledged before the cut is there after the recovery."""
     assert await lost_by_power_cut(place) == 0
 
 
-async def test_power_cut_shows_what_was_not_synced(place: Path, monkeypatch: pytest.MonkeyPatch):
-    """The same without fsync loses envelopes: the cut is a real one."""
+async def test_a_power_cut_without_fsync_loses_envelopes(place: Path, monkeypatch: pytest.MonkeyPatch):
+    """Shows that the simulated power cut is effective."""
     monkeypatch.setitem(postmaster.SETTINGS, "fsync", "off")
     assert await lost_by_power_cut(place) >= ENVELOPES // 2

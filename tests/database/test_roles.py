@@ -1,4 +1,4 @@
-"""Each part's role can do its own work and nothing else, tried as that role and read from the catalogues."""
+"""Each service role has only the privileges that it needs."""
 
 import asyncio
 from typing import Any
@@ -17,7 +17,7 @@ DENIED = errors.InsufficientPrivilege
 
 
 def as_part(access: Access, part: Part) -> psycopg.Connection[tuple[Any, ...]]:
-    """A connection of one part's role."""
+    """Connect as a service role."""
     return psycopg.connect(access.of(part), autocommit=True, options="-c search_path=postseal")
 
 
@@ -32,8 +32,7 @@ def test_the_grants_parsed_from_the_migrations_equal_those_in_the_database(acces
     assert asyncio.run(read()) == listed_grants()
 
 
-def test_nothing_is_granted_to_everybody(access: Access):
-    """PUBLIC stands nowhere in the list, and none of it may be passed on."""
+def test_no_privilege_is_public_or_grantable(access: Access):
     lines = listed_grants()
     assert lines
     assert not [line for line in lines if "PUBLIC" in line or "grant option" in line]
@@ -49,7 +48,7 @@ def test_everything_belongs_to_the_owner(access: Access):
 
 
 def test_roles_inherit_nothing_and_bypass_nothing(access: Access):
-    """The owner cannot log in, the parts can; none of them is special, and none is a member of another."""
+    """Service roles can log in, but the owner cannot."""
     with as_owner(access) as owner:
         rows = owner.execute(
             "SELECT rolname, rolcanlogin, rolsuper, rolcreaterole, rolcreatedb, rolinherit, rolreplication, "
@@ -64,8 +63,7 @@ def test_roles_inherit_nothing_and_bypass_nothing(access: Access):
     assert memberships == []
 
 
-def test_each_part_connects_as_its_own_role(access: Access):
-    """With its own password, and it cannot become another one."""
+def test_each_component_connects_as_its_own_role_and_cannot_switch(access: Access):
     for part in Part:
         with as_part(access, part) as connection:
             assert connection.execute("SELECT current_user").fetchone() == (f"postseal_{part}",)
@@ -252,18 +250,17 @@ EVERY_PART_CANNOT = [
 
 
 @pytest.mark.parametrize("part", list(Part))
-def test_what_a_part_cannot_do(access: Access, part: Part):
-    """Each statement is refused for want of a privilege, whatever the tables hold."""
+def test_forbidden_statements_fail_with_insufficient_privilege(access: Access, part: Part):
     enrol(access)
     statements = CANNOT.get(part, NOTHING_ELSE) + EVERY_PART_CANNOT
     with as_part(access, part) as connection:
         for statement in statements:
-            with pytest.raises(DENIED):  # the statement stands among the locals of a failure
+            with pytest.raises(DENIED):  # a failure shows the statement in its locals
                 connection.execute(statement.encode())
 
 
-def test_the_sweep_deletes_what_has_expired_and_no_more_than_payloads(access: Access):
-    """It finds them by their keys and expiry, which is all that it can read."""
+def test_the_sweep_role_deletes_expired_payloads_and_no_other_data(access: Access):
+    """The role can read only their keys and expiry."""
     device = enrol(access)
     with as_owner(access) as owner:
         owner.execute(

@@ -21,7 +21,7 @@ LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
 WHERE c.relnamespace = 'postseal'::regnamespace AND a.attnum > 0 AND NOT a.attisdropped
 ORDER BY c.relname, a.attnum
 """
-# PostgreSQL 18 lists NOT NULL among the constraints, older ones do not; the columns tell it.
+# Only PostgreSQL 18 and later list NOT NULL as a constraint. The column list already covers it.
 CONSTRAINTS = """
 SELECT format('%s: %s %s', conrelid::regclass, conname, pg_get_constraintdef(oid))
 FROM pg_constraint WHERE connamespace = 'postseal'::regnamespace AND contype <> 'n' ORDER BY 1
@@ -63,8 +63,8 @@ def test_snapshot_of_the_schema(access: Access):
     require_same(Path(__file__).with_name("schema.txt"), lines)
 
 
-def test_the_tenant_stands_first_in_every_key(access: Access):
-    """So that no key can tie two tenants together, and the tables can be sharded by tenant."""
+def test_the_tenant_is_the_first_column_of_every_key(access: Access):
+    """The column order prevents references across tenants and allows sharding by tenant."""
     with as_owner(access) as owner:
         rows = owner.execute(
             "SELECT i.indexrelid::regclass::text, a.attname FROM pg_index i "
@@ -87,8 +87,8 @@ def test_hot_tables_have_no_foreign_keys(access: Access):
     assert not {name for (name,) in rows} & (hot | {"destination_health", "intents"})
 
 
-def test_no_index_holds_what_changes_in_a_stream(access: Access):
-    """An index on what changes with each envelope would end heap-only updates, of streams and of destinations."""
+def test_changing_stream_columns_are_not_indexed(access: Access):
+    """An index on them would prevent heap-only updates of streams and destinations."""
     with as_owner(access) as owner:
         rows = owner.execute(
             "SELECT i.indrelid::regclass::text, array_agg(DISTINCT a.attname::text) "

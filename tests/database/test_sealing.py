@@ -1,4 +1,4 @@
-"""Sequences are given out without holes, a key brings one delivery, intents wait for their sealer."""
+"""Publishing deliveries: destination locks, gapless sequences and idempotency keys."""
 
 import asyncio
 import random
@@ -54,8 +54,7 @@ def lock(access: Access, tenant: str, *names: tuple[str, str]) -> Locked:
     return transact(access, work)
 
 
-def test_a_lock_tells_where_each_destination_stands(access: Access):
-    """By project and name, in one look; what does not exist is not there."""
+def test_locking_returns_the_state_of_each_existing_destination(access: Access):
     orders, device = place(access), place(access, "device-01", project="gemini", mode="pull", max_pending=7)
     orders.seal(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.DELIVERED))
@@ -69,14 +68,13 @@ def test_a_lock_tells_where_each_destination_stands(access: Access):
     assert lock(access, "other", *names).destinations == {}
 
 
-def test_a_lock_tells_the_databases_time(access: Access):
-    """In whole milliseconds, also where there is no destination."""
+def test_locking_returns_the_database_time(access: Access):
+    """The time is in whole milliseconds and is returned even if no destination matches."""
     before = moment(access).timestamp() * 1000
     assert before - 1 < lock(access, "acme").now_ms <= moment(access).timestamp() * 1000
 
 
-def test_sequences_have_no_holes_whoever_seals(access: Access, seed: int):
-    """Many at once, each in several destinations and in its own order of names: none waits in a circle."""
+def test_concurrent_publishing_causes_no_gaps_or_deadlocks(access: Access, seed: int):
     chance = random.Random(seed)
     places = [place(access, f"destination-{n}") for n in range(4)]
 
@@ -106,8 +104,7 @@ def test_sequences_have_no_holes_whoever_seals(access: Access, seed: int):
 
 
 @pytest.mark.parametrize("sequences", [(2,), (1, 3), (0,), (1, 1)])
-def test_a_hole_is_never_written(access: Access, sequences: tuple[int, ...]):
-    """Whatever the caller believes: the transaction fails and leaves nothing."""
+def test_a_sequence_gap_rolls_back_the_transaction(access: Access, sequences: tuple[int, ...]):
     orders = place(access)
 
     async def work(connection: Connection) -> None:
@@ -120,8 +117,8 @@ def test_a_hole_is_never_written(access: Access, sequences: tuple[int, ...]):
     assert orders.rows("highest", "destinations", "stream") == [(0,)]
 
 
-def test_what_is_sealed_is_written_with_all_that_belongs_to_it(access: Access):
-    """The envelope, which does not expire while it is undelivered; its place in the queue; its audit event."""
+def test_publishing_writes_the_envelope_queue_row_and_audit_event(access: Access):
+    """The envelope does not expire while it is undelivered."""
     orders = place(access)
     expires_at = moment(access, 3600)
     expires_at_ms = int(expires_at.timestamp() * 1000)
@@ -164,8 +161,7 @@ def test_what_is_sealed_is_written_with_all_that_belongs_to_it(access: Access):
     ]
 
 
-def test_the_lane_is_the_destinations(access: Access):
-    """Pulled, pushed, or held while it is disabled."""
+def test_the_destination_determines_the_queue_lane(access: Access):
     orders, device, disabled = place(access), place(access, "device-01", mode="pull"), place(access, "disabled")
     disabled.disable()
     for each in (orders, device, disabled):
@@ -174,14 +170,14 @@ def test_the_lane_is_the_destinations(access: Access):
     assert lanes == [[("push",)], [("pull",)], [("push",)]]
 
 
-def test_a_sealed_row_shows_no_content(access: Access):
-    """It may get into a log."""
+def test_the_repr_of_a_published_row_hides_its_content(access: Access):
+    """The repr may be logged."""
     orders = Place(access, "acme", "apollo", "orders", 1)
     assert repr(sealed_row(orders, 1, event_identity=b"\1" * 32)) == f"DeliveryRow({'01' * 32})"
 
 
 def look_up(orders: Place, *names: Lookup) -> Found:
-    """Find what was sealed under these names."""
+    """Find published deliveries by their identifiers."""
 
     async def work(connection: Connection) -> Found:
         return await find_existing(connection, orders.tenant, names)
@@ -190,13 +186,13 @@ def look_up(orders: Place, *names: Lookup) -> Found:
 
 
 def names_of(row: DeliveryRow, **changes: object) -> Lookup:
-    """The names of a delivery, or some of them among fresh ones."""
+    """Return a delivery's identifiers, optionally mixed with new ones."""
     fresh = {"idempotency_key": f"key:{uuid4()}", "event_id": uuid4(), "delivery": uuid4()}
     return Lookup(**{"stream": row.stream, **fresh, **changes})  # pyright: ignore[reportArgumentType]
 
 
-def test_what_was_sealed_is_found_by_each_of_its_names(access: Access):
-    """And by nothing else: keys and event ids belong to their stream, ids of deliveries to their tenant."""
+def test_a_delivery_is_found_by_each_of_its_identifiers(access: Access):
+    """Keys and event ids are scoped to the stream. Delivery ids are scoped to the tenant."""
     orders, others = place(access), place(access, "others")
     rows = [sealed_row(orders, number) for number in (1, 2, 3)]
 
@@ -229,8 +225,7 @@ def test_what_was_sealed_is_found_by_each_of_its_names(access: Access):
     ) == Found({}, {}, {})
 
 
-def test_what_was_sealed_is_told_in_the_state_in_which_it_is(access: Access):
-    """Whoever brings a key again learns what became of the first."""
+def test_a_lookup_returns_the_current_delivery_state(access: Access):
     orders = place(access)
     states: dict[UUID, State] = {}
 
@@ -253,8 +248,8 @@ def test_what_was_sealed_is_told_in_the_state_in_which_it_is(access: Access):
     assert {delivery: before.state for delivery, before in found.by_delivery.items()} == states
 
 
-def test_one_key_signs_and_retiring_ones_are_still_taken(access: Access):
-    """A tenant without a key has none of either; who locks destinations is told which signs now."""
+def test_one_key_signs_and_retiring_keys_are_still_accepted(access: Access):
+    """Locking destinations returns the current signing key, if the tenant has one."""
     place(access)
     with as_owner(access) as owner:
         for number, state in enumerate(["active", "retiring", "verify-only", "revoked", "removed"]):
@@ -281,8 +276,8 @@ def test_one_key_signs_and_retiring_ones_are_still_taken(access: Access):
     transact(access, work)
 
 
-def test_sealing_waits_for_no_settlement(access: Access):
-    """Whoever settles holds rows of the queue and of health: neither is locked to seal."""
+def test_a_settlement_does_not_block_publishing(access: Access):
+    """A settlement locks queue and health rows, which publishing does not lock."""
     orders = place(access)
     orders.seal(2)
     [lease, _] = orders.claim().leases

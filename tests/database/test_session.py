@@ -1,4 +1,4 @@
-"""Connections: which host they lead to, what a restart of the server costs, and a pooler on the way."""
+"""Connections: host selection, server restarts and poolers."""
 
 import asyncio
 import socket
@@ -30,17 +30,17 @@ def anyio_backend() -> str:
 
 
 async def pid(connection: Connection) -> int:
-    """The number of the server's process."""
+    """Return the backend process id."""
     row = await (await connection.execute("SELECT pg_backend_pid()")).fetchone()
     assert row is not None
     return row[0]
 
 
 @pytest.mark.parametrize("looks_sound", [False, True])
-async def test_connections_that_a_restart_ended_fail_no_call(
+async def test_calls_succeed_after_a_restart_closes_connections(
     shared_access: Access, monkeypatch: pytest.MonkeyPatch, looks_sound: bool
 ):
-    """Also where the end of the connection has not arrived yet: the transaction begins anew on another one."""
+    """If the client has not seen the close yet, it retries the transaction on another connection."""
     if looks_sound:
         monkeypatch.setattr(pool, "has_ended", lambda _connection: False)
     all_there = asyncio.Barrier(CONNECTIONS)
@@ -59,14 +59,14 @@ async def test_connections_that_a_restart_ended_fail_no_call(
 
 
 async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
-    """PgBouncer tells its clients another number than that of the server's process."""
+    """PgBouncer reports a process id that differs from the backend's."""
     monkeypatch.setattr(transaction, "SET_UP", "SELECT 0")
     async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
         assert connection.prepare_threshold is None
 
 
-async def test_a_dead_first_host_delays_nobody(shared_access: Access):
-    """The first of the URL's hosts takes connections and says nothing; the next one is tried beside it."""
+async def test_an_unresponsive_first_host_does_not_delay_connecting(shared_access: Access):
+    """The next host is tried in parallel."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         parameters = conninfo_to_dict(shared_access.of(Part.DELIVERY))
         hosts = {"host": f"127.0.0.1,{parameters['host']}", "port": f"{silent.getsockname()[1]},{parameters['port']}"}
@@ -90,7 +90,7 @@ async def test_the_log_says_why_there_is_no_connection(shared_access: Access, mo
 
 
 def test_a_client_that_freezes_keeps_no_locks(shared_access: Access):
-    """Whatever it did last in its transaction, the server ends the session after its time-out."""
+    """The server ends the session after its timeout, whatever the last operation was."""
     command = [sys.executable, Path(__file__).with_name("frozen_client.py"), shared_access.of(Part.DELIVERY)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client, as_owner(shared_access) as owner:
         try:

@@ -1,4 +1,4 @@
-"""No tenant takes the whole pool: what waits for one tenant's locks leaves connections to the others."""
+"""Per-tenant connection limits keep one tenant from exhausting the pool."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -31,7 +31,7 @@ async def database(shared_access: Access) -> AsyncIterator[Database]:
 
 
 class Gate:
-    """What holds its connection until the gate is open."""
+    """Holds connections until the test opens the gate."""
 
     def __init__(self) -> None:
         self.open = asyncio.Event()
@@ -47,8 +47,7 @@ async def nothing(_connection: Connection) -> None:
     """A transaction that does nothing."""
 
 
-async def test_a_tenant_has_half_of_the_pool(database: Database) -> None:
-    """However much it asks for at once, another one is served meanwhile; and then all of it is done."""
+async def test_a_tenant_uses_at_most_half_of_the_pool(database: Database) -> None:
     gate = Gate()
     asked = [asyncio.create_task(database.transact(gate.wait, tenant="acme")) for _ in range(8)]
     try:
@@ -63,8 +62,7 @@ async def test_a_tenant_has_half_of_the_pool(database: Database) -> None:
     assert database._shares._shares == {}
 
 
-async def test_a_share_is_not_waited_for_without_end(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has waited too long is told to come again; nothing of theirs was begun."""
+async def test_waiting_for_a_connection_share_times_out(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "_shares", Shares(1, wait_s=0.1))
     gate = Gate()
     first = asyncio.create_task(database.transact(gate.wait, tenant="acme"))
@@ -78,8 +76,7 @@ async def test_a_share_is_not_waited_for_without_end(database: Database, monkeyp
     assert gate.inside == 1
 
 
-async def test_made_up_credentials_delay_no_known_caller(access: Access) -> None:
-    """A credential that was valid is verified again while strangers have all of their share in use."""
+async def test_invalid_credentials_do_not_delay_known_callers(access: Access) -> None:
     device, gate = enrol(access), Gate()
     async with Database(access.of(Part.INGEST), prepare=True, size=4) as ingest:
         verifier = TokenVerifier(ingest)
@@ -98,8 +95,8 @@ async def test_made_up_credentials_delay_no_known_caller(access: Access) -> None
 
 
 @pytest.mark.parametrize("after_steps", range(6))
-async def test_who_goes_away_leaves_their_place(after_steps: int) -> None:
-    """Whether they waited for it, just got it, or had it."""
+async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
+    """Covers cancellation before, during and after acquisition."""
     held = Shares(1, wait_s=5)
 
     async def hold(work: Callable[[], Awaitable[object]]) -> None:

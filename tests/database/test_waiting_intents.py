@@ -1,4 +1,4 @@
-"""Applications leave intents for themselves alone; sealers take them one by one, and let them wait with a code."""
+"""Applications insert intents, and the outbox relay claims, defers and deletes them."""
 
 from collections.abc import Iterator
 from datetime import timedelta
@@ -61,8 +61,8 @@ def leave(application: str, *deliveries: UUID, tenant: str = "acme", project: st
 DENIED = errors.InsufficientPrivilege
 
 
-def test_an_application_leaves_intents_for_its_own_tenant_and_projects(application: str):
-    """Row level security refuses every other, whatever the application claims to be."""
+def test_an_application_inserts_intents_only_for_its_own_tenant_and_projects(application: str):
+    """Row level security enforces this, whatever identity the application claims."""
     leave(application, uuid4())
     leave(application, uuid4(), project="gemini")
     with pytest.raises(DENIED, match="row-level security"):
@@ -88,16 +88,15 @@ NOT_AN_APPLICATIONS = [
 
 
 def test_an_application_can_do_nothing_else(application: str):
-    """It sees nothing, not even its own, and sets neither its name nor what the sealer keeps."""
+    """It cannot read intents, even its own, or set the login name or the relay's columns."""
     leave(application, uuid4())
     with psycopg.connect(application, autocommit=True) as connection:
         for statement in NOT_AN_APPLICATIONS:
-            with pytest.raises(DENIED):  # the statement stands among the locals of a failure
+            with pytest.raises(DENIED):  # a failure shows the statement in its locals
                 connection.execute(statement.format("'acme', 'apollo', 'orders', 'key:0001', '{}'").encode())
 
 
-def test_a_login_without_an_entry_leaves_nothing(access: Access, application: str):
-    """Being an application's login is not enough: the entry is."""
+def test_an_unregistered_login_cannot_insert_intents(access: Access, application: str):
     with as_owner(access) as owner:
         owner.execute("DELETE FROM enqueue_logins")
     with pytest.raises(DENIED, match="row-level security"):
@@ -105,7 +104,7 @@ def test_a_login_without_an_entry_leaves_nothing(access: Access, application: st
 
 
 def take(access: Access, limit: int = 100, tenant: str = "acme") -> list[WaitingIntent]:
-    """Take intents for a moment."""
+    """Claim intents in a short transaction."""
 
     async def work(connection: Connection) -> list[WaitingIntent]:
         return await take_intents(connection, tenant, limit=limit)
@@ -113,8 +112,7 @@ def take(access: Access, limit: int = 100, tenant: str = "acme") -> list[Waiting
     return transact(access, work)
 
 
-def test_intents_are_taken_as_they_were_left(access: Access, application: str):
-    """The longest due first, the text of the data untouched, with the login that left it."""
+def test_intents_are_claimed_oldest_first_with_their_data_and_login(access: Access, application: str):
     first, second = uuid4(), uuid4()
     leave(application, first, data='{"b": 1, "b": 2}')
     leave(application, second, project="gemini")
@@ -135,8 +133,7 @@ def test_at_most_a_hundred_intents_are_taken(access: Access, application: str):
     assert len(take(access, limit=1000)) == 100
 
 
-def test_two_sealers_take_different_intents(access: Access, application: str):
-    """What one has locked the other passes over, without waiting."""
+def test_concurrent_relays_skip_locked_intents(access: Access, application: str):
     ours = [uuid4() for _ in range(4)]
     leave(application, *ours)
 
@@ -150,8 +147,8 @@ def test_two_sealers_take_different_intents(access: Access, application: str):
     assert [intent.delivery for intent in transact(access, outer)] == ours
 
 
-def test_a_refused_intent_waits_with_its_code(access: Access, application: str):
-    """5 s, then twice as long each time, and never more than 5 minutes."""
+def test_a_refused_intent_keeps_its_code_and_backs_off(access: Access, application: str):
+    """The delay starts at 5 seconds and doubles up to 5 minutes."""
     delivery = uuid4()
     leave(application, delivery)
     waits: list[timedelta] = []
@@ -173,8 +170,7 @@ def test_a_refused_intent_waits_with_its_code(access: Access, application: str):
     assert all(wait - 2 < second <= wait for second, wait in zip(seconds, expected, strict=True))
 
 
-def test_an_intent_that_is_given_up_is_never_taken_again(access: Access, application: str):
-    """It stays with its code, and its tenant has nothing due."""
+def test_a_rejected_intent_keeps_its_code_and_is_never_claimed_again(access: Access, application: str):
     delivery = uuid4()
     leave(application, delivery)
 
@@ -189,8 +185,8 @@ def test_an_intent_that_is_given_up_is_never_taken_again(access: Access, applica
         assert owner.execute("SELECT due_at::text, tries, code FROM intents").fetchall() == [("infinity", 1, "expired")]
 
 
-def test_what_was_refused_keeps_no_new_one_waiting(access: Access, application: str):
-    """However many are due again, and longer: half of what is taken was never tried."""
+def test_retries_do_not_starve_new_intents(access: Access, application: str):
+    """Half of each batch is reserved for first attempts."""
     fresh = [uuid4() for _ in range(4)]
     with as_owner(access) as owner:
         owner.execute(
@@ -207,7 +203,7 @@ def test_what_was_refused_keeps_no_new_one_waiting(access: Access, application: 
 
 
 def test_one_intent_is_taken_by_its_id(access: Access, application: str):
-    """If it is due, of this tenant, and nobody else has it."""
+    """The intent must be due, unlocked and owned by the tenant."""
     delivery, other = uuid4(), uuid4()
     leave(application, delivery, other)
 
@@ -225,8 +221,7 @@ def test_one_intent_is_taken_by_its_id(access: Access, application: str):
     assert found.delivery == delivery
 
 
-def test_sealed_intents_are_dropped(access: Access, application: str):
-    """Those that are named, and of this tenant."""
+def test_only_the_given_intents_of_the_tenant_are_deleted(access: Access, application: str):
     kept, sealed = uuid4(), uuid4()
     leave(application, kept, sealed)
 
@@ -240,7 +235,6 @@ def test_sealed_intents_are_dropped(access: Access, application: str):
 
 
 def test_tenants_with_due_intents_are_found(access: Access):
-    """Those alone of which something is due."""
     with as_owner(access) as owner:
         owner.execute(
             "INSERT INTO intents (tenant, project, destination, idempotency_key, data, tries, due_at) "
