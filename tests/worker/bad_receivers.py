@@ -1,4 +1,4 @@
-"""Receivers that now and then hang, cut, refuse or talk nonsense, and that know what each delivery met with them."""
+"""Receivers that randomly hang, disconnect, refuse or send garbage, and record each delivery's outcome."""
 
 import asyncio
 import random
@@ -38,7 +38,7 @@ class Receivers:
     """When each came last, in seconds since 1970."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection."""
+        """Handle one connection."""
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             goes_on = True
             while goes_on:
@@ -53,7 +53,7 @@ class Receivers:
         writer.close()
 
     async def _do(self, deed: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Whether the connection goes on."""
+        """Return whether the connection stays open."""
         match deed:
             case "hang":
                 await reader.read()
@@ -79,7 +79,7 @@ class Receivers:
 
 @asynccontextmanager
 async def bad_receivers(chance: random.Random, count: int) -> AsyncGenerator[Receivers]:
-    """So many servers, which are good at first."""
+    """Start receivers, which are initially healthy."""
     receivers = Receivers(chance)
     servers = [await asyncio.start_server(receivers.serve, "127.0.0.1", 0) for _ in range(count)]
     receivers.urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/hook" for server in servers]

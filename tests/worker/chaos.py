@@ -1,4 +1,4 @@
-"""What goes wrong around mail, one thing after another: its workers, its database, and the people who look after it."""
+"""Random worker failures, database failures and operator actions for the chaos tests."""
 
 import asyncio
 import os
@@ -36,7 +36,7 @@ PAUSE_S = 0.05
 
 @dataclass
 class Workers:
-    """Frail workers, of which each that has ended is replaced. What they note and log gets into files."""
+    """Unreliable workers that are replaced when they exit. Their notes and logs go to files."""
 
     setting: Setting
     alive: list[Process] = field(default_factory=list[Process])
@@ -48,7 +48,7 @@ class Workers:
 
     @property
     def log(self) -> Path:
-        """Of all of them."""
+        """Return the combined log of all workers."""
         return self.setting.folder / "log"
 
     async def _start(self) -> None:
@@ -71,7 +71,7 @@ class Workers:
 
     @asynccontextmanager
     async def running(self, count: int) -> AsyncGenerator[None]:
-        """So many, which are stopped at the end, within bounded time."""
+        """Run workers and stop them within a bounded time on exit."""
         replacing: asyncio.Task[None] | None = None
         try:
             for _ in range(count):
@@ -103,7 +103,7 @@ class Workers:
 END_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'postseal_delivery' AND random() < 0.5
 """
-# Without the new snapshot each look would show the same.
+# Without a new snapshot, every poll would return the same rows.
 END_ONE_THAT_COMMITS = """
 DO $$ BEGIN
     FOR look IN 1..2000 LOOP
@@ -122,7 +122,7 @@ FROM postseal.queue q JOIN postseal.destinations d USING (tenant, stream) GROUP 
 
 @dataclass
 class Chaos:
-    """One run: what was sealed and taken back for certain, and how often which act was done."""
+    """One chaos run, with its confirmed deliveries, confirmed cancellations and action counts."""
 
     server: OwnServer
     boxes: list[Box]
@@ -136,7 +136,7 @@ class Chaos:
     acts: Counter[str] = field(default_factory=Counter[str])
 
     async def run(self, seconds: float) -> None:
-        """Do one thing after another."""
+        """Run random actions in sequence."""
         often = [self.mail] * 8 + [self.kill, self.terminate, self.end_sessions, self.end_a_commit] * 2
         acts = [*often, self.freeze, self.restart, self.crash, self.disable, self.enable]
         acts += [self.enable, self.cancel]
@@ -149,15 +149,15 @@ class Chaos:
         await self.enable()
 
     async def enqueue_much(self) -> None:
-        """So much for each destination that claims follow one another."""
+        """Enqueue enough deliveries per destination to cause back-to-back claims."""
         for box in self.boxes:
             await self.enqueue(box, MAX_ENQUEUED)
 
     async def enqueue(self, box: Box, count: int) -> None:
-        """Something is to be sent, for certain."""
+        """Enqueue deliveries and make sure that they commit."""
         wishes = [wish(box.name, **self._options()) for _ in range(count)]
         for each in await _until_done(lambda: self.outbox.enqueue(box.tenant, box.project, wishes, "owner-1")):
-            if isinstance(each, NotEnqueued):  # the database was away until then
+            if isinstance(each, NotEnqueued):  # the database was unavailable until then
                 assert each.code is EnqueueCode.EXPIRED
             else:
                 self.sealed[each.delivery] = box
@@ -170,16 +170,16 @@ class Chaos:
         }
 
     async def mail(self) -> None:
-        """Much, or a little."""
+        """Enqueue a large or a small batch."""
         for _ in range(self.chance.choice([1, 1, 5])):
             await self.enqueue(self.chance.choice(self.boxes), self.chance.choice([1, 30, 100]))
 
     async def kill(self) -> None:
-        """A worker is gone."""
+        """Kill a worker."""
         self._signal_one(signal.SIGKILL)
 
     async def terminate(self) -> None:
-        """A worker is stopped."""
+        """Stop a worker gracefully."""
         self._signal_one(signal.SIGTERM)
 
     def _signal_one(self, which: signal.Signals) -> None:
@@ -187,15 +187,15 @@ class Chaos:
             self.chance.choice(self.workers.alive).send_signal(which)
 
     async def end_sessions(self) -> None:
-        """Half of the sessions end."""
+        """Terminate half of the sessions."""
         self._as_owner(END_SESSIONS)
 
     async def end_a_commit(self) -> None:
-        """One ends that is committing."""
+        """Terminate a session during its commit."""
         await asyncio.to_thread(self._as_owner, END_ONE_THAT_COMMITS)
 
     async def freeze(self) -> None:
-        """PostgreSQL stands still."""
+        """Suspend PostgreSQL."""
         with suppress(psycopg.OperationalError), self.server.frozen():
             await asyncio.sleep(self.chance.uniform(0.2, 2))
 
@@ -210,11 +210,11 @@ class Chaos:
             os.kill(self.chance.choice(self.server.processes()[1:]), signal.SIGKILL)
 
     async def disable(self) -> None:
-        """A destination is to get nothing."""
+        """Disable a destination."""
         await self._switch(self.chance.choice(self.boxes), destinations.disable_destination)
 
     async def enable(self) -> None:
-        """All are to get their mail."""
+        """Enable all destinations."""
         for box in self.boxes:
             await self._switch(box, destinations.enable_destination)
 
@@ -223,11 +223,11 @@ class Chaos:
         await _until_done(lambda: act(local_operator(self.admin, box.tenant), name))
 
     async def cancel(self) -> None:
-        """Somebody takes back what may wait."""
+        """Try to cancel pending deliveries."""
         for delivery in self.chance.sample(sorted(self.sealed), 5):
             box = self.sealed[delivery]
             names = ("os:operator", box.tenant, box.project, delivery)
-            with suppress(AdminError):  # it is out, or has ended
+            with suppress(AdminError):  # in flight or already settled
                 ended = await _until_done(
                     lambda names=names: self.admin.transact(
                         lambda connection: deliveries.cancel_as(connection, *names), tenant=None
@@ -237,11 +237,11 @@ class Chaos:
                     self.cancelled.add(delivery)
 
     async def until_all_ended(self, within_s: float) -> float:
-        """Wait until nothing waits any more; returns how long that took."""
+        """Wait until the queue is empty and return the elapsed time."""
         began_s = time.monotonic()
         while (waiting := self._as_owner(WAITING)) != []:
             assert time.monotonic() < began_s + within_s, waiting
-            # A receiver may have said that it is gone when the last act was over.
+            # A receiver may have reported that it is gone after the last action.
             gone = {stream for stream, disabled, *_ in waiting or () if disabled}
             for box in self.boxes:
                 if box.stream in gone:
@@ -250,7 +250,7 @@ class Chaos:
         return time.monotonic() - began_s
 
     def _as_owner(self, statement: str) -> list[tuple[Any, ...]] | None:
-        """The rows of a statement, or None if the database is away."""
+        """Return a statement's rows, or None if the database is unavailable."""
         with suppress(psycopg.OperationalError), psycopg.connect(self.server.access.owner, autocommit=True) as owner:
             cursor = owner.execute(statement.encode())
             return cursor.fetchall() if cursor.description else []

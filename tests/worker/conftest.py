@@ -1,4 +1,4 @@
-"""What the tests of delivering share."""
+"""Shared fixtures for the worker tests."""
 
 from collections.abc import AsyncIterator
 
@@ -25,12 +25,12 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
-    """The part that delivers."""
+    """The connection pool of the delivery role."""
     async with delivering(access) as database:
         yield database
 
 
 @pytest.fixture
 def clock() -> StillClock:
-    """One that stands still."""
+    """A clock that advances only when the test moves it."""
     return StillClock()

@@ -1,7 +1,6 @@
-"""`postseal worker` as a luckless program: its leases are short, and it never hears of some of its commits.
+"""Runs `postseal worker` with short leases and drops some commit responses.
 
-It is run as `frail_worker.py NOTES worker`. Into the file NOTES it writes a line for each commit of which it did not
-hear.
+Usage: `frail_worker.py NOTES worker`. Each dropped response adds a line to the file NOTES.
 """
 
 import os

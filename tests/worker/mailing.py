@@ -1,4 +1,4 @@
-"""Mail to deliver: destinations, queued deliveries by the thousand, and what became of them."""
+"""Helpers that create destinations, queue deliveries in bulk and inspect their state."""
 
 import asyncio
 import random
@@ -91,7 +91,7 @@ FROM numbers
 
 
 def fill(access: Access, box: Box, count: int, *, stage: str = "fresh", limit: int = 8, due_in_s: float = 0.0) -> None:
-    """Queue so many deliveries for a destination: never tried, or tried once."""
+    """Queue deliveries for a destination, as first attempts or as retries."""
     values = {
         "tenant": box.tenant,
         "stream": box.stream,
@@ -124,7 +124,7 @@ def make_all_due(access: Access) -> None:
 
 @dataclass
 class FakeSender:
-    """A sender without a network: what it was given, and what it answers."""
+    """A sender that records requests and returns scripted results without using the network."""
 
     answer: Callable[[PushRequest], Awaitable[AttemptResult]]
     begun: list[PushRequest] = field(default_factory=list[PushRequest])
@@ -160,7 +160,7 @@ def at_once() -> FakeSender:
 
 
 def answering(attempted: AttemptResult) -> FakeSender:
-    """Always answers so."""
+    """Always return the given result."""
 
     async def answer(_mail: PushRequest) -> AttemptResult:
         return attempted
@@ -180,14 +180,14 @@ def while_closed(gate: asyncio.Event) -> FakeSender:
 
 @asynccontextmanager
 async def delivering(access: Access) -> AsyncGenerator[Database]:
-    """The pool of the part that delivers."""
+    """The connection pool of the delivery role."""
     async with Database(access.of(Part.DELIVERY), prepare=True, size=6) as database:
         yield database
 
 
 @dataclass
 class Clock:
-    """A worker's clock: the loop's, and as far ahead of it as a test wants."""
+    """The event loop's clock plus an offset that the test controls."""
 
     ahead_s: float = 0.0
 
@@ -197,7 +197,7 @@ class Clock:
 
 
 class StillClock:
-    """Time that a test moves."""
+    """A clock that advances only when the test moves it."""
 
     now_s = 1000.0
 
@@ -230,6 +230,6 @@ def make_worker(
 
 
 def cut_off(worker: Worker) -> None:
-    """Let the time be over that the worker's turns may take."""
+    """Expire the timeouts of the worker's batches."""
     for batch in worker._batches:
         batch.timeout.reschedule(asyncio.get_running_loop().time())

@@ -35,7 +35,7 @@ class Cancelled:
         self._at = {at, again}
 
     def __await__(self) -> Generator[Any, Any, object]:
-        """Drive it wait by wait."""
+        """Step through the coroutine one await at a time."""
         task = asyncio.current_task()
         assert task is not None
         sent, thrown = None, None

@@ -1,9 +1,9 @@
-"""Workers, receivers, operators and a database that fail at random: nothing is lost, stranded, or settled twice.
+"""Random failures never lose a delivery, strand it or settle it twice.
 
-Each seed is one run on a PostgreSQL of its own. Workers are killed, stopped, cut from the database, and do not hear of
-some commits; the database freezes, crashes and is restarted; receivers hang, cut, refuse and talk nonsense; operators
-disable, enable and cancel. Once that is over each delivery must end, as the receivers saw it. A failure prints its
-seed: POSTSEAL_TEST_SEED=... does the same things again, though not at the same moments.
+Each seed runs on its own PostgreSQL. Workers are killed, stopped or disconnected, and miss commit responses. The
+database freezes, crashes and restarts. Receivers misbehave, and operators disable, enable and cancel. Afterwards, each
+delivery's final state must match what its receiver saw. A failure prints its seed: POSTSEAL_TEST_SEED=... repeats the
+actions, but not their timing.
 """
 
 import random
@@ -45,7 +45,7 @@ FROM postseal.deliveries d LEFT JOIN postseal.settlements s USING (tenant, strea
 
 
 def require_told_truly(chaos: Chaos, receivers: Receivers) -> None:
-    """What was sealed is there, and has ended as its receiver saw it."""
+    """Assert that every published delivery exists and that its final state matches the receiver's record."""
     with psycopg.connect(chaos.server.access.owner) as owner:
         ends = owner.execute(ENDS).fetchall()
     assert {delivery for delivery, *_ in ends} == chaos.sealed.keys()
@@ -63,7 +63,7 @@ def require_told_truly(chaos: Chaos, receivers: Receivers) -> None:
 
 
 async def campaign(folder: Path, seed: int, seconds: float) -> None:
-    """One run."""
+    """Run one chaos scenario."""
     print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     make_key(folder)
@@ -98,13 +98,11 @@ async def campaign(folder: Path, seed: int, seconds: float) -> None:
     assert '"level": "error"' not in workers.log.read_text()
 
 
-async def test_mail_survives_whatever_fails(tmp_path: Path, seed: int):
-    """Some seconds of it."""
+async def test_deliveries_survive_random_failures(tmp_path: Path, seed: int):
     await campaign(tmp_path, seed, 5)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-async def test_mail_survives_whatever_fails_for_long(tmp_path: Path, seed: int):
-    """Five minutes."""
+async def test_deliveries_survive_random_failures_in_a_long_run(tmp_path: Path, seed: int):
     await campaign(tmp_path, seed, 300)

@@ -1,8 +1,8 @@
-"""Workers that crash, freeze past their leases and come back do what a model of one page says, in whatever order.
+"""Model-based tests of workers that crash, freeze past their leases and resume.
 
-Each seed is one history of some eighty steps on real PostgreSQL. After each step the queue, the settlements and the
-counters must fit together; at the end every delivery is settled once, and every worker knows which ones it settled.
-A failure prints its seed: POSTSEAL_TEST_SEED=... repeats the run.
+Each seed produces about eighty steps on real PostgreSQL. After each step, the queue, settlements and counters must be
+consistent. At the end, every delivery is settled once and each worker knows which deliveries it settled. A failure
+prints its seed: POSTSEAL_TEST_SEED=... repeats the run.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ Place = tuple[int, int]
 
 
 class Frail:
-    """A worker's way to the database: it can freeze, from one exchange on or when it is told, and it can be lost."""
+    """A database wrapper that can disconnect, or freeze on demand or at a given exchange."""
 
     def __init__(self, database: Database, freezes_at: int | None) -> None:
         self._database = database
@@ -62,11 +62,11 @@ class Frail:
         self.busy = 0
 
     async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
-        """As the database does."""
+        """Run an exchange on the wrapped database."""
         return await self._through(self._database.exchange, work, options)
 
     async def transact(self, work: Callable[[Connection], Coroutine[Any, Any, T]], **options: Any) -> T:
-        """As the database does."""
+        """Run a transaction on the wrapped database."""
         return await self._through(self._database.transact, work, options)
 
     async def _through(self, do: Callable[..., Coroutine[Any, Any, T]], work: Any, options: dict[str, Any]) -> T:
@@ -90,7 +90,7 @@ class Frail:
 
 @dataclass
 class Player:
-    """One worker that is using a turn."""
+    """A worker that is processing one batch."""
 
     worker: Worker
     database: Frail
@@ -100,7 +100,7 @@ class Player:
 
     @property
     def rests(self) -> bool:
-        """Whether nothing happens without another step."""
+        """Whether the worker is idle until the next step."""
         all_out = all(not answer.done() for _, answer in self.out)
         sending = bool(self.sender.now.total()) and not self.database.busy and all_out
         return self.turn.done() or bool(self.database.waiting) or sending
@@ -108,7 +108,7 @@ class Player:
 
 @dataclass
 class Model:
-    """What was seen so far, and what must hold."""
+    """The observed state and its invariants."""
 
     owner: psycopg.Connection[tuple[Any, ...]]
     streams: list[int]
@@ -124,7 +124,7 @@ class Model:
         return self.owner.execute(select.encode(), {"streams": self.streams}).fetchall()
 
     def check(self) -> None:
-        """Queue, settlements and counters fit together; nothing that was settled changes, no attempt is taken back."""
+        """Assert that the tables are consistent, settlements are final and attempt counts never decrease."""
         queued = self.rows(
             "SELECT stream, sequence, attempt, attempt_limit, stage, token FROM queue WHERE stream = ANY (%(streams)s)"
         )
@@ -153,7 +153,7 @@ class Model:
             assert self.attempts.get(place, 0) <= attempt <= attempt_limit
 
     def deliveries(self) -> dict[Place, UUID]:
-        """The id of each."""
+        """Return the delivery ids."""
         select = "SELECT stream, sequence, delivery FROM deliveries WHERE stream = ANY (%(streams)s)"
         return {(stream, sequence): delivery for stream, sequence, delivery in self.rows(select)}
 
@@ -173,7 +173,7 @@ class History:
         self.workers: list[Worker] = []
 
     async def run(self, steps: int) -> None:
-        """Take random steps, then let everything come to its end."""
+        """Take random steps, then let all work finish."""
         acts = [self.begin] * 5 + [self.answer] * 8 + [self.end_leases] * 3 + [self.freeze] * 2 + [self.thaw] * 2
         acts += [self.crash, self.cancel, self.stop, self.lose_a_count, self.make_due, self.add_mail]
         try:
@@ -190,10 +190,10 @@ class History:
                 await asyncio.wait({player.turn for player in self.players})
 
     async def begin(self) -> None:
-        """One more worker takes a turn."""
+        """Start a batch on another worker."""
         if len(self.players) >= WORKERS:
             return
-        # The look, the claim, the look-up of addresses, and then the settlements.
+        # The exchanges are the scan, the claim, the target lookup and then the settlements.
         frail = Frail(self.database, self.chance.choice([None, None, 1, 2, 2, 3]))
 
         async def send(mail: PushRequest) -> AttemptResult:
@@ -222,7 +222,7 @@ class History:
             answer.set_result(result)
 
     async def end_leases(self) -> None:
-        """The leases of some are over."""
+        """Expire some leases."""
         self.model.owner.execute(
             "UPDATE queue SET due_at = clock_timestamp() - interval '1 s' "
             "WHERE stage = 'leased' AND stream = ANY (%s) AND (sequence + %s) %% 3 <> 0",
@@ -242,12 +242,12 @@ class History:
             self.chance.choice(self.players).database.thawed.clear()
 
     async def thaw(self) -> None:
-        """And goes on."""
+        """Resume a frozen worker."""
         for player in self.players:
             player.database.thawed.set()
 
     async def crash(self) -> None:
-        """A worker is gone, whatever it had out."""
+        """Crash a worker, abandoning its in-flight deliveries."""
         if self.players:
             player = self.chance.choice(self.players)
             await until_async(lambda: not player.database.busy)
@@ -256,7 +256,7 @@ class History:
             await self._end(player)
 
     async def cancel(self) -> None:
-        """A worker is told to end now."""
+        """Cancel a worker."""
         if self.players:
             player = self.chance.choice(self.players)
             await until_async(lambda: not player.database.busy)
@@ -264,7 +264,7 @@ class History:
             await self._end(player)
 
     async def stop(self) -> None:
-        """A worker is told to stop; it begins nothing more."""
+        """Stop a worker gracefully."""
         if self.players:
             player = self.chance.choice(self.players)
             player.worker.stop()
@@ -287,7 +287,7 @@ class History:
             self.model.lost_counts[delivery] += 1
 
     async def add_mail(self) -> None:
-        """Somebody has something to say."""
+        """Enqueue more deliveries."""
         many = self.chance.randrange(1, 6)
         fill(self.access, self.chance.choice(self.boxes), many, limit=LIMIT)
         self.model.total += many
@@ -339,7 +339,7 @@ class History:
 
 
 async def campaign(access: Access, seed: int, histories: int) -> None:
-    """So many histories from one seed, each with tenants of its own; together they meet all that they are about."""
+    """Run several histories from one seed, each with its own tenants, that together cover every scenario."""
     met = Counts()
     async with delivering(access) as database:
         for number in range(histories):
@@ -362,19 +362,17 @@ async def campaign(access: Access, seed: int, histories: int) -> None:
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is known is settled at once, and a worker looks whenever it likes. Some settlements never get an answer."""
+    """Remove the settlement and scan delays. Some settlements never get a response."""
     monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.005)
     monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
-async def test_workers_do_what_the_model_says(access: Access, seed: int):
-    """Five histories."""
+async def test_workers_match_the_model(access: Access, seed: int):
     await campaign(access, seed, 5)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3000)
-async def test_workers_do_what_the_model_says_for_long(access: Access, seed: int):
-    """Two hundred."""
+async def test_workers_match_the_model_in_a_long_run(access: Access, seed: int):
     await campaign(access, seed, 200)

@@ -52,8 +52,7 @@ async def freeze(worker: Process, receiver: Receiver) -> None:
     await until_async(lambda: len(receiver.answered) == 3)
 
 
-async def test_a_worker_that_freezes_past_its_lease(setting: Setting):
-    """Another one delivers meanwhile; when the frozen one wakes up, what it has to say changes nothing."""
+async def test_a_frozen_worker_is_fenced_after_another_takes_over(setting: Setting):
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)
@@ -71,8 +70,7 @@ async def test_a_worker_that_freezes_past_its_lease(setting: Setting):
     assert set(receiver.answered.values()) == {2}
 
 
-async def test_a_worker_that_freezes_and_finds_its_leases_untouched(setting: Setting):
-    """Its pairs still match: what was delivered is settled, though the leases were over."""
+async def test_a_frozen_worker_settles_expired_leases_that_were_not_reclaimed(setting: Setting):
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)
@@ -87,8 +85,7 @@ async def test_a_worker_that_freezes_and_finds_its_leases_untouched(setting: Set
     assert settlements(setting.access) == [("delivered", 1)] * 3
 
 
-async def test_killed_while_it_sends(setting: Setting):
-    """The receiver had it in hand: the lease brings it back, and it is delivered again under the same id."""
+async def test_a_kill_while_sending_causes_redelivery_with_the_same_id(setting: Setting):
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)
@@ -112,8 +109,8 @@ END_WAITING = (
 )
 
 
-async def test_killed_while_it_settles(setting: Setting):
-    """Its session ends before the commit: the receiver gets all of it twice, and removes duplicates."""
+async def test_a_kill_while_settling_causes_redelivery(setting: Setting):
+    """The session ends before the commit, so the receiver must deduplicate."""
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)
@@ -145,7 +142,7 @@ async def kill_round(setting: Setting, receiver: Receiver, boxes: list[Box], cha
 
 
 async def kill_rounds(setting: Setting, chance: random.Random, rounds: int) -> None:
-    """Kill one worker after the other; then all is delivered, nothing is settled twice, nothing is lost."""
+    """Kill workers in sequence, then assert that every delivery succeeds and is settled once."""
     async with receiving() as receiver:
         boxes = [make_box(setting.access, name, url=receiver.url) for name in ("erp", "crm", "hr")]
         for _ in range(rounds):
@@ -167,22 +164,19 @@ async def kill_rounds(setting: Setting, chance: random.Random, rounds: int) -> N
     print(f"{total} delivered, by attempt: {dict(attempts)}; received again: {receiver.answered.total() - total}")
 
 
-async def test_killed_at_random_moments(setting: Setting, seed: int):
-    """Three times."""
+async def test_random_kills_lose_nothing(setting: Setting, seed: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
     await kill_rounds(setting, random.Random(seed), 3)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-async def test_killed_at_random_moments_often(setting: Setting, seed: int):
-    """A hundred times."""
+async def test_random_kills_lose_nothing_in_a_long_run(setting: Setting, seed: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
     await kill_rounds(setting, random.Random(seed), 100)
 
 
-async def test_stopped_while_it_sends(setting: Setting):
-    """SIGTERM: what is on its way comes to its end, nothing more is begun, nothing stays out."""
+async def test_sigterm_finishes_in_flight_requests_and_starts_no_more(setting: Setting):
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 40)
@@ -197,8 +191,8 @@ async def test_stopped_while_it_sends(setting: Setting):
     assert receiver.asked.total() == 16
 
 
-async def test_a_second_signal_ends_it_at_once(setting: Setting):
-    """Its leases bring back what it had."""
+async def test_a_second_signal_stops_the_worker_immediately(setting: Setting):
+    """Lease expiry recovers its deliveries."""
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)
@@ -213,8 +207,7 @@ async def test_a_second_signal_ends_it_at_once(setting: Setting):
     assert stages(setting.access, box) == {"leased": 3}
 
 
-async def test_it_may_open_as_many_files_as_it_needs(setting: Setting):
-    """The soft limit under which it is started does not end pushes for want of descriptors."""
+async def test_the_worker_raises_its_open_file_limit(setting: Setting):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
     try:
@@ -226,8 +219,7 @@ async def test_it_may_open_as_many_files_as_it_needs(setting: Setting):
     assert raised == (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard))
 
 
-async def test_one_turn(setting: Setting):
-    """`--once` uses one tenant's turn and reports it; with nothing due it says so."""
+async def test_once_runs_and_reports_a_single_batch(setting: Setting):
     async with receiving() as receiver:
         acme = make_box(setting.access, tenant="acme", url=receiver.url)
         globex = make_box(setting.access, tenant="globex", url=receiver.url)
@@ -256,8 +248,7 @@ async def test_one_turn(setting: Setting):
         assert (await setting.once())["tenant"] is None
 
 
-async def test_one_turn_that_is_stopped(setting: Setting):
-    """It hands back what it has."""
+async def test_stopping_a_single_batch_releases_its_deliveries(setting: Setting):
     async with receiving() as receiver:
         box = make_box(setting.access, url=receiver.url)
         fill(setting.access, box, 3)

@@ -1,4 +1,4 @@
-"""A device pulls: it claims and settles its own mail, and nobody else's."""
+"""Pull delivery: a device claims and settles only its own deliveries."""
 
 import asyncio
 from collections.abc import Sequence
@@ -44,12 +44,11 @@ def pull_box(access: Access, name: str = "device-01", *, tenant: str = "acme", p
 def told(
     lease: Lease, verdict: PullVerdict = PullVerdict.DELIVERED, retry_after_s: float | None = None
 ) -> PullSettlement:
-    """What a device says of a lease."""
+    """Build a device's settlement for a lease."""
     return PullSettlement(lease.project, lease.sequence, lease.attempt, lease.token, verdict, retry_after_s)
 
 
-async def test_a_device_claims_and_settles_its_own_mail(access: Access, database: Database):
-    """From its destination in each project of its credential; not another device's, tenant's or project's."""
+async def test_a_device_claims_and_settles_only_its_own_deliveries(access: Access, database: Database):
     mine = [pull_box(access, project=project) for project in ("apollo", "gemini")]
     foreign = [
         pull_box(access, "device-02"),
@@ -73,8 +72,7 @@ async def test_a_device_claims_and_settles_its_own_mail(access: Access, database
     assert stages(access, *foreign) == {"fresh": 12}
 
 
-async def test_what_a_device_says_counts(access: Access, database: Database):
-    """Delivered, to be tried again, or rejected for good."""
+async def test_a_device_can_acknowledge_retry_or_reject(access: Access, database: Database):
     box = pull_box(access)
     fill(access, box, 3)
     pulling = pulling_on(database)
@@ -98,8 +96,7 @@ async def test_what_a_device_says_counts(access: Access, database: Database):
     assert waits == [(True,)]
 
 
-async def test_a_device_may_ask_for_a_longer_wait_and_for_no_shorter_one(access: Access, database: Database):
-    """Within the cap of the backoff."""
+async def test_a_device_can_only_lengthen_the_backoff_up_to_the_cap(access: Access, database: Database):
     box = pull_box(access)
     fill(access, box, 3)
     pulling = pulling_on(database)
@@ -118,7 +115,7 @@ async def test_a_device_may_ask_for_a_longer_wait_and_for_no_shorter_one(access:
 
 
 async def test_a_stale_settlement_of_a_device_changes_nothing(access: Access, database: Database):
-    """Each is answered for itself: fenced, unknown, told twice, or settled; none stands in the way of another."""
+    """Each settlement has an independent result: fenced, unknown, repeated or settled."""
     box = pull_box(access)
     fill(access, box, 3)
     pulling = pulling_on(database)
@@ -142,8 +139,8 @@ async def test_a_stale_settlement_of_a_device_changes_nothing(access: Access, da
     assert stages(access, box) == {"delivered": 3}
 
 
-async def test_a_device_settles_nobody_elses_lease(access: Access, database: Database):
-    """Not even with the right pair: another device's, or another tenant's."""
+async def test_a_device_cannot_settle_another_devices_lease(access: Access, database: Database):
+    """Even the correct attempt number and token are refused."""
     box, other, foreign = pull_box(access), pull_box(access, "device-02"), pull_box(access, tenant="globex")
     fill(access, box, 1)
     pulling = pulling_on(database)
@@ -153,8 +150,7 @@ async def test_a_device_settles_nobody_elses_lease(access: Access, database: Dat
     assert stages(access, box) == {"leased": 1}
 
 
-async def test_a_device_that_goes_away_gets_its_mail_again(access: Access, database: Database):
-    """When the lease ends, until its attempts are used up: then it is a dead letter."""
+async def test_unsettled_deliveries_return_until_attempts_run_out(access: Access, database: Database):
     box = pull_box(access)
     fill(access, box, 1, limit=2)
     for attempt in (1, 2):
@@ -166,8 +162,8 @@ async def test_a_device_that_goes_away_gets_its_mail_again(access: Access, datab
         assert owner.execute("SELECT state, code FROM settlements").fetchall() == [("dead", "attempts_exhausted")]
 
 
-async def test_a_device_is_limited_by_its_claims(access: Access, database: Database):
-    """One permit a claim, of whatever size; another device has its own. Nothing is leased without."""
+async def test_claims_are_rate_limited_per_device(access: Access, database: Database):
+    """A claim costs one permit regardless of its size."""
     box, other = pull_box(access), pull_box(access, "device-02")
     fill(access, box, 150)
     fill(access, other, 1)
@@ -182,8 +178,8 @@ async def test_a_device_is_limited_by_its_claims(access: Access, database: Datab
 
 
 @pytest.mark.parametrize("most", [1, 2, 7, 100])
-async def test_a_device_gets_as_many_as_it_wants_of_either_kind(access: Access, database: Database, most: int):
-    """At least half are first attempts while there are any, and either kind gets what the other leaves."""
+async def test_a_claim_is_filled_from_first_attempts_and_retries(access: Access, database: Database, most: int):
+    """First attempts get at least half. Either kind may use the other's unused share."""
     box = pull_box(access)
     fill(access, box, 30, stage="retry")
     fill(access, box, 20)
@@ -199,10 +195,10 @@ async def test_a_device_gets_as_many_as_it_wants_of_either_kind(access: Access, 
     assert stages(access, box) == {"leased": 50}
 
 
-async def test_a_waiting_device_is_answered_when_mail_comes(
+async def test_a_long_poll_returns_when_a_delivery_arrives(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """By itself a moment later, and at once when somebody wakes it."""
+    """Polling finds it after a short delay, and a wake-up finds it immediately."""
     box = pull_box(access)
     pulling = pulling_on(database)
 
@@ -219,8 +215,7 @@ async def test_a_waiting_device_is_answered_when_mail_comes(
     await comes(woken=True)
 
 
-async def test_a_wait_ends(access: Access, database: Database):
-    """After its seconds, when waiting ends for all, and where too many of its tenant wait already: with nothing."""
+async def test_a_long_poll_returns_empty_on_timeout_shutdown_or_tenant_limit(access: Access, database: Database):
     box = pull_box(access)
     pulling = pulling_on(database, max_waiting=4)
     assert await pulling.claim(caller(box), wait_s=0.2) == []
@@ -243,8 +238,8 @@ async def test_the_next_claim_gets_an_expired_lease(access: Access, database: Da
     assert (second.delivery, second.attempt) == (first.delivery, 2)
 
 
-async def test_a_waiting_device_that_goes_away_leaves_no_trace(access: Access, database: Database):
-    """Its place is free again, whatever it was waiting for; also where the pool swallowed its cancellation."""
+async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database: Database):
+    """Includes the case where the pool swallows the cancellation."""
     device = caller(pull_box(access))
     pulling = pulling_on(database)
     for steps in range(60):
@@ -257,8 +252,7 @@ async def test_a_waiting_device_that_goes_away_leaves_no_trace(access: Access, d
         assert (pulling.waiting, pulling._waiting) == (0, {})
 
 
-async def test_a_disabled_destination_holds_a_devices_mail(access: Access, database: Database):
-    """It gets nothing until it is enabled again."""
+async def test_a_disabled_destination_pauses_pull_deliveries(access: Access, database: Database):
     box = pull_box(access)
     fill(access, box, 2)
     pulling = pulling_on(database)
@@ -270,8 +264,7 @@ async def test_a_disabled_destination_holds_a_devices_mail(access: Access, datab
     assert len(await pulling.claim(caller(box))) == 2
 
 
-async def test_a_last_attempt_that_a_device_defers_is_dead_with_that_code(access: Access, database: Database):
-    """At once: it does not wait to be due first."""
+async def test_deferring_the_last_attempt_dead_letters_immediately_with_its_code(access: Access, database: Database):
     box = pull_box(access)
     fill(access, box, 1, limit=2)
     pulling = pulling_on(database)
@@ -286,7 +279,7 @@ async def test_a_last_attempt_that_a_device_defers_is_dead_with_that_code(access
 
 
 def expire(access: Access) -> None:
-    """Let all that is queued have expired."""
+    """Expire all queued deliveries."""
     with as_owner(access) as owner:
         owner.execute(
             "UPDATE queue SET expires_at = clock_timestamp() - interval '1 s', "
@@ -295,8 +288,9 @@ def expire(access: Access) -> None:
 
 
 @pytest.mark.parametrize(("most", "expired"), [(1, 12), (100, 400)])
-async def test_expired_mail_keeps_no_live_mail_waiting(access: Access, database: Database, most: int, expired: int):
-    """A device that comes back after a long time gets what is live with its first claim."""
+async def test_expired_deliveries_do_not_delay_live_deliveries(
+    access: Access, database: Database, most: int, expired: int
+):
     box = pull_box(access)
     fill(access, box, expired)
     expire(access)
@@ -305,10 +299,10 @@ async def test_expired_mail_keeps_no_live_mail_waiting(access: Access, database:
     assert stages(access, box) == {"expired": expired, "leased": 1}
 
 
-async def test_a_claim_does_not_end_mail_without_end(
+async def test_a_claim_spends_bounded_time_on_expired_deliveries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    """It is bounded in time; the next one goes on where it was."""
+    """The next claim continues the work."""
     monkeypatch.setattr("postseal.delivery.pull.CLEANUP_S", 0.0)
     box = pull_box(access)
     fill(access, box, 250)
@@ -319,8 +313,9 @@ async def test_a_claim_does_not_end_mail_without_end(
         assert stages(access, box)["expired"] == ended
 
 
-async def test_many_projects_are_one_question(access: Access, database: Database, monkeypatch: pytest.MonkeyPatch):
-    """For one permit a device in very many projects costs one statement a look, and gets as many as it wants."""
+async def test_polling_many_projects_takes_one_statement(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
     asked: list[int] = []
 
     async def count(connection: Connection, tenant: str, wanted: Sequence[ClaimLimit], **options: Any) -> Claimed:
@@ -341,8 +336,7 @@ async def test_many_projects_are_one_question(access: Access, database: Database
     assert len(asked) <= 1 + 2 * 4
 
 
-async def test_one_tenants_devices_leave_room_for_anothers_to_wait(access: Access, database: Database):
-    """Half of the places are the most that one tenant has."""
+async def test_a_tenant_uses_at_most_half_of_the_long_polls(access: Access, database: Database):
     ours, theirs = pull_box(access), pull_box(access, tenant="globex")
     pulling = pulling_on(database, max_waiting=4)
     waiting = [asyncio.create_task(pulling.claim(caller(ours), wait_s=30)) for _ in range(5)]

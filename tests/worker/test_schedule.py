@@ -1,4 +1,4 @@
-"""Fair turns and concurrency limits."""
+"""Fair scheduling and concurrency limits."""
 
 import random
 from collections import Counter

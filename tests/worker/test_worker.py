@@ -46,7 +46,7 @@ class Watched(RoundRobin):
         self.idle = asyncio.Event()
 
     async def next_turn(self, has_room: HasRoom) -> Turn | None:
-        """The next one."""
+        """Return the next scheduling round."""
         turn = await super().next_turn(has_room)
         if turn is None:
             self.idle.set()
@@ -101,13 +101,13 @@ async def assert_other_tenant_is_served(access: Access, rows: int) -> None:
         async with make_worker(database, sender, scheduler=watched, stop_grace_s=0.0) as one:
             await until_async(lambda: len(sender.ended) == 1)
             assert "globex" in [tenant for tenant, _ in watched.turns[:2]]
-            # Now everything that the first one may have out hangs; a newcomer is seen with the next scan.
+            # All in-flight requests of the first tenant now hang. The next scan finds a new tenant.
             await until_async(lambda: one.in_flight >= 160)
             for count in range(2, 5):
                 scans, turns = watched.scans, len(watched.turns)
                 fill(access, alive, 1)
                 await until_async(lambda count=count: len(sender.ended) == count)
-                # Another scan may have met it before it was claimed.
+                # Another scan may have found it before it was claimed.
                 seen_after = next(after for tenant, after in watched.turns[turns:] if tenant == "globex")
                 assert seen_after <= scans + 1
             await until_async(lambda: one.in_flight == 160)

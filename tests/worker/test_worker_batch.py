@@ -229,7 +229,7 @@ async def test_an_expired_lease_can_be_settled_until_it_is_reclaimed(access: Acc
     turn = asyncio.create_task(make_worker(database, sender).run_once())
     await until_async(lambda: len(sender.begun) == 2)
     make_all_due(access)
-    with as_owner(access) as owner:  # the lease of one is taken over
+    with as_owner(access) as owner:  # one lease is reclaimed
         owner.execute("UPDATE queue SET token = gen_random_uuid(), attempt = 2 WHERE sequence = 2")
     gate.set()
     report = await turn
@@ -272,7 +272,7 @@ class Faulty(Database):
         self.stuck: asyncio.Event | None = None
 
     async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None = None) -> T:
-        """Do it, or fail before or after."""
+        """Run the exchange, optionally failing before or after it."""
         number = self.exchanges
         self.exchanges += 1
         if self.stuck is not None:
@@ -449,7 +449,7 @@ async def test_a_wrong_deployment_key_costs_no_attempt(access: Access, database:
         assert owner.execute("SELECT FROM attempts").fetchall() == []
     assert await run_batch(make_worker(database, answering(AttemptResult(Code.STATUS_5XX)))) == Counts(
         claimed=2, dead=2
-    )  # the one attempt that there was to be
+    )  # the only attempt allowed
 
 
 async def test_a_fault_on_our_side_costs_no_attempt(access: Access, database: Database):
@@ -566,7 +566,7 @@ async def test_a_faulty_sender_is_logged_without_its_message_and_retried(
 async def test_a_batch_timeout_cancels_pushes_and_settles_everything(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 60.0)  # No settlement is under way when the turn is cut off.
+    monkeypatch.setattr(worker, "SETTLE_EVERY_S", 60.0)  # No settlement is running when the batch times out.
     slow, quick = make_box(access, "slow"), make_box(access, "quick")
     fill(access, slow, 3)
     fill(access, quick, 3)

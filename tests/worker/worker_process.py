@@ -31,7 +31,7 @@ class Receiver:
     answered: Counter[str] = field(default_factory=Counter[str])
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection."""
+        """Handle one connection."""
         try:
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
@@ -51,7 +51,7 @@ class Receiver:
 
 @asynccontextmanager
 async def receiving() -> AsyncGenerator[Receiver]:
-    """A receiver, open."""
+    """Start a receiver with its gate open."""
     receiver = Receiver()
     receiver.gate.set()
     server = await asyncio.start_server(receiver.serve, "127.0.0.1", 0)
@@ -65,7 +65,7 @@ async def receiving() -> AsyncGenerator[Receiver]:
 
 @dataclass
 class Setting:
-    """Where the workers of one test work."""
+    """The environment of one test's workers."""
 
     access: Access
     folder: Path
@@ -104,7 +104,7 @@ class Setting:
             await process.communicate()
 
     async def once(self) -> dict[str, Any]:
-        """What one turn reports."""
+        """Run a single batch and return its report."""
         async with self.worker("--once") as process:
             out, err = await process.communicate()
         assert process.returncode == 0, err.decode()
@@ -112,7 +112,7 @@ class Setting:
 
 
 def make_key(folder: Path) -> Path:
-    """The deployment key under which the boxes have their secrets."""
+    """Create the deployment key that encrypts the destinations' secrets."""
     key = folder / "deployment.key"
     key.touch(0o600)
     key.write_bytes(bytes(range(32)))
@@ -120,7 +120,7 @@ def make_key(folder: Path) -> Path:
 
 
 async def logged(process: Process, event: str) -> dict[str, Any]:
-    """What the process logs of an event, once it does."""
+    """Wait for the process to log an event and return the entry."""
     assert process.stderr is not None
     async with asyncio.timeout(DONE_WITHIN_S):
         async for line in process.stderr:
@@ -130,12 +130,12 @@ async def logged(process: Process, event: str) -> dict[str, Any]:
 
 
 async def stop(process: Process) -> None:
-    """Stop it as an operator does; it ends well."""
+    """Stop the worker gracefully and assert a clean exit."""
     process.terminate()
     await ended_well(process)
 
 
 async def ended_well(process: Process) -> None:
-    """Wait for its end."""
+    """Wait for a clean exit."""
     async with asyncio.timeout(DONE_WITHIN_S):
         assert await process.wait() == 0
