@@ -1,4 +1,4 @@
-"""Schemas of kinds to test with, how they are read, and what is taken of them."""
+"""Sample schemas for custom kinds, and helpers that load and apply them."""
 
 import json
 from typing import Any
@@ -33,13 +33,13 @@ def schema_with(subschema: object, **root: object) -> dict[str, Any]:
 
 
 def read(schema: object, file: str = FILE) -> Kinds:
-    """The kinds of one file."""
+    """Load the kinds from one file."""
     raw = schema if isinstance(schema, bytes) else json.dumps(schema).encode()
     return read_kinds({file: raw})
 
 
 def refusal(schema: object, file: str = FILE) -> str:
-    """The one line with which a file is refused."""
+    """Return the error message for a rejected file."""
     with pytest.raises(StartupError) as caught:
         read(schema, file)
     message = str(caught.value)
@@ -53,7 +53,7 @@ def payload_of(x: object) -> dict[str, Any]:
 
 
 def rfc8785(value: object) -> bytes:
-    """Canonical bytes by another encoder than ours, for ASCII names and any text."""
+    """Encode canonically with an independent encoder. Supports ASCII names and any text."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 

@@ -1,4 +1,4 @@
-"""RFC 8785 for the subset: the bytes, and what has none."""
+"""Canonical encoding of the supported subset of RFC 8785."""
 
 import json
 
@@ -25,8 +25,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("value", "raw"), TABLE)
-def test_bytes(value: object, raw: bytes):
-    """Each value has exactly RFC 8785's bytes, and only these are its canonical form."""
+def test_encoding_matches_rfc_8785(value: object, raw: bytes):
     assert canonical.encode(value) == raw
     assert canonical.is_canonical(raw, value)
     assert not canonical.is_canonical(raw + b" ", value)
@@ -60,8 +59,7 @@ def nested(depth: int) -> list[object]:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_outside_of_the_subset(value: object):
-    """Floats, great integers, names beyond ASCII, other types and bottomless ones are ValueErrors."""
+def test_unsupported_values_raise_value_error(value: object):
     with pytest.raises(ValueError):  # noqa: PT011  # the type is the promise; texts differ by cause
         canonical.encode(value)
     assert not canonical.is_canonical(b"1.0", value)
@@ -75,10 +73,9 @@ VALUES = st.recursive(
 )
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # tolerate a slow machine
 @given(VALUES)
-def test_decoding_comes_back(value: object):
-    """Any value of the subset survives the way there and back, and its bytes are canonical."""
+def test_supported_values_round_trip(value: object):
     raw = canonical.encode(value)
     assert json.loads(raw) == value
     assert canonical.is_canonical(raw, json.loads(raw))

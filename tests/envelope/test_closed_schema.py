@@ -1,4 +1,4 @@
-"""Closed JSON Schemas: every way to be open is refused with its place, and what is closed takes what it says."""
+"""Open JSON Schemas are rejected with the error's location, and closed schemas validate data."""
 
 import json
 import re
@@ -23,7 +23,7 @@ from wire_samples import UUID_TEXT
 
 from postseal.registry.kinds import MAX_SCHEMA_BYTES
 
-# -- subschemas that are open, the place that is named (below the member x), and a word of the rule
+# -- open subschemas, the reported location (under member x) and a word from the error
 
 OPEN: list[tuple[object, str, str]] = [
     (True, "", "must be an object"),
@@ -138,8 +138,7 @@ OPEN: list[tuple[object, str, str]] = [
 
 
 @pytest.mark.parametrize(("subschema", "place", "rule"), OPEN, ids=lambda value: re.sub(r"\W+", "-", str(value))[:50])
-def test_an_open_schema_is_refused_with_its_place(subschema: object, place: str, rule: str):
-    """Whatever is open, or not known to be closed, stops the start: file, place, rule."""
+def test_an_open_schema_is_rejected_with_file_location_and_rule(subschema: object, place: str, rule: str):
     message = refusal(schema_with(subschema, **{"$defs": {"text": TEXT}}))
     assert message.startswith(f"kind schema {FILE}, at #/properties/x{place}: ")
     assert rule in message.partition(": ")[2]
@@ -166,14 +165,13 @@ def test_an_open_schema_is_refused_with_its_place(subschema: object, place: str,
         ({"properties": {"kind": {"enum": ["acme.job", "heartbeat"]}}, "required": ["kind"]}, "#/properties/kind"),
     ],
 )
-def test_a_root_that_is_not_the_kinds_is_refused(changes: dict[str, Any], place: str):
-    """The root says which draft, is one closed object, and names its own kind and no other."""
+def test_an_invalid_root_schema_is_rejected(changes: dict[str, Any], place: str):
+    """The root must declare its draft, be a closed object and name only its own kind."""
     assert refusal(schema_with(TEXT) | changes).startswith(f"kind schema {FILE}, at {place}: ")
 
 
 @pytest.mark.parametrize("schema", [True, [], None, "x", 1, {"const": "acme.job"}])
-def test_a_root_that_is_no_object_schema_is_refused(schema: object):
-    """Data is an object, so its schema is one of an object."""
+def test_a_non_object_root_is_rejected(schema: object):
     assert refusal(schema).startswith(f"kind schema {FILE}, at #: ")
 
 
@@ -186,11 +184,11 @@ def test_a_root_that_is_no_object_schema_is_refused(schema: object):
     ],
 )
 def test_a_cycle_is_refused(definitions: dict[str, Any]):
-    """A reference that leads back to itself would bound no depth, used or not."""
+    """A cyclic reference allows unbounded depth, so even unused cycles are rejected."""
     assert "circular" in refusal(schema_with({"$ref": "#/$defs/a"}, **{"$defs": definitions}))
 
 
-def test_unfolding_is_bounded():
+def test_reference_expansion_is_bounded():
     """Definitions that each name the next one twice are not followed 2^12 times."""
     definitions: dict[str, Any] = {
         f"d{n}": {"anyOf": [{"$ref": f"#/$defs/d{n + 1}"}, {"$ref": f"#/$defs/d{n + 1}"}]} for n in range(12)
@@ -201,7 +199,7 @@ def test_unfolding_is_bounded():
 
 @pytest.mark.parametrize("levels", [31, 400, 5000])
 def test_depth_is_bounded(levels: int):
-    """32 subschemas within each other are taken, the root among them; no depth is an error of another kind."""
+    """The limit is 32 levels including the root. Any greater depth raises the same kind of error."""
     raw = json.dumps(schema_with("deep")).encode()
     assert list(read(raw.replace(b'"deep"', nested(30)))) == ["acme.job"]
     message = refusal(raw.replace(b'"deep"', nested(levels)))
@@ -224,7 +222,7 @@ def test_hostile_values_are_refused(keyword: str, value: bytes):
 
 
 def nested(levels: int) -> bytes:
-    """A string behind so many levels of anyOf."""
+    """Build a string schema nested in levels of anyOf."""
     return b'{"anyOf":[' * levels + json.dumps(TEXT).encode() + b"]}" * levels
 
 
@@ -246,14 +244,13 @@ def nested(levels: int) -> bytes:
     ],
     ids=range(12),
 )
-def test_a_file_that_is_no_json_document_is_refused(raw: bytes, rule: str):
-    """Not JSON, not UTF-8, repeated members, more than the bound: the file is named."""
+def test_an_invalid_json_file_is_rejected_by_name(raw: bytes, rule: str):
     message = refusal(raw)
     assert message.startswith(f"kind schema {FILE}, at #")
     assert rule in message
 
 
-# -- closed ones, and what data they take
+# -- closed schemas and the data they accept
 
 CLOSED: list[tuple[object, list[object], list[object]]] = [
     (TEXT, ["", "a" * 8, "\u00e9\u2028", "\U0001f600" * 8, '\x00\x1f\x7f"\\/'], ["a" * 9, 1, None, True, [], {}]),
@@ -288,8 +285,10 @@ DEFINITIONS = {"word": {"type": "string", "pattern": "^[a-z]{1,9}$"}}
 
 
 @pytest.mark.parametrize(("subschema", "good", "bad"), CLOSED, ids=range(len(CLOSED)))
-def test_a_closed_schema_takes_what_it_says(subschema: object, good: list[object], bad: list[object]):
-    """Each form takes the values inside of its bounds and refuses those beyond them; nothing reads the `$id`."""
+def test_a_closed_schema_accepts_only_values_within_its_bounds(
+    subschema: object, good: list[object], bad: list[object]
+):
+    """`$id` is ignored."""
     kinds = read(schema_with(subschema, **{"$id": "http://[", "$defs": DEFINITIONS}))
     assert [x for x in good if not is_taken(rfc8785(payload_of(x)), kinds)] == []
     assert [x for x in bad if is_taken(rfc8785(payload_of(x)), kinds)] == []
@@ -304,8 +303,8 @@ def test_a_closed_schema_takes_what_it_says(subschema: object, good: list[object
         "[z-a]", "a{3,1}", "a{9999}{9999}", "(((a{1000}){1000}){1000})",
     ],
 )  # fmt: skip
-def test_a_pattern_of_one_dialect_is_refused(pattern: str):
-    """What other engines read otherwise, what needs backtracking, what is no pattern, what is too great."""
+def test_a_nonportable_pattern_is_rejected(pattern: str):
+    """Also covers patterns that need backtracking, are invalid or are too large."""
     message = refusal(schema_with({"type": "string", "pattern": pattern}))
     assert message.startswith(f"kind schema {FILE}, at #/properties/x/pattern: ")
 
@@ -322,8 +321,7 @@ def test_a_pattern_of_one_dialect_is_refused(pattern: str):
         ("", "anything", None),
     ],
 )
-def test_a_pattern_of_all_dialects_is_taken(pattern: str, good: str, bad: str | None):
-    """Classes, groups, escapes and quantifiers mean what they mean everywhere; Python's engine says the same."""
+def test_a_portable_pattern_matches_as_in_python(pattern: str, good: str, bad: str | None):
     kinds = read(schema_with({"type": "string", "pattern": pattern}))
     for text in (good, bad or ""):
         assert is_taken(rfc8785(payload_of(text)), kinds) is bool(re.search(pattern, text))

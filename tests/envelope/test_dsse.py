@@ -1,4 +1,4 @@
-"""The envelope: its bytes, what DSSE libraries make of them, and every outer form that is refused."""
+"""DSSE envelopes: encoding, interoperability and malformed input."""
 
 import base64
 import hashlib
@@ -22,18 +22,16 @@ SEALED = dsse.seal(canonical(sample()), SEED)
 BODY = dsse.wrap(SEALED.payload, SEALED.keyid, SEALED.signature)
 
 
-def test_section_12_pae():
-    """The PAE of DSSE's own example has the bytes that protocol section 12 gives."""
+def test_pae_matches_protocol_section_12():
     expected = b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"
     assert dsse.pae("http://example.com/HelloWorld", b"hello world") == expected
 
 
-def test_pae_counts_bytes():
-    """Lengths are of bytes, not of characters."""
+def test_pae_counts_bytes_not_characters():
     assert dsse.pae("\u00e9", "\u00e9\u00e9".encode()) == "DSSEv1 2 \u00e9 4 \u00e9\u00e9".encode()
 
 
-def test_wrap_writes_the_one_form():
+def test_wrap_writes_the_canonical_form():
     """Members in order, no white space, padded base64: byte for byte."""
     expected = (
         b'{"payload":"e30=","payloadType":"application/vnd.controlplane.event.v1+json",'
@@ -42,8 +40,7 @@ def test_wrap_writes_the_one_form():
     assert dsse.wrap(b"{}", "K", bytes(64)) == expected
 
 
-def test_seal_fills_in_everything():
-    """Key id, signed bytes, identity and signature are those of the payload and the key."""
+def test_seal_sets_key_id_signed_bytes_identity_and_signature():
     assert SEALED.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
     assert SEALED.signed_bytes == dsse.pae(dsse.PAYLOAD_TYPE, SEALED.payload)
     assert SEALED.identity == hashlib.sha256(SEALED.signed_bytes).digest()
@@ -51,14 +48,12 @@ def test_seal_fills_in_everything():
     assert dsse.unwrap(BODY) == SEALED
 
 
-def test_identity_outlives_a_rotation():
-    """The same payload signed by another key is the same event."""
+def test_identity_is_unchanged_by_key_rotation():
     assert dsse.seal(SEALED.payload, bytes(32)).identity == SEALED.identity
 
 
 @pytest.mark.parametrize("length", [0, dsse.MAX_PAYLOAD_BYTES + 1])
-def test_seal_keeps_the_payload_bound(length: int):
-    """Nothing that `unwrap` would refuse for its length is signed."""
+def test_seal_enforces_the_payload_size_limit(length: int):
     with pytest.raises(ValueError, match="1 to 4096 bytes"):
         dsse.seal(bytes(length), SEED)
 
@@ -72,10 +67,9 @@ def test_payload_bounds_are_inclusive(length: int):
     assert len(body) <= dsse.MAX_ENVELOPE_BYTES
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # tolerate a slow machine
 @given(payloads(audience=False), st.binary(min_size=32, max_size=32))
 def test_round_trip(payload: dict[str, Any], seed: bytes):
-    """Seal, wrap, unwrap, verify, open, encode: whatever went in comes out."""
     raw = canonical(payload)
     sealed = dsse.seal(raw, seed)
     envelope = dsse.unwrap(dsse.wrap(sealed.payload, sealed.keyid, sealed.signature))
@@ -104,8 +98,7 @@ def test_white_space_and_order_are_free():
     assert dsse.unwrap(b"\r\n " + BODY.replace(b",", b" ,\t").replace(b":", b"\n:") + b"\r\n") == SEALED
 
 
-def test_no_flipped_bit_passes():
-    """Of all bodies one bit away none opens and verifies under the key that its keyid names."""
+def test_every_single_bit_flip_is_rejected():
     keys = {SEALED.keyid: PUBLIC}
     for bit in range(len(BODY) * 8):
         flipped = bytearray(BODY)
@@ -213,8 +206,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("malformed", MALFORMED.values(), ids=MALFORMED.keys())
-def test_malformed_envelopes(malformed: bytes):
-    """Each departure from the outer form is `envelope_malformed`, told without a word of the body."""
+def test_malformed_envelopes_are_rejected_without_quoting_the_body(malformed: bytes):
     assert malformed != BODY
     with pytest.raises(Refused) as caught:
         dsse.unwrap(malformed)
@@ -224,17 +216,15 @@ def test_malformed_envelopes(malformed: bytes):
     assert SEALED.keyid not in str(caught.value)
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # tolerate a slow machine
 @given(st.binary(max_size=200) | st.text(max_size=200).map(str.encode))
-def test_noise_is_malformed(noise: bytes):
-    """Arbitrary bytes meet one refusal and no other error."""
+def test_random_bytes_are_rejected_as_malformed(noise: bytes):
     with pytest.raises(Refused) as caught:
         dsse.unwrap(noise)
     assert caught.value.reason is Reason.ENVELOPE_MALFORMED
 
 
-def test_undecodable_identity():
-    """A refused body is named by SHA-256 over a prefix and the body, never by its PAE."""
+def test_an_undecodable_body_is_identified_by_a_prefixed_sha256():
     expected = hashlib.sha256(b"postseal-undecodable\x00" + BODY).digest()
     assert dsse.undecodable_identity(BODY) == expected
     assert expected != SEALED.identity

@@ -74,8 +74,7 @@ def test_rfc_8032_vectors(seed: str, public: str, message: str, signature: str):
     assert ed25519.verify(bytes.fromhex(public), bytes.fromhex(message), bytes.fromhex(signature))
 
 
-def test_verify_is_over_exactly_the_message():
-    """Another message, key or signature does not verify, nor does one of another length."""
+def test_verify_rejects_a_changed_message_key_or_signature():
     seed = ed25519.generate()
     public, signature = ed25519.public_key(seed), ed25519.sign(seed, b"message")
     assert ed25519.verify(public, b"message", signature)
@@ -120,8 +119,7 @@ def test_a_generated_key_is_accepted():
             ed25519.check_public_key(wrong)
 
 
-def test_pem_is_openssl_s(tmp_path: Path):
-    """A key file by openssl is read, written again byte for byte, and ours is read by openssl."""
+def test_pem_files_are_compatible_with_openssl(tmp_path: Path):
     theirs = tmp_path / "theirs.pem"
     subprocess.run(["openssl", "genpkey", "-algorithm", "ed25519", "-out", theirs], check=True)
     seed = ed25519.seed_from_pem(theirs.read_bytes())
@@ -151,14 +149,12 @@ def test_pem_survives_a_windows_editor():
         ed25519.seed_to_pem(bytes(32)).replace(b"AwBQYDK2Vw", b"AwBQYDK2Vu"),
     ],
 )
-def test_another_pem_is_refused_without_quoting_it(pem: bytes):
-    """Whatever is not one plain Ed25519 PKCS#8 block is a ValueError that says nothing of the file."""
+def test_an_unsupported_pem_is_rejected_without_quoting_it(pem: bytes):
     with pytest.raises(ValueError, match="one Ed25519 private key") as caught:
         ed25519.seed_from_pem(pem)
     assert "secret" not in str(caught.value)
 
 
 def test_a_seed_has_32_bytes():
-    """Only 32 bytes become a key file."""
     with pytest.raises(ValueError, match="32 bytes"):
         ed25519.seed_to_pem(bytes(31))

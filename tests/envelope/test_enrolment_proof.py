@@ -22,8 +22,7 @@ def test_proof_bytes():
     assert identity.proof_bytes(**CLAIM) == expected
 
 
-def test_a_proof_holds_for_its_claim_alone():
-    """Another code, device, key id, tenant, key or signature proves nothing."""
+def test_a_proof_is_valid_only_for_its_own_claim():
     proof = identity.prove(SEED, **CLAIM)
     assert identity.proves(PUBLIC, proof, **CLAIM)
     for name in CLAIM:
@@ -34,7 +33,7 @@ def test_a_proof_holds_for_its_claim_alone():
 
 
 def test_a_key_of_mixed_order_proves_nothing():
-    """Several such keys go with one private half, and signatures by them hold."""
+    """Several mixed-order keys share one private key, and their signatures verify."""
     order = 2**252 + 27742317777372353535851937790883648493
     of_order_two = (2**255 - 20).to_bytes(32, "little")
     mixed = bindings.crypto_core_ed25519_add(PUBLIC, of_order_two)

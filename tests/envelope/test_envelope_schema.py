@@ -18,7 +18,7 @@ GOOD: dict[str, Any] = json.loads(dsse.wrap(SEALED.payload, SEALED.keyid, SEALED
 
 
 def text(size_bytes: int) -> str:
-    """So many bytes in base64."""
+    """Return base64 text for the given number of bytes."""
     return base64.b64encode(bytes(size_bytes)).decode()
 
 
@@ -59,14 +59,12 @@ REFUSED = [
 ]
 
 
-def test_the_schema_is_one() -> None:
-    """It holds against the dialect that it names."""
+def test_the_schema_is_valid_in_its_declared_dialect() -> None:
     Draft202012Validator.check_schema(SCHEMA)
 
 
 @pytest.mark.parametrize(("envelope", "taken"), [(e, True) for e in TAKEN] + [(e, False) for e in REFUSED])
 def test_schema_and_code_agree(envelope: object, taken: bool) -> None:
-    """What the one takes, so does the other."""
     assert Draft202012Validator(SCHEMA).is_valid(envelope) is taken
     body = json.dumps(envelope).encode()
     if taken:

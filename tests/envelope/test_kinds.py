@@ -1,4 +1,4 @@
-"""Kinds of a deployment: their names, the payloads of them, and the published schema."""
+"""Custom kinds: names, payloads and the published schema."""
 
 import json
 import re
@@ -22,7 +22,7 @@ from postseal.wire.schema import payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
 
-# -- their names
+# -- names
 
 
 @pytest.mark.parametrize(
@@ -32,20 +32,19 @@ PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
         "acme.-job", "acme.j\u00f6b", "a" * 62 + ".b", "acme.job\n", "acme/job.x",
     ],
 )  # fmt: skip
-def test_a_name_that_is_no_kind_is_refused(name: str):
-    """No dot, no letters, capitals, too long: not <vendor>.<kind>, so no built-in kind can be taken over."""
+def test_an_invalid_kind_name_is_rejected(name: str):
+    """Requiring <vendor>.<kind> prevents overriding a built-in kind."""
     assert "not named <vendor>.<kind>.json" in refusal(schema_with(TEXT), f"{name}.json")
     assert "not named <vendor>.<kind>.json" in refusal(schema_with(TEXT), name)
 
 
 @pytest.mark.parametrize("name", ["a.b", "acme.door-opened_2", "com.example.job", "4x.0", "a" * 61 + ".b"])
-def test_a_name_of_a_kind_is_taken(name: str):
-    """Two parts or more, 63 characters at most."""
+def test_a_valid_kind_name_is_accepted(name: str):
     schema = schema_with(TEXT, properties={"kind": {"enum": [name]}, "x": TEXT})
     assert list(read(schema, f"{name}.json")) == [name]
 
 
-# -- the same as another validator, on data around the edge of validity
+# -- comparison with another validator on borderline data
 
 TASK: dict[str, Any] = {
     "$schema": DIALECT,
@@ -85,7 +84,7 @@ KINDS = read_kinds({f"{name}.json": json.dumps(schema).encode() for name, schema
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:
-    """Read a pattern as JSON Schema means it: in Python's own reading `$` lets a newline follow."""
+    """Match with JSON Schema semantics. Python's `$` would also allow a trailing newline."""
     if isinstance(instance, str) and not re.search(pattern.replace("$", r"\Z"), instance):
         yield ValidationError("does not match")
 
@@ -128,15 +127,13 @@ def data(draw: st.DrawFn) -> dict[str, Any]:
 
 @settings(max_examples=600)
 @given(data())
-def test_two_validators_agree(data: dict[str, Any]):
-    """What opens is exactly what python-jsonschema finds valid, free text of any kind included."""
+def test_validation_agrees_with_python_jsonschema(data: dict[str, Any]):
     raw = rfc8785(sample() | {"data": data})
     assert is_taken(raw, KINDS) is OTHERS[data["kind"]].is_valid(data)
 
 
 @given(st.text(max_size=40))
-def test_text_has_one_form(text: str):
-    """Free text opens in RFC 8785's form and in no other: escapes where they must be, and nowhere else."""
+def test_text_is_accepted_only_with_canonical_escapes(text: str):
     payload = sample() | {"data": task() | {"note": text}}
     raw = rfc8785(payload)
     assert is_taken(raw, KINDS)
@@ -156,7 +153,7 @@ CANONICAL = canonical(sample() | {"data": task()})
 
 
 def test_the_canonical_form_opens():
-    """The data comes back as it was; built-in kinds are read beside it as ever."""
+    """The data round-trips, and built-in kinds still work."""
     opened = v1.open_payload(CANONICAL, KINDS)
     assert isinstance(opened, v1.CustomPayload)
     assert opened.data == task()
@@ -214,8 +211,7 @@ def test_every_other_spelling_is_payload_invalid(old: bytes, new: bytes):
     assert not is_taken(raw, KINDS)
 
 
-def test_another_kind_inside_the_data_hides_nothing():
-    """A member called kind within the data, before the data's own or behind it, is a member like any other."""
+def test_a_nested_member_named_kind_is_ordinary_data():
     inner = {"type": "object", "additionalProperties": False, "properties": {"kind": TEXT}}
     schema = schema_with(inner, properties={"about": inner, "kind": {"const": "acme.nested"}, "x": inner})
     kinds = read(schema, "acme.nested.json")
@@ -224,22 +220,19 @@ def test_another_kind_inside_the_data_hides_nothing():
     assert not is_taken(canonical(sample() | {"data": data | {"x": {"kind": 1}}}), kinds)
 
 
-def test_half_a_surrogate_pair_is_no_json():
-    """As in every payload: step 2's reading refuses it."""
+def test_a_lone_surrogate_is_rejected_in_step_2():
     with pytest.raises(Refused, match=Reason.ENVELOPE_MALFORMED):
         v1.open_payload(CANONICAL.replace(b'"note":"a"', b'"note":"\\ud800"'), KINDS)
 
 
 @pytest.mark.parametrize("old", [b'"controlplane/v1"', b'"schemaVersion":1'])
-def test_another_version_is_told_first(old: bytes):
-    """Protocol and schemaVersion decide before anything of the data."""
+def test_an_unsupported_version_is_reported_before_data_errors(old: bytes):
     raw = CANONICAL.replace(old, old[:-1] + (b"2" if old.endswith(b"1") else b'0"')).replace(b'"queued"', b'"q"')
     with pytest.raises(Refused, match=Reason.SCHEMA_VERSION_UNSUPPORTED):
         v1.open_payload(raw, KINDS)
 
 
-def test_without_the_kinds_it_is_payload_invalid():
-    """A deployment that did not add the kind does not take it."""
+def test_an_unregistered_kind_is_payload_invalid():
     assert not is_taken(CANONICAL, {})
 
 
@@ -253,16 +246,14 @@ def test_without_the_kinds_it_is_payload_invalid():
         ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data has missing or unknown members"),
     ],
 )
-def test_a_refusal_says_where_and_quotes_nothing(changes: dict[str, Any], detail: str):
-    """Names of the schema and positions, never a value or an unknown name."""
+def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, Any], detail: str):
     with pytest.raises(Refused) as caught:
         v1.open_payload(canonical(sample() | {"data": task() | changes}), KINDS)
     assert caught.value.detail == detail
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
 
 
-def test_both_directions():
-    """What the control plane sends has an audience, and the same kinds."""
+def test_custom_kinds_work_in_both_directions():
     payload = sample() | {"data": task()}
     payload["route"]["audience"] = "device-01"
     opened = v1.open_delivery(canonical(payload), KINDS)
@@ -273,8 +264,7 @@ def test_both_directions():
 
 
 @pytest.mark.parametrize("value", [5.0, 101, None, "5"])
-def test_encode_payload_holds_the_schema(value: object):
-    """A payload built in Python that breaks its schema, or has a float, is a ValueError before it is signed."""
+def test_encode_payload_enforces_the_schema(value: object):
     opened = v1.open_payload(CANONICAL, KINDS)
     assert isinstance(opened, v1.CustomPayload)
     opened.data["progress"] = value
@@ -286,7 +276,7 @@ def test_encode_payload_holds_the_schema(value: object):
 
 
 def test_the_published_schema_has_the_kinds():
-    """Valid 2020-12, closed like the built-in part, references of a kind its own; nothing added where no kind is."""
+    """The schema stays valid and closed, and each kind's references are scoped to that kind."""
     published = json.loads(payload_schema(KINDS))
     Draft202012Validator.check_schema(published)
     assert payload_schema({}) == payload_schema()
@@ -303,7 +293,7 @@ def test_the_published_schema_has_the_kinds():
 @settings(max_examples=200)
 @given(data())
 def test_the_published_schema_and_the_code_agree(data: dict[str, Any]):
-    """Both say the same of data around the edge of validity."""
+    """Compares them on borderline input."""
     payload = sample() | {"data": data}
     assert PUBLISHED.is_valid(payload) is is_taken(rfc8785(payload), KINDS)
 
@@ -311,8 +301,7 @@ def test_the_published_schema_and_the_code_agree(data: dict[str, Any]):
 # -- the folder
 
 
-def test_the_folder_is_read(tmp_path: Path):
-    """Each file is a kind, also behind a link; hidden ones are left alone."""
+def test_loading_follows_symlinks_and_skips_hidden_files(tmp_path: Path):
     for name, schema in SCHEMAS.items():
         (tmp_path / f".{name}").write_text(json.dumps(schema))
         (tmp_path / f"{name}.json").symlink_to(f".{name}")
@@ -321,15 +310,14 @@ def test_the_folder_is_read(tmp_path: Path):
 
 @pytest.mark.parametrize("name", ["README.md", "acme.job.jsn", "acme.job.json~", "job.json", "two\nlines"])
 def test_another_file_in_the_folder_is_refused(tmp_path: Path, name: str):
-    """A misspelt name stops the start, since devices would otherwise be refused without a word."""
+    """A misspelt file name fails startup. Otherwise devices would be rejected with no explanation."""
     (tmp_path / name).write_text(json.dumps(schema_with(TEXT)))
     with pytest.raises(StartupError, match="is not named") as caught:
         load_kinds(tmp_path)
     assert str(caught.value).isprintable()
 
 
-def test_a_folder_that_cannot_be_read_is_refused(tmp_path: Path):
-    """An absent folder, or a folder in the place of a file, is one line with its path."""
+def test_an_unreadable_folder_is_reported_with_its_path(tmp_path: Path):
     with pytest.raises(StartupError, match=r"cannot read .*absent"):
         load_kinds(tmp_path / "absent")
     (tmp_path / "acme.job.json").mkdir()
@@ -338,7 +326,7 @@ def test_a_folder_that_cannot_be_read_is_refused(tmp_path: Path):
 
 
 def test_the_number_of_files_is_bounded(tmp_path: Path):
-    """100 kinds are taken and one more is not."""
+    """The limit is 100 kinds."""
     for number in range(MAX_KINDS):
         name = f"acme.k{number}"
         schema = schema_with(TEXT, properties={"kind": {"const": name}, "x": TEXT})
@@ -349,11 +337,10 @@ def test_the_number_of_files_is_bounded(tmp_path: Path):
         load_kinds(tmp_path)
 
 
-# -- the page
+# -- documentation
 
 
-def test_the_page_names_every_keyword():
-    """The table of forms, and the keywords beside it, are those of the code: none less, none more."""
+def test_the_docs_list_exactly_the_supported_keywords():
     rows = re.findall(r"^\| `([^`]+)` \| ((?:`[^`]+`(?:, )?)+) \|", PAGE, re.MULTILINE)
     assert {form: set(re.findall("`([^`]+)`", words)) for form, words in rows} == {
         form: set(rules["properties"])
@@ -367,8 +354,7 @@ def test_the_page_names_every_keyword():
     ]
 
 
-def test_the_example_of_the_page():
-    """The schema is closed; a minimal payload of it opens; the message shown is the one that is given."""
+def test_the_documented_example_works():
     [(name, text)] = re.findall(r"<!-- example: (\S+) -->\n```json\n(.*?)```", PAGE, re.DOTALL)
     schema = json.loads(text)
     kinds = read(schema, f"{name}.json")

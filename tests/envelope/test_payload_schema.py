@@ -18,7 +18,7 @@ from postseal.wire.schema import payload_schema
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:
-    """Read a pattern as JSON Schema means it: in Python's own reading `$` lets a newline follow."""
+    """Match with JSON Schema semantics. Python's `$` would also allow a trailing newline."""
     if isinstance(instance, str) and not re.search(pattern.replace("$", r"\Z"), instance):
         yield ValidationError("does not match")
 
@@ -47,7 +47,7 @@ def places(value: object, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...
             yield from places(inner, (*path, name))
 
 
-# No floats with an integer's value: to a schema 1.0 is 1, and canonical form is what refuses it.
+# Omits integral floats: JSON Schema treats 1.0 as 1, and only the canonical form check rejects it.
 OTHER_VALUES: list[object] = [
     None, True, False, 0, 1, -1, 7, 100, 101, 10**6, 10**6 + 1, 10**7, 10**7 + 1, 2**31 - 1, 2**31, 2**40,
     2**40 + 1, 2**53 - 1, 2**53, 4_102_444_800_000, 4_102_444_800_001, 1.5, "", "a", "A", "a\n", "a" * 8,
@@ -84,25 +84,24 @@ def test_schema_is_a_2020_12_schema():
     Draft202012Validator.check_schema(SCHEMA)
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # tolerate a slow machine
 @given(payloads(audience=False) | payloads(audience=True))
-def test_schema_and_code_take_every_valid_payload(payload: dict[str, Any]):
-    """All kinds, both directions, optional members there or not: both say yes."""
+def test_schema_and_code_accept_every_valid_payload(payload: dict[str, Any]):
     assert VALIDATOR.is_valid(payload)
     assert code_takes(payload)
 
 
-@settings(max_examples=200, deadline=None)  # a busy machine is no failure
+@settings(max_examples=200, deadline=None)  # tolerate a slow machine
 @given(mutated())
 def test_schema_and_code_agree(payload: dict[str, Any]):
-    """On payloads around the edge of validity both say the same."""
+    """Compares them on borderline input."""
     assert VALIDATOR.is_valid(payload) is code_takes(payload)
 
 
 @pytest.mark.parametrize("path", list(places(sample())))
 @pytest.mark.parametrize("value", OTHER_VALUES, ids=lambda value: repr(value)[:24])
 def test_schema_and_code_agree_on_every_member(path: tuple[str, ...], value: object):
-    """Each member of a heartbeat set to each odd value: both say the same."""
+    """Sets each member of a heartbeat to each unusual value."""
     payload = sample()
     *parents, name = path
     place = payload

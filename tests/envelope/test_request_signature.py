@@ -31,14 +31,13 @@ def headers(parameters: str, *, label: str = "sig1", covered: str = COMPONENTS) 
     }
 
 
-def test_a_request_is_signed_as_rfc_9421_says():
-    """With the key's id and nothing else."""
+def test_request_signing_follows_rfc_9421():
+    """The key id is the only parameter."""
     signed = identity.sign_request(SEED, **REQUEST)
     assert {name.lower(): value for name, value in signed.items()} == headers(f';keyid="{KEYID}"')
 
 
-def test_a_signature_holds_for_its_request_alone():
-    """Another method, path, body or key does not do."""
+def test_a_signature_is_bound_to_method_path_body_and_key():
     signature = identity.parse_signature(headers(f';keyid="{KEYID}"'))
     assert signature.keyid == KEYID
     assert signature.holds(PUBLIC, **REQUEST)
@@ -54,8 +53,8 @@ def test_a_signature_holds_for_its_request_alone():
         f';keyid="{KEYID}";alg="ed25519";created=1;nonce="a b";tag="x"',
     ],
 )
-def test_other_libraries_add_parameters(parameters: str):
-    """A time among them, which is not compared with any clock."""
+def test_extra_signature_parameters_are_accepted(parameters: str):
+    """A timestamp parameter is not checked against the clock."""
     assert identity.parse_signature(headers(parameters, label="postseal")).holds(PUBLIC, **REQUEST)
 
 
@@ -74,7 +73,6 @@ def test_other_libraries_add_parameters(parameters: str):
         {name: value for name, value in headers(f';keyid="{KEYID}"').items() if name != "content-digest"},
     ],
 )
-def test_other_forms_are_refused(fields: dict[str, str]):
-    """Whatever they would say."""
+def test_unsupported_signature_formats_are_rejected(fields: dict[str, str]):
     with pytest.raises(ValueError, match=r"signature|missing"):
         identity.parse_signature(fields)

@@ -51,7 +51,7 @@ def without(path: str) -> dict[str, Any]:
     return payload
 
 
-# -- the claims, before the signature holds
+# -- claims, read before signature verification
 
 
 NO_OBJECT = [
@@ -70,15 +70,14 @@ NO_OBJECT = [
 
 
 @pytest.mark.parametrize("payload", [*NO_OBJECT, b"[" * 4096, b'{"a":' + b"[" * 4000, b'{"a":"\\ud800"}', b'{"a":NaN}'])
-def test_2a_no_object(payload: bytes):
-    """Step 2a: what is no JSON object is `envelope_malformed`, at `open_payload` as well."""
+def test_2a_a_non_object_is_envelope_malformed(payload: bytes):
     assert reason_of(lambda: v1.read_claims(payload)) is Reason.ENVELOPE_MALFORMED
     assert reason_of(lambda: v1.open_payload(payload)) is Reason.ENVELOPE_MALFORMED
 
 
 @pytest.mark.parametrize("number", [b"1e999", b"-1e999", b"1" * 4000, b"1.5", b"0.1e-400"])
-def test_2a_great_numbers_are_json(number: bytes):
-    """A number beyond any type is still JSON: later steps refuse it, each for its own reason."""
+def test_2a_huge_numbers_are_valid_json(number: bytes):
+    """Later steps reject them, each with its own reason."""
     payload = canonical(sample()).replace(b'"sequence":1', b'"sequence":' + number)
     assert reason_of(lambda: v1.read_claims(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
     assert reason_of(lambda: v1.open_payload(payload)) is Reason.PAYLOAD_INVALID
@@ -86,22 +85,19 @@ def test_2a_great_numbers_are_json(number: bytes):
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
 @pytest.mark.parametrize("value", [None, True, 1, 1.0, [], {}])
-def test_2b_route_member_is_no_string(name: str, value: object):
-    """Step 2b: a route member of another type is `identity_out_of_bounds`."""
+def test_2b_a_non_string_route_member_is_out_of_bounds(name: str, value: object):
     claims = v1.read_claims(json.dumps(changed(f"route.{name}", value)).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize("payload", [without("route"), *(changed("route", v) for v in TYPE_CONFUSIONS)])
-def test_2b_route_is_no_object(payload: dict[str, Any]):
-    """Step 2b: so is an absent route, or one that is no object with the three members."""
+def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, Any]):
     claims = v1.read_claims(json.dumps(payload).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
-def test_2b_route_member_is_absent(name: str):
-    """Step 2b: so is a route without one of the three."""
+def test_2b_a_missing_route_member_is_out_of_bounds(name: str):
     claims = v1.read_claims(canonical(without(f"route.{name}")))
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
@@ -113,8 +109,7 @@ def test_2b_any_strings_are_a_route():
     assert route == v1.Route(tenant="", project="A\n", producer="\u00e9")
 
 
-def test_2d_identities():
-    """Step 2d: the three identities, typed."""
+def test_2d_identities_are_parsed_into_types():
     identities = v1.read_claims(canonical(sample())).identities()
     assert identities.event_id == UUID(UUID_TEXT)
     assert identities.idempotency_key == "heartbeat:1"
@@ -144,8 +139,7 @@ BAD_IDENTITIES: list[tuple[str, object]] = [
 
 
 @pytest.mark.parametrize(("name", "value"), BAD_IDENTITIES)
-def test_2d_bad_identities(name: str, value: object):
-    """Step 2d: another type or a broken bound is `identity_out_of_bounds`; step 4 would refuse it as well."""
+def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
     raw = json.dumps(changed(name, value), sort_keys=True, separators=(",", ":")).encode()
     claims = v1.read_claims(raw)
     assert reason_of(claims.route) is None
@@ -154,14 +148,13 @@ def test_2d_bad_identities(name: str, value: object):
 
 
 @pytest.mark.parametrize("name", ["eventId", "idempotencyKey", "sequence"])
-def test_2d_absent_identities(name: str):
-    """Step 2d: so is an absent identity."""
+def test_2d_missing_identities_are_out_of_bounds(name: str):
     claims = v1.read_claims(canonical(without(name)))
     assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 def test_claims_ignore_everything_else():
-    """Before the signature holds no other fault is seen: protocol, data, canonical form wait for step 4."""
+    """Protocol, data and canonical form are checked in step 4, after the signature."""
     payload = {
         **sample(),
         "protocol": "other",
@@ -179,22 +172,20 @@ def test_claims_ignore_everything_else():
 
 
 @pytest.mark.parametrize("value", ["controlplane/v2", "ControlPlane/v1", "controlplane/v1\n", "", None, 1, [], {}])
-def test_4_another_protocol(value: object):
-    """Step 4: another protocol, whatever else is wrong, is `schema_version_unsupported`."""
+def test_4_another_protocol_is_unsupported(value: object):
     payload = {**changed("protocol", value), "extra": 1.0}
     assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 @pytest.mark.parametrize("value", [0, 2, -1, 1.0, True, "1", None, [], {}, 2**70])
-def test_4_another_schema_version(value: object):
-    """Step 4: so is another schemaVersion; true and 1.0 are not 1."""
+def test_4_another_schema_version_is_unsupported(value: object):
+    """Neither true nor 1.0 counts as 1."""
     payload = {**changed("schemaVersion", value), "data": None}
     assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 @pytest.mark.parametrize("name", ["protocol", "schemaVersion"])
-def test_4_absent_version(name: str):
-    """Step 4: so is one that is absent, before any other fault of the payload."""
+def test_4_a_missing_version_is_reported_first(name: str):
     payload = {**without(name), "extra": 1}
     assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
@@ -266,8 +257,7 @@ EACH_MEMBER = [(kind, name) for kind, members in KIND_MEMBERS.items() for name i
 
 
 @pytest.mark.parametrize(("kind", "name"), EACH_MEMBER)
-def test_members_of_every_kind(kind: str, name: str):
-    """Each member is typed, never null, and may be left out only where the protocol marks it optional."""
+def test_members_are_typed_non_null_and_required_unless_optional(kind: str, name: str):
     kept_type, required = KIND_MEMBERS[kind][name]
     assert opens(changed("data", data_of(kind)))
     assert opens(changed("data", data_of(kind, **{name: ...}))) is not required
@@ -279,8 +269,7 @@ def test_members_of_every_kind(kind: str, name: str):
 
 
 @pytest.mark.parametrize("kind", KIND_MEMBERS)
-def test_every_kind_is_closed(kind: str):
-    """A member that a kind does not have is refused, another kind's too."""
+def test_every_kind_rejects_unknown_members(kind: str):
     assert not opens(changed("data", data_of(kind, extra=1)))
     assert not opens(changed("data", data_of(kind, note="free text")))
     other = "bootId" if kind != "heartbeat" else "taskId"
@@ -302,8 +291,7 @@ BOUNDS: list[tuple[str, str, int, int]] = [
 
 
 @pytest.mark.parametrize(("kind", "name", "low", "high"), BOUNDS)
-def test_bounds_of_data(kind: str, name: str, low: int, high: int):
-    """Both ends of each range are inside, one step further is outside."""
+def test_data_bounds_are_inclusive(kind: str, name: str, low: int, high: int):
     for value, inside in ((low, True), (high, True), (low - 1, False), (high + 1, False)):
         assert opens(changed("data", data_of(kind, **{name: value}))) is inside, value
 
@@ -319,8 +307,7 @@ WORDS: list[tuple[str, str, str]] = [
 
 
 @pytest.mark.parametrize(("kind", "name", "words"), WORDS)
-def test_words_of_data(kind: str, name: str, words: str):
-    """Each word of a closed list is taken, in this spelling alone."""
+def test_enum_values_must_match_exactly(kind: str, name: str, words: str):
     for word in words.split():
         assert opens(changed("data", data_of(kind, **{name: word})))
         assert not opens(changed("data", data_of(kind, **{name: word.capitalize()})))
@@ -328,8 +315,7 @@ def test_words_of_data(kind: str, name: str, words: str):
 
 
 @pytest.mark.parametrize(("kind", "name"), [("proposal", "contentDigest"), ("task-status", "resultDigest")])
-def test_digests(kind: str, name: str):
-    """A digest is `sha256:` and 64 lower-case hexadecimal digits."""
+def test_a_digest_is_prefixed_lower_case_sha256_hex(kind: str, name: str):
     for bad in (DIGEST[:-1], DIGEST + "0", DIGEST + "\n", DIGEST.upper(), DIGEST[7:], "sha512:" + DIGEST[7:]):
         assert not opens(changed("data", data_of(kind, **{name: bad})))
 
@@ -344,8 +330,7 @@ def test_bounds_of_ids(name: str):
     assert not opens(without(f"route.{name}"))
 
 
-def test_bounds_of_the_frame():
-    """Sequence, time and idempotency key take both ends of their ranges and nothing past them."""
+def test_sequence_time_and_idempotency_key_bounds_are_inclusive():
     for name, low, high in (("sequence", 1, 2**53 - 1), ("issuedAtMs", 0, 4_102_444_800_000)):
         for value, inside in ((low, True), (high, True), (low - 1, False), (high + 1, False)):
             assert opens(changed(name, value)) is inside, (name, value)
@@ -357,8 +342,7 @@ def test_bounds_of_the_frame():
     assert not opens(changed("route.extra", "x"))
 
 
-def test_audience_tells_the_directions_apart():
-    """Inbound an audience is refused, outbound its absence is; its form is an id's."""
+def test_audience_is_required_outbound_and_forbidden_inbound():
     outbound = changed("route.audience", "device-01")
     assert not opens(outbound)
     assert v1.open_delivery(canonical(outbound)).route.audience == "device-01"
@@ -403,15 +387,13 @@ def test_canonical_form_opens():
 
 
 @pytest.mark.parametrize("raw", NOT_CANONICAL.values(), ids=NOT_CANONICAL.keys())
-def test_canonical_form_is_the_only_one(raw: bytes):
-    """Every other spelling of a payload is JSON to the claims and `payload_invalid` in step 4."""
+def test_noncanonical_payloads_are_rejected_in_step_4(raw: bytes):
     assert raw != CANONICAL
     v1.read_claims(raw)
     assert reason_of(lambda: v1.open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
-def test_a_repeated_version_counts_by_its_last():
-    """The last schemaVersion decides which of step 4's reasons a repetition earns."""
+def test_the_last_repeated_version_determines_the_reason():
     raw = CANONICAL.replace(b'"schemaVersion":1', b'"schemaVersion":1,"schemaVersion":2')
     assert reason_of(lambda: v1.open_payload(raw)) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
@@ -425,15 +407,13 @@ def test_a_repeated_version_counts_by_its_last():
         CANONICAL.replace(b'"sequence"', b'"x - at `$.s3cret`"'),
     ],
 )
-def test_a_refusal_quotes_nothing(raw: bytes):
-    """The detail says where the fault lies and repeats neither value nor unknown name."""
+def test_an_error_does_not_quote_input(raw: bytes):
     with pytest.raises(Refused) as caught:
         v1.open_payload(raw)
     assert "s3cret" not in str(caught.value)
 
 
-def test_a_refusal_says_where():
-    """A device's author learns which member broke its rule."""
+def test_an_error_names_the_invalid_member():
     with pytest.raises(Refused, match=r"\$\.data\.queueDepth is invalid: expected a whole number >= 0"):
         v1.open_payload(canonical(changed("data.queueDepth", -1)))
     with pytest.raises(Refused, match=r"\$\.data\.kind is not a known kind"):
@@ -444,7 +424,7 @@ def test_a_refusal_says_where():
         v1.open_payload(canonical(changed("data.queueDeph", 1)))
 
 
-# -- sealing
+# -- encoding
 
 
 @pytest.mark.parametrize(
@@ -461,21 +441,18 @@ def test_a_refusal_says_where():
         {"idempotency_key": "\ud800"},
     ],
 )
-def test_encode_payload_keeps_the_rules(changes: dict[str, Any]):
-    """A payload built in Python with a broken rule is a ValueError, before anything is signed."""
+def test_encode_payload_rejects_invalid_payloads(changes: dict[str, Any]):
     payload = msgspec.structs.replace(v1.open_payload(CANONICAL), **copy.copy(changes))
     with pytest.raises(ValueError):  # noqa: PT011  # the type is the promise; texts differ by cause
         v1.encode_payload(payload)
 
 
-def test_encode_payload_keeps_its_length():
-    """A payload beyond 4,096 bytes is told so, whatever its rules say."""
+def test_encode_payload_enforces_the_size_limit():
     payload = msgspec.structs.replace(v1.open_payload(CANONICAL), idempotency_key="a" * 4096)
     with pytest.raises(ValueError, match="more than 4096"):
         v1.encode_payload(payload)
 
 
-def test_encode_payload_takes_both_directions():
-    """Payloads with and without an audience are encoded."""
+def test_encode_payload_accepts_both_directions():
     outbound = v1.open_delivery(canonical(changed("route.audience", "device-01")))
     assert v1.encode_payload(outbound) == canonical(changed("route.audience", "device-01"))

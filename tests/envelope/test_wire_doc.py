@@ -22,7 +22,7 @@ FOUR_VALUES = {
     "KEY_FILE": "key.pem",
 }
 
-# Stands in for curl: writes down what it was called with and what it would have sent.
+# A fake curl that records its arguments and request body.
 CURL = """
 curl() {
     printf '%s\\n' "$@" > curl-arguments
@@ -53,8 +53,7 @@ def unpadded(text: str) -> bytes:
 
 
 @pytest.mark.parametrize("sequence", [1, 2**53 - 1])
-def test_the_envelope_recipe(tmp_path: Path, sequence: int):
-    """A shell and openssl make an envelope that unwraps, verifies and opens, and send it where it belongs."""
+def test_the_envelope_recipe_sends_a_valid_envelope(tmp_path: Path, sequence: int):
     arguments = run("openssl-envelope", tmp_path, PROJECT="apollo", CREDENTIAL="token", SEQUENCE=str(sequence))
     body = (tmp_path / "envelope.json").read_bytes()
     envelope = dsse.unwrap(body)
@@ -72,16 +71,14 @@ def test_the_envelope_recipe(tmp_path: Path, sequence: int):
     assert {path.name for path in tmp_path.iterdir()} == {"key.pem", "envelope.json", "curl-arguments"}
 
 
-def test_the_envelope_recipe_keeps_a_key(tmp_path: Path):
-    """A key file that is there is used, not replaced."""
+def test_the_envelope_recipe_reuses_an_existing_key(tmp_path: Path):
     (tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(bytes(range(32))))
     run("openssl-envelope", tmp_path, PROJECT="apollo", CREDENTIAL="token", SEQUENCE="1")
     envelope = dsse.unwrap((tmp_path / "envelope.json").read_bytes())
     assert envelope.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
 
 
-def test_the_enrolment_recipe(tmp_path: Path):
-    """A shell and openssl make a key and a proof that holds."""
+def test_the_enrolment_recipe_creates_a_valid_proof(tmp_path: Path):
     arguments = run("openssl-enrolment", tmp_path, CODE="c0de")
     assert arguments[-1] == "http://stub.invalid/v1/enrolments"
     sent = json.loads((tmp_path / "curl-body").read_bytes())
@@ -94,8 +91,7 @@ def test_the_enrolment_recipe(tmp_path: Path):
     assert (tmp_path / "key.pem").stat().st_mode & 0o077 == 0
 
 
-def test_the_request_recipe(tmp_path: Path):
-    """A shell and openssl sign a request as the device does."""
+def test_the_request_recipe_signs_like_the_device(tmp_path: Path):
     seed, body = bytes(range(32)), '{"number":1}'
     (tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(seed))
     arguments = run("openssl-request", tmp_path, CREDENTIAL="token", CALL="/v1/deliveries/claim", BODY=body)
@@ -106,7 +102,7 @@ def test_the_request_recipe(tmp_path: Path):
 
 
 def words(schema: object) -> Iterator[str]:
-    """Every member name, closed word and bound above 1 of the schema."""
+    """Collect the schema's member names, enum values and bounds above 1."""
     if isinstance(schema, dict):
         found = cast("dict[str, Any]", schema)
         yield from found.get("properties", {})
@@ -119,7 +115,6 @@ def words(schema: object) -> Iterator[str]:
             yield from words(inner)
 
 
-def test_the_tables_name_everything():
-    """Each member, word and bound of the schema stands on the page."""
+def test_the_tables_list_every_member_enum_value_and_bound():
     absent = {word for word in words(json.loads(payload_schema())) if not re.search(rf"\b{re.escape(word)}\b", PAGE)}
     assert not absent

@@ -13,7 +13,7 @@ MAX_INTEGER = 2**53 - 1
 
 
 def canonical(value: object) -> bytes:
-    """Canonical bytes by another encoder than ours; right for ASCII strings and integers."""
+    """Encode canonically with an independent encoder. Supports ASCII strings and integers."""
     return json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -32,7 +32,7 @@ def sample() -> dict[str, Any]:
 
 
 def integers(low: int, high: int) -> st.SearchStrategy[int]:
-    """Integers of a closed range, its ends often."""
+    """Draw integers from an inclusive range, favouring its bounds."""
     return st.one_of(st.integers(low, high), st.sampled_from([low, high]))
 
 
