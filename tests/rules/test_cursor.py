@@ -1,4 +1,4 @@
-"""`Cursor` says the same as a plain set of retained sequences does."""
+"""`Cursor` behaves like a plain set of retained sequences."""
 
 from itertools import pairwise
 
@@ -46,8 +46,7 @@ def test_a_cursor_agrees_with_a_set(steps: list[tuple[str, int]]):
 
 
 @given(st.sets(SEQUENCES))
-def test_holes_are_apart_and_not_empty(retained: set[int]):
-    """Two ranges never touch: what lies between them is retained."""
+def test_gaps_are_nonempty_and_never_adjacent(retained: set[int]):
     cursor = Cursor()
     for sequence in retained:
         cursor = cursor.retaining(sequence)
@@ -56,23 +55,21 @@ def test_holes_are_apart_and_not_empty(retained: set[int]):
     assert all(last + 1 < first for (_, last), (first, _) in pairwise(holes))
 
 
-def test_a_floor_never_sinks():
-    """Raising it to where it is changes nothing; lower is an error."""
+def test_the_floor_cannot_be_lowered():
     cursor = Cursor().raised_to(7)
     assert cursor.raised_to(7) == cursor == Cursor(7, 7, 7, 0)
     with pytest.raises(ValueError, match="cannot be lowered"):
         cursor.raised_to(6)
 
 
-def test_the_last_possible_sequence_is_only_a_number():
-    """2^53 - 1 makes no bitmap of that size, neither asked for nor retained next to the cursor."""
+def test_the_maximum_sequence_allocates_no_large_bitmap():
     assert not Cursor().retains(2**53 - 1)
     near_end = Cursor().raised_to(2**53 - 2)
     assert near_end.retaining(2**53 - 1) == Cursor(2**53 - 2, 2**53 - 1, 2**53 - 1, 0)
 
 
 @given(st.integers(0, 2**1024 - 1))
-def test_a_bitmap_comes_back_from_its_bytes(above: int):
+def test_a_bitmap_round_trips_through_bytes(above: int):
     """Least significant byte first, without trailing zero bytes."""
     kept = bitmap_to_bytes(above)
     assert bitmap_from_bytes(kept) == above

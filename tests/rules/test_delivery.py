@@ -1,4 +1,4 @@
-"""What becomes of a delivery after an attempt (protocol section 7)."""
+"""The state of a delivery after an attempt (protocol section 7)."""
 
 import math
 
@@ -34,21 +34,19 @@ def after(
 
 
 @given(attempts, attempts)
-def test_what_was_taken_is_delivered(attempt: int, attempt_limit: int):
-    """Whichever attempt it was."""
+def test_a_success_on_any_attempt_is_delivered(attempt: int, attempt_limit: int):
     assert after(AttemptResult(), attempt=attempt, attempt_limit=attempt_limit) == Decision(Verdict.DELIVERED)
 
 
 @pytest.mark.parametrize("code", RETRIED)
 def test_every_failure_but_a_rejection_is_tried_again_up_to_the_limit(code: Code):
-    """A receiver that is gone too: its destination is disabled and holds the mail. The last attempt gives up."""
+    """Includes a receiver that is gone: its destination is disabled and its deliveries are paused."""
     decisions = [after(AttemptResult(code), attempt=attempt, attempt_limit=3) for attempt in (1, 2, 3, 4)]
     assert [decision.verdict for decision in decisions] == [Verdict.RETRY] * 2 + [Verdict.DEAD] * 2
     assert {decision.code for decision in decisions} == {code}
 
 
 def test_a_rejection_is_final():
-    """The device said that it never wants it."""
     assert after(AttemptResult(Code.REJECTED)) == Decision(Verdict.DEAD, Code.REJECTED)
 
 
@@ -56,7 +54,7 @@ def test_a_rejection_is_final():
 def test_faults_on_our_side_and_receivers_that_ask_for_time_cost_no_attempt(
     attempt: int, attempt_limit: int, random: float
 ):
-    """The delivery is given back with its code, and waits as after a first failure; also when no attempt is left."""
+    """The delivery is released with its code and the initial backoff, even if no attempt is left."""
     for attempted in (
         AttemptResult(Code.SECRET_UNUSABLE, ours=True),
         AttemptResult(Code.DNS_FAILED, ours=True),
@@ -67,8 +65,7 @@ def test_faults_on_our_side_and_receivers_that_ask_for_time_cost_no_attempt(
         assert decision == Decision(Verdict.RELEASE, attempted.code, BACKOFF.delay_s(1, random))
 
 
-def test_waits_double_up_to_the_cap():
-    """Without jitter: 5, 10, 20 seconds, and no more than an hour however many attempts there were."""
+def test_backoff_doubles_up_to_the_cap():
     waits = [BACKOFF.delay_s(attempt, 0.0) for attempt in range(1, 101)]
     assert waits[:4] == [5, 10, 20, 40]
     assert waits[10:] == [3600] * 90
@@ -76,21 +73,19 @@ def test_waits_double_up_to_the_cap():
 
 @given(attempts, randoms)
 def test_jitter_shortens_by_at_most_its_share(attempt: int, random: float):
-    """So that the cap holds, and no retry comes at once."""
+    """The cap still applies, and no retry is immediate."""
     longest = BACKOFF.delay_s(attempt, 0.0)
     assert longest * 0.8 <= BACKOFF.delay_s(attempt, random) <= longest
 
 
 @given(st.integers(0, 1000), attempts, randoms)
-def test_a_schedule_that_began_anew_waits_as_after_the_first_attempts(before: int, attempt: int, random: float):
-    """However many attempts a delivery had before its redrive."""
+def test_redrive_resets_the_backoff(before: int, attempt: int, random: float):
     failed = AttemptResult(Code.STATUS_5XX)
     decision = after(failed, attempt=before + attempt, schedule_attempt=before, attempt_limit=10_000, random=random)
     assert decision.delay_s == BACKOFF.delay_s(attempt, random)
 
 
-def test_jitter_spreads():
-    """Two that failed together do not return together."""
+def test_jitter_spreads_simultaneous_retries():
     assert BACKOFF.delay_s(3, 0.1) != BACKOFF.delay_s(3, 0.9)
 
 
@@ -108,7 +103,7 @@ def test_retry_after_lengthens_within_the_cap_and_never_shortens(
 
 
 @pytest.mark.parametrize("code", EnqueueCode)
-def test_an_intent_is_given_up_where_waiting_cannot_help(code: EnqueueCode):
-    """What has expired or is another's key at once, what is not valid after three days, all others never."""
+def test_an_intent_is_rejected_when_retrying_cannot_help(code: EnqueueCode):
+    """Expiry and key conflicts reject immediately, and invalid data after three days. Other errors always retry."""
     tries = next((tries for tries in range(1, 1_000) if gives_up(code, tries)), None)
     assert tries == {"expired": 1, "idempotency_conflict": 1, "payload_invalid": 900}.get(code)

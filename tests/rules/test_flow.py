@@ -1,4 +1,4 @@
-"""How fast one destination is sent to (rules.flow)."""
+"""Per-destination flow control (rules.flow)."""
 
 from collections.abc import Container
 from random import Random
@@ -35,7 +35,7 @@ class Receiver:
 
 
 def send(flow: Flow, receiver: Receiver, number: int, *, latency_s: float = 0.01, until_s: float = 100_000.0) -> float:
-    """Send deliveries of a backlog as a worker does, until `number` were taken; returns how long it took."""
+    """Send a backlog like a worker until `number` deliveries succeed, and return the elapsed time."""
     now_s = 0.0
     in_flight: list[tuple[float, float]] = []
     while receiver.taken < number and now_s < until_s:
@@ -43,7 +43,7 @@ def send(flow: Flow, receiver: Receiver, number: int, *, latency_s: float = 0.01
             in_flight.remove((began_s, ends_s))
             if began_s >= flow.paused_until_s or now_s >= flow.paused_until_s:
                 flow.record(receiver.answer(now_s), began_s=began_s, now_s=now_s)
-        room = flow.room(now_s, len(in_flight)) if now_s >= flow.paused_until_s else 0  # as the database has it
+        room = flow.room(now_s, len(in_flight)) if now_s >= flow.paused_until_s else 0  # as stored in the database
         for _ in range(max(0, room)):
             began_s = now_s + flow.begin(now_s)
             in_flight.append((began_s, began_s + latency_s))
@@ -53,7 +53,7 @@ def send(flow: Flow, receiver: Receiver, number: int, *, latency_s: float = 0.01
 
 @pytest.mark.parametrize("rate", [2, 5, 50])
 def test_a_receiver_with_a_rate_limit_gets_nearly_its_rate(rate: int):
-    """And few requests more than it takes, however large the backlog."""
+    """Few requests exceed the limit, regardless of the backlog size."""
     flow, receiver = Flow(16, 0.0), Receiver(rate)
     took_s = send(flow, receiver, rate * 300)
     assert took_s < 300 * 1.5
@@ -72,7 +72,7 @@ def test_a_pause_lasts_as_long_as_the_receiver_asked():
 
 
 def test_a_pause_that_an_operator_ended_is_over_once_a_request_succeeds():
-    """Until then one request tests the receiver. One that began before the pause says nothing."""
+    """Until then, one request probes the receiver. Requests that started before the pause are ignored."""
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(Code.RATE_LIMITED, 3600.0), began_s=0.0, now_s=1.0)
     flow.record(AttemptResult(), began_s=0.5, now_s=2.0)
@@ -83,8 +83,8 @@ def test_a_pause_that_an_operator_ended_is_over_once_a_request_succeeds():
     assert flow.room(13.0, 1) > 0
 
 
-def test_a_receiver_that_cannot_be_reached_is_tested_by_single_requests():
-    """At growing intervals up to LONGEST_PAUSE_S. Once it answers, all slots come back."""
+def test_an_unreachable_receiver_is_probed_with_single_requests():
+    """The interval grows up to LONGEST_PAUSE_S. A response restores full concurrency."""
     flow, now_s = Flow(16, 0.0), 0.0
     pauses: list[float] = []
     for _ in range(8):
@@ -98,8 +98,7 @@ def test_a_receiver_that_cannot_be_reached_is_tested_by_single_requests():
         assert flow.room(now_s, 0) == room
 
 
-def test_one_request_that_fails_beside_others_that_succeed_pauses_nothing():
-    """A time-out of one request is no sign that the receiver is away."""
+def test_an_isolated_timeout_causes_no_pause():
     flow = Flow(16, 0.0)
     flow.record(AttemptResult(), began_s=0.0, now_s=10.0)
     flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=0.0, now_s=15.0)
@@ -107,7 +106,7 @@ def test_one_request_that_fails_beside_others_that_succeed_pauses_nothing():
 
 
 def test_other_failures_pause_nothing():
-    """They can be about single deliveries."""
+    """These failures may be specific to one delivery."""
     flow = Flow(16, 0.0)
     for code in (Code.STATUS_4XX, Code.STATUS_5XX, Code.GONE):
         flow.record(AttemptResult(code), began_s=0.0, now_s=1.0)

@@ -1,4 +1,4 @@
-"""Keys only fall, and each thing that holds one from being removed holds it alone."""
+"""Key state transitions and the blockers of key removal."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -31,12 +31,12 @@ def of_device(
     now: datetime = NOW,
     on_hold: bool = False,
 ) -> list[Blocker]:
-    """What holds a device's key."""
+    """Return the blockers of a device key."""
     return find_device_key_blockers(state, accept_until, uses, on_hold=on_hold, window=WINDOW, now=now)
 
 
-def test_no_key_ever_rises():
-    """From each state only lower ones are reached, and `removed` from none that may bring something new."""
+def test_key_states_only_move_forward():
+    """A key that can still sign new events cannot move directly to `removed`."""
     order = list(KeyState)
     reached = {(state, to) for state in order for to in order if can_transition(state, to)}
     assert all(order.index(state) < order.index(to) for state, to in reached)
@@ -45,8 +45,7 @@ def test_no_key_ever_rises():
 
 
 @pytest.mark.parametrize("state", [KeyState.VERIFY_ONLY, KeyState.REVOKED])
-def test_nothing_holds_a_key_that_was_never_used_or_is_done_with(state: KeyState):
-    """To the moment at which the last of it ended."""
+def test_an_unused_or_finished_key_has_no_blockers(state: KeyState):
     assert of_device(state=state) == []
     assert of_device(GONE, state=state) == []
 
@@ -59,8 +58,7 @@ def test_nothing_holds_a_key_that_was_never_used_or_is_done_with(state: KeyState
         (Use("apollo", LONG_AGO, GONE.kept_until, has_holes=True), BlockerKind.GAPS, None),
     ],
 )
-def test_each_use_holds_alone(use: Use, kind: BlockerKind, until: datetime | None):
-    """One condition that fails is one obstacle, with its end where that is known; beside uses that hold nothing."""
+def test_each_use_blocks_removal_independently(use: Use, kind: BlockerKind, until: datetime | None):
     [obstacle] = of_device(GONE, use, GONE)
     assert (obstacle.kind, obstacle.until) == (kind, until)
     assert obstacle.place == (None if kind is BlockerKind.WINDOW else "apollo")
@@ -69,15 +67,15 @@ def test_each_use_holds_alone(use: Use, kind: BlockerKind, until: datetime | Non
         assert of_device(use, now=until) == []
 
 
-def test_a_key_that_may_bring_something_new_is_held():
-    """An active one for good as things stand, a retiring one until its time is over."""
+def test_a_key_that_can_sign_new_events_cannot_be_removed():
+    """An active key is blocked indefinitely, and a retiring key until its deadline."""
     assert of_device(state=KeyState.ACTIVE) == [Blocker(BlockerKind.ACTIVE)]
     [obstacle] = of_device(state=KeyState.RETIRING, accept_until=NOW + DAY)
     assert obstacle == Blocker(BlockerKind.RETIRING, until=NOW + DAY)
 
 
-def test_all_holds_are_told_and_the_last_end_counts():
-    """The greatest end; none that can be told while one has none."""
+def test_all_blockers_are_reported_with_the_latest_end():
+    """The end is unknown if any blocker has no end."""
     recent = Use("apollo", NOW, NOW + 7 * DAY, has_holes=False)
     obstacles = of_device(recent, Use("zeus", LONG_AGO, NOW + 3 * DAY, has_holes=False))
     assert [obstacle.kind for obstacle in obstacles] == [
@@ -90,16 +88,15 @@ def test_all_holds_are_told_and_the_last_end_counts():
     assert free_at([]) is None
 
 
-def test_a_hold_on_payloads_holds_the_keys_that_verify_them():
-    """Until it is released, which nobody can tell; a key that signed nothing is free of it."""
+def test_a_legal_hold_blocks_removal_of_the_verifying_keys():
+    """The blocker has no known end. A key that signed nothing is exempt."""
     [obstacle] = of_device(GONE, on_hold=True)
     assert obstacle == Blocker(BlockerKind.ON_HOLD)
     assert free_at([obstacle]) is None
     assert of_device(on_hold=True) == []
 
 
-def test_what_holds_a_signing_key():
-    """That it signs, that it ended too lately, that its tenant's payloads are on hold."""
+def test_use_recent_retirement_and_legal_holds_block_signing_key_removal():
 
     def found(state: KeyState, ended_at: datetime | None, *, on_hold: bool = False) -> list[Blocker]:
         return find_signing_key_blockers(state, None, ended_at, on_hold=on_hold, window=WINDOW, now=NOW)

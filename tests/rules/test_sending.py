@@ -37,7 +37,7 @@ PLACES = {Reason.SEQUENCE_CONFLICT, Reason.BELOW_REPLAY_FLOOR}
 
 
 def expected(reason: Reason, *, current: bool, overtaken: bool, fills: bool) -> RefusalAction:
-    """The table, written down once more."""
+    """An independent copy of the decision table."""
     if reason in KEYS:
         return RefusalAction.BLOCK if current else RefusalAction.SIGN_AGAIN
     if reason in OWN_FAULTS:
@@ -52,16 +52,14 @@ def expected(reason: Reason, *, current: bool, overtaken: bool, fills: bool) -> 
 
 
 @pytest.mark.parametrize("reason", REASONS_OF_ENVELOPES)
-def test_each_reason_has_its_fate(reason: Reason) -> None:
-    """Every reason that an envelope can meet is in the table, in every case."""
+def test_each_reason_maps_to_the_expected_action(reason: Reason) -> None:
     for current, overtaken, fills in CASES:
         found = fate(reason, key_is_current=current, overtaken=overtaken, fills=fills)
         assert found is expected(reason, current=current, overtaken=overtaken, fills=fills)
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_nothing_is_let_go_for_an_unexpected_reason(reason: Reason) -> None:
-    """A reason of another call never parks, renumbers or drops an event."""
+def test_an_unexpected_reason_never_rejects_renumbers_or_drops_an_event(reason: Reason) -> None:
     if reason not in REASONS_OF_ENVELOPES:
         for current, overtaken, fills in CASES:
             assert fate(reason, key_is_current=current, overtaken=overtaken, fills=fills) in (
@@ -70,8 +68,7 @@ def test_nothing_is_let_go_for_an_unexpected_reason(reason: Reason) -> None:
             )
 
 
-def test_advice_is_for_what_stops_a_stream() -> None:
-    """Each reason for which a stream waits for a person has a line of its own, or is named."""
+def test_each_reason_that_stops_a_stream_has_advice() -> None:
     stopping = {
         reason
         for reason in REASONS_OF_ENVELOPES

@@ -1,4 +1,4 @@
-"""`judge`: every rule of protocol section 5, and that the earlier of any two decides."""
+"""`judge`: the rules of protocol section 5 and their precedence."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -22,7 +22,7 @@ STANDING = Cursor(floor=2, contiguous=4, highest=7, above=0b100)
 
 @dataclass(frozen=True)
 class Case:
-    """What stands before `judge`: at first sequence 5 of a stream whose floor is 2 and that has 3, 4 and 7."""
+    """Input to `judge`. The default is sequence 5 on a stream with floor 2 that has 3, 4 and 7."""
 
     cursor: Cursor = STANDING
     sequence: int = 5
@@ -31,7 +31,7 @@ class Case:
     key: KeyState = KeyState.ACTIVE
 
     def judged(self) -> StreamDecision:
-        """What becomes of it."""
+        """Return the result of `judge`."""
         return judge(
             self.cursor,
             event_id=EVENT,
@@ -48,7 +48,7 @@ def _with_event(case: Case, identity: bytes) -> Case:
     return replace(case, matches=structs.replace(case.matches, identity_of_event=identity))
 
 
-# In the order of the rules. A fault of the same rule or on the same input as another is left out of a pair below.
+# Listed in rule order. The pairs below omit faults that share a rule or an input.
 FAULTS: dict[Outcome | Reason, tuple[str, Callable[[Case], Case]]] = {
     Reason.KEY_UNKNOWN: ("key", lambda case: replace(case, key=KeyState.REMOVED)),
     Outcome.DUPLICATE: ("event", lambda case: _with_event(case, IDENTITY)),
@@ -68,8 +68,7 @@ PAIRS = [(earlier, later) for earlier, later in combinations(FAULTS, 2) if FAULT
 
 
 @pytest.mark.parametrize("answer", FAULTS)
-def test_each_rule_alone_gives_its_answer_and_leaves_the_cursor(answer: Outcome | Reason):
-    """Refusals and duplicates change nothing."""
+def test_each_rule_returns_its_result_without_moving_the_cursor(answer: Outcome | Reason):
     case = FAULTS[answer][1](Case())
     assert case.judged() == StreamDecision(answer, case.cursor)
     assert not case.judged().is_new
@@ -90,15 +89,15 @@ def test_all_pairs_that_can_occur_together_are_in_the_table():
 @pytest.mark.parametrize("key", list(KeyState))
 @pytest.mark.parametrize("retired", [False, True])
 @pytest.mark.parametrize("sequence", [1, 2, 4, 5, 7, 12, 13, 2**53 - 1])
-def test_a_duplicate_is_told_whatever_became_of_stream_key_and_floor(key: KeyState, retired: bool, sequence: int):
-    """An acknowledgement that was lost can always be had again; only a removed key has no say any more."""
+def test_a_duplicate_is_reported_regardless_of_stream_key_and_floor_state(key: KeyState, retired: bool, sequence: int):
+    """A device can always recover a lost acknowledgement, unless its key was removed."""
     case = _with_event(Case(key=key, retired=retired, sequence=sequence), IDENTITY)
     expected = Reason.KEY_UNKNOWN if key is KeyState.REMOVED else Outcome.DUPLICATE
     assert case.judged().answer == expected
 
 
 def test_the_idempotency_key_of_the_same_event_is_no_conflict():
-    """Only another event under the key is; rule 4 has dealt with another identity of the same event."""
+    """Only a different event conflicts. Rule 4 handles the same event with a different identity."""
     case = Case(matches=Matches(None, EVENT))
     assert case.judged().answer is Outcome.REORDERED
 
@@ -116,7 +115,7 @@ def test_the_idempotency_key_of_the_same_event_is_no_conflict():
         (Cursor(5, 5, 5, 0), 7, Outcome.GAP, Cursor(5, 5, 7, 0b10)),
     ],
 )
-def test_what_is_new_moves_the_cursor(cursor: Cursor, sequence: int, outcome: Outcome, after: Cursor):
+def test_a_new_event_advances_the_cursor(cursor: Cursor, sequence: int, outcome: Outcome, after: Cursor):
     """Accepted, gap and reordered as protocol section 5 defines them; the window's last sequence is still inside."""
     judged = Case(cursor, sequence).judged()
     assert judged == StreamDecision(outcome, after)
