@@ -15,10 +15,10 @@ def files_of(harness: str) -> list[Path]:
 
 
 def bytes_of(text: str) -> bytes:
-    """The input that a file's text stands for."""
+    """Decode the text of a corpus file."""
     return text.removesuffix("\n").encode("ascii").decode("unicode_escape").encode("latin-1")
 
 
 def text_of(raw: bytes) -> str:
-    """The text under which an input is kept."""
+    """Encode an input for a corpus file."""
     return raw.decode("latin-1").encode("unicode_escape").decode("ascii") + "\n"

@@ -1,4 +1,4 @@
-"""One valid event of every kind, with all of its members, and the kinds of a deployment to read them by."""
+"""A complete valid event of every kind, and the custom kinds needed to parse them."""
 
 import json
 from typing import Any
@@ -71,7 +71,7 @@ def data_of(kind: str) -> dict[str, Any]:
 
 
 def event(kind: str) -> dict[str, Any]:
-    """A fresh valid event that came in."""
+    """Build a new valid inbound event."""
     return {
         "protocol": "controlplane/v1",
         "schemaVersion": 1,

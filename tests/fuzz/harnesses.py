@@ -1,7 +1,7 @@
-"""What holds for any bytes at all: one function a parser, which raises AssertionError where a promise is broken.
+"""One fuzz harness per parser, which raises AssertionError if an invariant is violated.
 
-Whatever another error is than the refusal that the protocol names, a broken promise it is too. Each of them runs over
-the kept corpus and, in a process of its own, under a fuzzer that looks for inputs which reach new code.
+Any error other than the rejection that the protocol specifies is also a violation. Each harness runs on the stored
+corpus and, in a separate process, under a coverage-guided fuzzer.
 """
 
 import ipaddress
@@ -91,7 +91,7 @@ PROBES: list[Any] = [None, True, 0, -1, 1.5, 2**53, "", "a", "a" * 3000, [], [No
 
 
 def kind(raw: bytes) -> None:
-    """A schema file is refused in one line with its place, or takes nothing that is not closed and canonical."""
+    """A schema is rejected with a one-line error and location, or accepts only closed, canonical data."""
     try:
         kinds = read_kinds({JOB_FILE: raw})
     except StartupError as error:
@@ -113,7 +113,7 @@ def kind(raw: bytes) -> None:
 
 
 def opened_or_invalid(raw: bytes, kinds: Kinds) -> v1.Payload | v1.CustomPayload | None:
-    """The event; None where it is `payload_invalid`. The names in a refusal are the schema's, whatever they are."""
+    """Return the event, or None for `payload_invalid`. The error may contain any name from the schema."""
     try:
         return v1.open_payload(raw, kinds)
     except Refused as error:
@@ -140,7 +140,10 @@ SOCKETS = [*OUR_SOCKETS, "203.0.113.9", "2001:db8::9", "no address", None]
 
 
 def peer(raw: bytes) -> None:
-    """First byte: whose socket it is; then X-Forwarded-For, a field a line. Only our proxies are believed."""
+    """Only configured proxies are trusted.
+
+    The first byte selects the socket peer. Each line after it is an X-Forwarded-For field.
+    """
     if not raw:
         return
     socket_peer = SOCKETS[raw[0] % len(SOCKETS)]
@@ -154,12 +157,12 @@ def peer(raw: bytes) -> None:
     address = ipaddress.ip_address(found)
     assert str(address) == found
     assert not any(address in network for network in OURS)
-    # Whatever stands left of the decisive hop changes nothing.
+    # Entries to the left of the deciding hop have no effect.
     assert PROXIES.peer(socket_peer, [b"10.9.9.9, x, 198.51.100.9", *forwarded]) == found
 
 
 def head(raw: bytes) -> None:
-    """The lines of a head, as the HTTP parser of the service lets them through, each have one meaning or none."""
+    """Headers that pass the service's HTTP parser are unambiguous or rejected."""
     fields = _fields(raw)
     if fields is None:
         return
@@ -183,7 +186,7 @@ def head(raw: bytes) -> None:
 
 
 def _fields(raw: bytes) -> list[tuple[bytes, bytes]] | None:
-    """The fields of a head as the server hands them over; None where it refuses the request itself."""
+    """Return the parsed headers, or None if the server rejects the request."""
     fields: list[tuple[bytes, bytes]] = []
     ended: list[bool] = []
 
@@ -201,7 +204,7 @@ def _fields(raw: bytes) -> list[tuple[bytes, bytes]] | None:
 
 
 def enrol(raw: bytes) -> None:
-    """A request to enrol holds a code, a key of 32 bytes and a proof of 64 in their one spelling, or is invalid."""
+    """A valid enrolment request has a code, a 32-byte key and a 64-byte proof, canonically encoded."""
     wanted = attempt(lambda: decode_body(raw, Enrolment), Reason.REQUEST_INVALID)
     if wanted is None:
         return
@@ -221,7 +224,7 @@ HARNESSES: dict[str, Callable[[bytes], None]] = {
 
 
 def attempt(read: Callable[[], T], reason: Reason) -> T | None:
-    """What `read` returns, or None where it refuses for `reason`, in plain words that quote nothing."""
+    """Return the result of `read`, or None if it rejects with `reason` without quoting input."""
     try:
         return read()
     except Refused as error:

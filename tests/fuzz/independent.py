@@ -1,4 +1,4 @@
-"""The same rules read once more, without a line of the code under test: JSON, RFC 8785, and what an event is."""
+"""Independent implementations of JSON parsing, RFC 8785 and event validation."""
 
 import json
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""Of an envelope of each kind, no body that is one bit away is taken, by the inbox as it runs."""
+"""The inbox rejects every single-bit change to an envelope of each kind."""
 
 import json
 from collections import Counter
@@ -27,7 +27,7 @@ BEFORE_THE_SIGNATURE_HOLDS = {
 
 @pytest.fixture
 def anyio_backend() -> str:
-    """What psycopg needs."""
+    """Run on asyncio, which psycopg needs."""
     return "asyncio"
 
 
@@ -42,7 +42,7 @@ def flips(body: bytes) -> list[bytes]:
 
 
 async def verdicts_on(bodies: list[bytes], service: Service, device: Device) -> list[Verdict]:
-    """What the inbox says of each body: as lines of batches, and alone where a flip made a line break."""
+    """Return the inbox's result for each body. Bodies are batched unless they contain a line break."""
     verdicts = [await service.inbox.receive(device.inbound(body)) for body in bodies if b"\n" in body]
     lines = [body for body in bodies if b"\n" not in body]
     for start in range(0, len(lines), MAX_BATCH_LINES):
@@ -55,11 +55,8 @@ async def verdicts_on(bodies: list[bytes], service: Service, device: Device) -> 
 
 
 @pytest.mark.parametrize("kind", DATA)
-async def test_no_flipped_bit_is_taken(kind: str, access: Access, tmp_path: Path):
-    """What is sent has no white space and one spelling, so no flip is the same event: every one is refused.
-
-    None gets as far as check 4, since whatever a flip leaves readable the signature does not hold over.
-    """
+async def test_every_single_bit_flip_is_rejected(kind: str, access: Access, tmp_path: Path):
+    """The body is canonical, so every flip changes it. Parsable results fail verification before check 4."""
     (tmp_path / JOB_FILE).write_text(json.dumps(JOB))
     device = enrol(access)
     body = device.envelope(1, data=data_of(kind))

@@ -1,4 +1,4 @@
-"""Two encoders of RFC 8785's subset that have nothing in common say the same of any value."""
+"""Differential tests of two independent RFC 8785 encoders."""
 
 import struct
 from typing import Any
@@ -27,24 +27,24 @@ BEYOND = st.recursive(
 
 
 def form(encode: Any, value: object) -> bytes | None:
-    """What an encoder makes of a value; None where it has no canonical form."""
+    """Return the encoded value, or None if it has no canonical form."""
     try:
         return encode(value)
     except ValueError:
         return None
 
 
-@settings(max_examples=500, deadline=None)  # a busy machine is no failure
+@settings(max_examples=500, deadline=None)  # tolerate a slow machine
 @given(WITHIN | BEYOND)
 def test_the_encoders_agree(value: object):
-    """The same bytes, or no form in both."""
+    """Both return the same bytes, or both reject the value."""
     raw = form(rfc8785, value)
     assert form(canonical.encode, value) == raw
     assert canonical.is_canonical(raw or b"", value) is (raw is not None)
 
 
-def test_every_character():
-    """Each character of Unicode is spelled alike; halves of surrogate pairs have no spelling."""
+def test_the_encoders_agree_on_every_unicode_character():
+    """Both reject lone surrogates."""
     for start in range(0, 0x110000, 256):
         text = struct.pack("<256I", *range(start, start + 256)).decode("utf-32-le", "surrogatepass")
         assert form(canonical.encode, text) == form(rfc8785, text), hex(start)

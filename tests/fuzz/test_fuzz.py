@@ -1,4 +1,4 @@
-"""The kept inputs, and the fuzzer that looks for more: nothing that arrives breaks a promise of its parser."""
+"""Runs the parser harnesses on the stored corpus and under the fuzzer."""
 
 import hashlib
 import importlib.util
@@ -37,7 +37,7 @@ TOKENS = sorted(
 
 
 def test_the_corpus_is_small():
-    """Few files, short, each input once, each in the one spelling, none without a harness."""
+    """Inputs are also unique, canonically encoded and assigned to a harness."""
     files = [path for path in FOLDER.rglob("*") if path.is_file()]
     assert len(files) == len(KEPT) <= MAX_KEPT_FILES
     assert {folder.name for folder in FOLDER.iterdir()} == set(HARNESSES)
@@ -49,8 +49,7 @@ def test_the_corpus_is_small():
 
 
 @pytest.mark.parametrize(("name", "file"), KEPT)
-def test_kept_inputs(name: str, file: Path):
-    """Each input that was once of interest keeps every promise of its harness."""
+def test_corpus_inputs_pass_their_harness(name: str, file: Path):
     HARNESSES[name](bytes_of(file.read_text("ascii")))
 
 
@@ -61,21 +60,19 @@ needs_atheris = pytest.mark.skipif(
 
 @needs_atheris
 @pytest.mark.parametrize("name", HARNESSES)
-def test_a_seeded_run_of_the_fuzzer(name: str, tmp_path: Path, seed: int):
-    """A fixed number of inputs, from the kept ones on."""
+def test_a_seeded_fuzzer_run_finds_no_failure(name: str, tmp_path: Path, seed: int):
     fuzz(name, tmp_path, f"-seed={seed}", f"-runs={RUNS[name]}", deadline_s=100)
 
 
 @needs_atheris
 @pytest.mark.soak
 @pytest.mark.parametrize("name", HARNESSES)
-def test_a_long_run_of_the_fuzzer(name: str, tmp_path: Path, seed: int):
-    """The same for as long as the clock says."""
+def test_a_long_fuzzer_run_finds_no_failure(name: str, tmp_path: Path, seed: int):
     fuzz(name, tmp_path, f"-seed={seed}", f"-max_total_time={SOAK_S}", deadline_s=SOAK_S + 100)
 
 
 def fuzz(name: str, folder: Path, *options: str, deadline_s: float) -> None:
-    """Run a harness under the fuzzer, in a process and a folder of its own; what breaks it is shown in hex."""
+    """Fuzz a harness in its own process and directory. Failing inputs are shown in hex."""
     corpus, artifacts = folder / "corpus", folder / "artifacts"
     corpus.mkdir()
     artifacts.mkdir()

@@ -1,4 +1,4 @@
-"""Any JSON anywhere in an event or in the envelope around it: what opens is what was sealed, or it is refused."""
+"""Events and envelopes with arbitrary JSON mutations either round-trip exactly or are rejected."""
 
 import copy
 import functools
@@ -62,19 +62,19 @@ def places(value: object, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
 
 
 def members(value: object) -> list[tuple[Any, Any]]:
-    """What is in a value, by name or number."""
+    """Return a value's children by name or index."""
     if isinstance(value, dict):
         return list(cast("dict[Any, Any]", value).items())
     return list(enumerate(cast("list[Any]", value))) if isinstance(value, list) else []
 
 
 def at(value: Any, path: tuple[Any, ...]) -> Any:
-    """What stands at a place."""
+    """Return the value at a path."""
     return functools.reduce(operator.getitem, path, value)
 
 
 def changed(value: Any, path: tuple[Any, ...], name: str | None) -> Any:
-    """A value with HERE at a place in it or, where that is an object, at a further member of the place."""
+    """Put HERE at a path, or in a new member of the object at that path."""
     if path:
         first, *rest = path
         other = copy.copy(value)
@@ -85,7 +85,7 @@ def changed(value: Any, path: tuple[Any, ...], name: str | None) -> Any:
 
 
 def respelled(value: Any, name: object) -> list[str]:
-    """Other JSON texts for a value that is a member or an item `name`, all of which a lenient reader reads as it."""
+    """Return alternative JSON encodings of member or item `name` that a lenient parser treats as equal."""
     text, reverse = json.dumps(value, ensure_ascii=False), dict(reversed(members(value)))
     texts = [text, f" {text}", json.dumps(value, indent=1), f"null,{json.dumps(name)}:{text}"]
     if isinstance(value, str):
@@ -99,7 +99,7 @@ def respelled(value: Any, name: object) -> list[str]:
 
 @st.composite
 def with_any_json(draw: st.DrawFn, values: st.SearchStrategy[Any]) -> bytes:
-    """The canonical text of a value with one place in it changed: any JSON there, or beside it, or another spelling."""
+    """Draw canonical JSON with one mutation: a replaced value, an added value or another encoding."""
     value = draw(values)
     path = draw(st.sampled_from(places(value)))
     if draw(st.booleans()):
@@ -116,7 +116,7 @@ ANY_EVENT = with_any_json(EVENTS | SENT)
 
 
 def envelope_of(payload: bytes) -> dsse.Envelope:
-    """The payload sealed, sent and taken in."""
+    """Sign, wrap and unwrap a payload."""
     sealed = dsse.seal(payload, SEED)
     envelope = dsse.unwrap(dsse.wrap(sealed.payload, sealed.keyid, sealed.signature))
     assert envelope == sealed
@@ -126,8 +126,8 @@ def envelope_of(payload: bytes) -> dsse.Envelope:
 
 @settings(max_examples=250, deadline=A_HANG)
 @given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
-def test_any_json_anywhere_in_an_event(raw: bytes):
-    """It opens, to these very bytes, exactly if it is an event; else it is refused for the reason of its step."""
+def test_a_mutated_event_opens_only_if_valid(raw: bytes):
+    """A valid event round-trips. An invalid event is rejected with the reason of the failing step."""
     envelope = envelope_of(raw)
     assert envelope.payload == raw
     harnesses.payload(envelope.payload)
@@ -135,8 +135,7 @@ def test_any_json_anywhere_in_an_event(raw: bytes):
 
 @settings(max_examples=100, deadline=A_HANG)
 @given(ANY_JSON.map(str.encode).filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
-def test_any_json_as_the_payload(raw: bytes):
-    """What is signed is given back whatever it is, and is no event."""
+def test_arbitrary_json_can_be_signed_but_is_not_an_event(raw: bytes):
     harnesses.payload(envelope_of(raw).payload)
     assert not is_event(raw)
 
@@ -152,8 +151,7 @@ OUTERS = {kind: outer(kind) for kind in DATA}
 
 @settings(max_examples=200, deadline=A_HANG)
 @given(with_any_json(st.sampled_from(list(OUTERS.values()))))
-def test_any_json_anywhere_in_the_envelope(raw: bytes):
-    """A body is read as another library reads it, or is malformed; no third thing."""
+def test_a_mutated_envelope_matches_another_library_or_is_malformed(raw: bytes):
     harnesses.body(raw)
 
 
@@ -161,8 +159,9 @@ def test_any_json_anywhere_in_the_envelope(raw: bytes):
 @given(
     st.sampled_from(list(OUTERS)), st.permutations(["payload", "payloadType", "signatures"]), st.booleans(), st.data()
 )
-def test_what_is_free_in_the_envelope_is_free(kind: str, order: list[str], reverse: bool, data: st.DataObject):
-    """Any order and any white space between tokens is the same envelope, to us and to another library."""
+def test_envelope_member_order_and_white_space_are_ignored(
+    kind: str, order: list[str], reverse: bool, data: st.DataObject
+):
     [signature] = OUTERS[kind]["signatures"]
     signature = dict(sorted(signature.items(), reverse=reverse))
     found = {name: [signature] if name == "signatures" else OUTERS[kind][name] for name in order}
@@ -174,8 +173,7 @@ def test_what_is_free_in_the_envelope_is_free(kind: str, order: list[str], rever
 
 
 @pytest.mark.parametrize("kind", DATA)
-def test_each_kind_opens_and_no_cut_of_it(kind: str):
-    """The events that the others start from are events; without its end, none of them is."""
+def test_each_sample_event_opens_unless_truncated(kind: str):
     raw = rfc8785(event(kind))
     assert is_event(raw)
     harnesses.payload(raw)
@@ -186,8 +184,7 @@ def test_each_kind_opens_and_no_cut_of_it(kind: str):
 
 
 @pytest.mark.parametrize("kind", DATA)
-def test_no_other_spelling_of_any_member(kind: str):
-    """Whatever a lenient reader would read as the same event is another text, and refused."""
+def test_noncanonical_member_encodings_are_rejected(kind: str):
     value = event(kind)
     canonical = rfc8785(value)
     for path in places(value):
@@ -201,6 +198,5 @@ def test_no_other_spelling_of_any_member(kind: str):
 @pytest.mark.soak
 @settings(max_examples=5000, deadline=A_HANG)
 @given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
-def test_much_more_json_anywhere_in_an_event(raw: bytes):
-    """The same as above, for minutes."""
+def test_a_mutated_event_opens_only_if_valid_in_a_long_run(raw: bytes):
     harnesses.payload(envelope_of(raw).payload)

@@ -1,14 +1,14 @@
-"""Runs one harness under atheris, which takes its process over: `under_atheris.py HARNESS FOLDER -runs=N -seed=N …`.
+"""Runs one harness under atheris, which takes over the process.
 
-What is given behind the harness is libFuzzer's. The folder has inputs to start from, as raw bytes, and receives those
-that reach new code.
+Usage: `under_atheris.py HARNESS FOLDER -runs=N -seed=N …`. Arguments after HARNESS go to libFuzzer. FOLDER contains raw
+seed inputs and receives inputs that reach new code.
 """
 
 import sys
 
 import atheris
 
-# The parser of payloads is no Python, so the other reading of them has to show the fuzzer what it reaches.
+# The payload parser is native code, so the independent Python parser provides the coverage feedback.
 INSTRUMENTED = [
     "independent",
     "postseal.wire",
