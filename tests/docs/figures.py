@@ -136,12 +136,12 @@ def row(name: str, rate: int, ratio: object) -> str:
 
 
 def marked(name: str) -> re.Pattern[str]:
-    """What finds a table in the page, with its marks."""
+    """Return the pattern that matches a table and its markers."""
     return re.compile(rf"<!-- {name}\.json -->\n(.*?)<!-- end -->", re.DOTALL)
 
 
 def table(name: str) -> str:
-    """A table as it must be."""
+    """Return the expected table."""
     return TABLES[name](json.loads((ROOT / "bench" / "results" / f"{name}.json").read_text()))
 
 

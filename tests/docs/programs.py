@@ -1,4 +1,4 @@
-"""Programs that stand on a page in parts, and the `postseal` that they are run beside."""
+"""Helpers that assemble example programs from the docs and run them with `postseal`."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def of_deployment(access: Access, folder: Path) -> dict[str, str]:
 
 @contextmanager
 def running(command: list[object], environment: Mapping[str, str], folder: Path) -> Iterator[subprocess.Popen[str]]:
-    """A program in `folder`, its lines on `stdout`; ended at the end, if it runs so long."""
+    """Run a program in `folder` with `stdout` captured, and stop it on exit."""
     with subprocess.Popen(
         [str(word) for word in command],
         env={"PATH": os.environ["PATH"]} | environment,
@@ -62,7 +62,7 @@ def running(command: list[object], environment: Mapping[str, str], folder: Path)
 
 
 def line_of(process: subprocess.Popen[str]) -> str:
-    """The next line that a program prints, waited for; none means that it has ended."""
+    """Wait for the program's next line. No line means that it has exited."""
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line
@@ -71,6 +71,6 @@ def line_of(process: subprocess.Popen[str]) -> str:
 
 @contextmanager
 def serving(environment: Mapping[str, str], folder: Path) -> Iterator[str]:
-    """The address of a `postseal serve` that leaves delivering to others."""
+    """Run `postseal serve` without a worker and yield its address."""
     with running([BIN / "postseal", "serve", "--no-worker", "--json"], environment, folder) as process:
         yield json.loads(line_of(process))["url"]

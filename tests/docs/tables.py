@@ -1,4 +1,4 @@
-"""Tables of the pages in docs/, and how they are read and made again from the code."""
+"""Helpers that parse the tables in docs/ and regenerate them from the code."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +23,7 @@ def rows(page: str) -> Iterator[list[str]]:
 
 
 def settings_table() -> str:
-    """The table of docs/settings.md as it must be."""
+    """Return the expected table of docs/settings.md."""
     hints = get_type_hints(Settings, include_extras=True)
     return SETTINGS_HEAD + "".join(
         f"| `{field.name}` | {_default(field.default)} "

@@ -1,4 +1,4 @@
-"""docs/composing.md: its program runs, and each part of a deployment's own does its work in it."""
+"""The example in docs/composing.md runs and uses each custom component."""
 
 import json
 import sys
@@ -29,7 +29,7 @@ END $$
 
 
 def queue_one(destination: Destination) -> None:
-    """Let something be due for a destination."""
+    """Queue one delivery for the destination."""
     place = [destination.tenant, destination.stream]
     with as_owner(destination.access) as owner:
         owner.execute("UPDATE destinations SET highest = 1 WHERE tenant = %s AND stream = %s", place)
@@ -66,8 +66,7 @@ def post(address: str, credential: str) -> dict[str, str]:
 
 
 @pytest.mark.timeout(120)
-def test_the_program(access: Access, tmp_path: Path):
-    """Its verifier lets callers in, its keys sign, its scheduler leaves a tenant out, its sender gets the delivery."""
+def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: Access, tmp_path: Path):
     url = "https://broker.internal/orders"
     orders, closed = new_destination(access, url=url), new_destination(access, tenant="globex", url=url)
     queue_one(closed)
@@ -101,6 +100,5 @@ def test_the_program(access: Access, tmp_path: Path):
 
 
 def test_every_block_is_run():
-    """No Python stands on the page that the test above leaves out."""
     page = (tables.DOCS / "composing.md").read_text()
     assert page.count("```python\n") == page.count("<!-- part: own.py -->\n```python\n")

@@ -1,4 +1,4 @@
-"""docs/runbooks/compromised-key.md: each of its commands is run, and leaves what the page says."""
+"""The commands in docs/runbooks/compromised-key.md have the documented effects."""
 
 import asyncio
 import json
@@ -32,13 +32,13 @@ BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device|operator)
 
 
 class Operator:
-    """Types the commands of one part of the page."""
+    """Runs the commands of one section of the page."""
 
     def __init__(self, names: dict[str, str]) -> None:
         self._names = names
 
     def run(self, part: str) -> list[str]:
-        """What each command of the part printed; none fails."""
+        """Run the section's commands, assert success and return their output."""
         lines = "".join(block for name, block in BLOCKS if name == part).splitlines()
         return [self._typed(shlex.split(Template(line).substitute(self._names))) for line in lines]
 
@@ -52,7 +52,7 @@ class Operator:
 
 @pytest.fixture
 def deployment(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Access]:
-    """A database for commands in this process, whose logs are as before afterwards."""
+    """A database for in-process commands. Restores the logging configuration afterwards."""
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", access.owner)
     monkeypatch.setenv("POSTSEAL_ROLES_FILE", str(access.passfile))
     monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(tmp_path / "signing"))
@@ -75,7 +75,7 @@ def send(access: Access, device: Device, *bodies: bytes) -> list[str]:
 
 
 def seal_one(access: Access, destination: Destination, folder: Path) -> None:
-    """Let something wait for the destination."""
+    """Queue one delivery for the destination."""
 
     async def flow() -> None:
         settings = Settings(signing_keys_dir=str(folder / "signing"))
@@ -86,7 +86,7 @@ def seal_one(access: Access, destination: Destination, folder: Path) -> None:
 
 
 def served_keyset(access: Access, folder: Path) -> bytes:
-    """What a device gets that asks for the tenant's signing keys."""
+    """Return the tenant's signing keys as served to a device."""
 
     async def flow() -> bytes:
         async with Database(access.of(Part.DELIVERY), prepare=False) as database:
@@ -95,10 +95,10 @@ def served_keyset(access: Access, folder: Path) -> bytes:
     return asyncio.run(flow())
 
 
-def test_a_tenants_signing_key(deployment: Access, tmp_path: Path):
-    """Another key signs, the old one is revoked and its file gone, and the mail that it signed is named.
+def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Path):
+    """The old key is revoked, its file is deleted and its deliveries are listed.
 
-    A device that trusted the set of keys before trusts the new one, and no longer the stolen key.
+    A device that trusted the previous key set trusts the new key and rejects the stolen key.
     """
     destination = new_destination(deployment)
     made = CliRunner().invoke(program(["key"]), ["key", "create", "acme", "--json"])
@@ -120,8 +120,8 @@ def test_a_tenants_signing_key(deployment: Access, tmp_path: Path):
     assert [row.keyid for row in destination.rows()] == [old, states["active"]]
 
 
-def test_a_devices_key(deployment: Access):
-    """It brings nothing new, the new one does, the holes are closed, and the page says what still holds the old one."""
+def test_a_compromised_device_key_is_replaced(deployment: Access):
+    """Only the new key is accepted, gaps are closed, and the old key's blockers match the page."""
     device, seed = enrol(deployment), ed25519.generate()
     assert send(deployment, device, device.envelope(1), device.envelope(4)) == ["accepted", "gap"]
     stolen = issue(deployment, "acme", device.name, ["apollo"])
@@ -142,8 +142,8 @@ def test_a_devices_key(deployment: Access):
     assert send(deployment, device, *bodies) == ["key_revoked", "accepted"]
 
 
-def test_an_operators_credential(deployment: Access):
-    """The tenant's open invitations are listed and withdrawn. Another tenant's invitation stays."""
+def test_invitations_are_withdrawn_after_an_operator_credential_leaks(deployment: Access):
+    """Another tenant's invitation is unaffected."""
     for tenant in ("acme", "other"):
         enrol(deployment, tenant=tenant)
         words = ["device", "invite", tenant, f"new-{tenant}", "--project", "apollo"]
@@ -156,5 +156,4 @@ def test_an_operators_credential(deployment: Access):
 
 
 def test_every_block_is_run():
-    """No command stands in a block of the page that the tests leave out."""
     assert PAGE.count("```sh") == len(BLOCKS)

@@ -1,4 +1,4 @@
-"""docs/delivering.md: its walk is typed as it stands there, and prints what stands there."""
+"""The walkthrough in docs/delivering.md produces the documented output."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +17,7 @@ BLOCKS = blocks_of(PAGE)
 
 @pytest.fixture
 def typed(access: Access, tmp_path: Path) -> Iterator[Typed]:
-    """A shell beside a service that leaves delivering to others."""
+    """A shell with a running service that has no worker."""
     deployment = of_deployment(access, tmp_path)
     with (
         serving(deployment, tmp_path) as url,
@@ -28,8 +28,8 @@ def typed(access: Access, tmp_path: Path) -> Iterator[Typed]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(240)
-def test_the_walk(typed: Typed, tmp_path: Path):
-    """Each command prints what stands below it, but for ids, times and the widths of columns."""
+def test_the_walkthrough_prints_the_documented_output(typed: Typed, tmp_path: Path):
+    """Ids, times and column widths are ignored."""
     printed: list[tuple[str, str]] = []
     for kind, block in BLOCKS:
         for command, expected in commands(block):
@@ -49,5 +49,4 @@ def test_every_code_is_documented():
 
 
 def test_every_block_is_run():
-    """No command with its output stands there that the walk leaves out."""
     assert PAGE.count("```console") == len(BLOCKS)

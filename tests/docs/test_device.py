@@ -1,4 +1,4 @@
-"""docs/device.md: the walk through it is typed as it stands there, and prints what stands there."""
+"""The walkthrough in docs/device.md produces the documented output."""
 
 import os
 import re
@@ -30,7 +30,7 @@ COUNTS = re.compile(r"(?<=apollo )[1-9]\d* \d+ \d+|(?<=sent )\d+")
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """One that the database's account can pass through, with the programs of the page."""
+    """A directory with the page's programs that the database user can traverse."""
     folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir="/tmp")).resolve()
     folder.chmod(0o711)
     for name in PROGRAMS:
@@ -45,7 +45,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture
 def typed(folder: Path) -> Iterator[Typed]:
-    """A shell that knows nothing but where the programs are."""
+    """A shell with a minimal environment that can find the programs."""
     port = free_port()
     environment = {
         "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
@@ -58,8 +58,8 @@ def typed(folder: Path) -> Iterator[Typed]:
 
 
 @pytest.mark.timeout(300)
-def test_the_walk(typed: Typed, folder: Path):
-    """What an application sends while the service is stopped arrives once, in order; and so on through the page."""
+def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path):
+    """Events sent while the service is stopped arrive once and in order."""
     for number, (kind, block) in enumerate(BLOCKS):
         if kind == "stopped":
             typed.run("kill $SERVICE; wait $SERVICE", "")
@@ -88,14 +88,13 @@ def go_on(log: Path) -> None:
 
 
 def test_every_block_is_run():
-    """No command and no Python stands there that the walk leaves out."""
     assert PAGE.count("```console") == len(BLOCKS)
     assert PAGE.count("```python") == len(PROGRAMS)
     assert all(f"$ python {name}" in PAGE for name in PROGRAMS)
     assert "```sh" not in PAGE
 
 
-def test_the_unit_starts_what_there_is():
-    """What systemd runs is a command as it is now. `.ci/run` has systemd verify the rest of the unit."""
+def test_the_systemd_unit_runs_a_valid_command():
+    """`.ci/run` has systemd verify the rest of the unit."""
     [line] = re.findall(r"^ExecStart=%h/.local/bin/postseal device (.*)$", PAGE, re.MULTILINE)
     assert parser().parse_args(shlex.split(line)).follow

@@ -10,19 +10,18 @@ import tables
 LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
 
-def test_each_event_stands_in_the_table() -> None:
-    """An operator who meets a line finds what it means, and looks for no line that never comes."""
+def test_the_table_lists_exactly_the_logged_events() -> None:
     _, _, behind = (tables.DOCS / "operations.md").read_text().partition("| `event` | Meaning |\n|---|---|\n")
     rows, _, _ = behind.partition("\n\n")
     named = [name for row in rows.splitlines() for name in re.findall("`([^`]+)`", row.split(" | ")[0])]
-    # A device tells its own application in sentences.
+    # The device library logs sentences for its application, not event names.
     files = [path for path in (tables.ROOT / "src").rglob("*.py") if path.parent.name != "device"]
     logged = {event for path in files for event in events_of(path)}
     assert sorted(named) == sorted(logged)
 
 
 def events_of(path: Path) -> Iterator[str]:
-    """The first argument of each call that logs; or what it can be, where it is a name."""
+    """Collect the first argument of each logging call, resolving variables to their possible values."""
     tree = ast.parse(path.read_text())
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and node.args]
     by_name = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and _takes_event(node)}

@@ -1,4 +1,4 @@
-"""The pages hold together: links, words, commands, messages, the vector; and they tell nothing of any one machine."""
+"""Consistency of the docs: links, glossary, commands, test vector and no machine-specific details."""
 
 import base64
 import re
@@ -27,7 +27,7 @@ HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 COMMAND = re.compile(r"\bpostseal ([a-z]+(?:-[a-z]+)*)(?: ([a-z]+(?:-[a-z]+)*))?([^`\n]*)")
 SOURCES = "".join(path.read_text() for path in (tables.ROOT / "src").rglob("*.py"))
 
-# In pieces, so that this file does not name them either.
+# Split into pieces so that this file does not match.
 OF_A_MACHINE = re.compile(
     "|".join(
         ["/" + folder + "/(?!someone)[a-z0-9]" for folder in ("work", "root", "home", "Users", "opt")]
@@ -79,8 +79,7 @@ def glossary() -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
-def test_glossary_order():
-    """Words stand in alphabetical order, each once."""
+def test_glossary_terms_are_sorted_and_unique():
     words = [word.casefold() for word, *_ in glossary()]
     assert all(earlier < later for earlier, later in pairwise(words))
 
@@ -103,14 +102,14 @@ def commands() -> Iterator[tuple[str, str, str]]:
 
 @pytest.mark.parametrize("named", sorted(set(commands())), ids=" ".join)
 def test_commands_exist(named: tuple[str, str, str]):
-    """Each command on a page exists, with the options that stand behind it."""
+    """The documented options must exist too."""
     first, second, rest = named
     options = on_device(second, rest) if first == "device" and second in ON_DEVICE else of_service(first, second)
     assert set(re.findall(r"(?<!\S)--[a-z-]+", rest)) <= options
 
 
 def of_service(first: str, second: str) -> set[str]:
-    """The options of a command of the server's half."""
+    """Return the options of a server command."""
     group: Any = typer.main.get_command(program.program([first]))
     found = group.commands[first]
     if second and first in program.NOUNS:
@@ -119,15 +118,14 @@ def of_service(first: str, second: str) -> set[str]:
 
 
 def on_device(verb: str, rest: str) -> set[str]:
-    """Those of a command on a device, as its help tells them."""
+    """Return the options of a device command from its help text."""
     words = [verb, *(rest.split()[:1] if verb == "outbox" else []), "--help"]
     with redirect_stdout(StringIO()) as told, pytest.raises(SystemExit, match="0"):
         parser().parse_args(words)
     return set(re.findall(r"--[a-z-]+", told.getvalue()))
 
 
-def test_logins_of_applications_are_bounded_by_the_same_statement():
-    """Who has a database of their own runs what an embedded one had."""
+def test_documented_application_login_limits_match_the_embedded_database():
     assert BOUND_LOGINS.strip() in OPERATIONS.replace("\n  ", "\n")
 
 
@@ -137,8 +135,7 @@ def vector(name: str) -> bytes:
     return line.encode()
 
 
-def test_vector():
-    """Section 12 of the protocol: key, payload, envelope, identity and proof belong together."""
+def test_the_section_12_test_vector_is_consistent():
     seed = bytes(range(32))
     public_key = ed25519.public_key(seed)
     payload, body = vector("payload"), vector("envelope")
@@ -162,7 +159,7 @@ def test_vector():
 
 
 def tracked() -> list[Path]:
-    """What belongs to the project: all but caches and what is built."""
+    """List the project's files, excluding caches and build output."""
     return [
         path
         for path in tables.ROOT.rglob("*")
@@ -175,8 +172,7 @@ def tracked() -> list[Path]:
     ]
 
 
-def test_nothing_of_a_machine():
-    """No file names a folder of somebody's machine, or the address of a package index."""
+def test_no_file_contains_a_local_path_or_package_index_url():
     files = tracked()
     assert len(files) > 50
     found = {

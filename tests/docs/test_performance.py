@@ -1,10 +1,9 @@
-"""The figures of the page on performance are the ones that the runs wrote."""
+"""The figures in docs/performance.md come from the benchmark results."""
 
 import figures
 import pytest
 
 
 @pytest.mark.parametrize("name", figures.TABLES)
-def test_the_figures_are_those_of_the_run(name: str):
-    """Each table stands in the page as bench/results has it, so that no figure is written in by hand."""
+def test_the_tables_match_the_benchmark_results(name: str):
     assert figures.marked(name).findall(figures.PAGE.read_text()) == [figures.table(name)]

@@ -1,4 +1,4 @@
-"""The commands of README and quickstart run as they stand there."""
+"""The commands in the README and the quickstart run as written."""
 
 import json
 import os
@@ -32,7 +32,7 @@ TYPED = (
 
 
 def environment(home: Path) -> dict[str, str]:
-    """What a user's shell has, with a home of this test's, and a free port."""
+    """A user's shell environment with a temporary home and a free port."""
     return {
         "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
         "HOME": str(home),
@@ -73,13 +73,13 @@ def address(home: Path) -> Iterator[str]:
 
 
 def documents(text: str) -> list[dict[str, Any]]:
-    """The JSON objects of the lines that are one."""
+    """Parse the lines that are JSON objects."""
     return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
 
 @pytest.fixture
 def said(home: Path, address: str) -> dict[str, str]:
-    """What each block said, typed as it stands. The receiver, which one of them leaves in the background, ends too."""
+    """Run each block and return its output. Also stop the background receiver."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -107,7 +107,7 @@ def said(home: Path, address: str) -> dict[str, str]:
 
 @pytest.mark.timeout(STARTED_S + DONE_S)
 def test_quickstart(home: Path, said: dict[str, str]):
-    """The device's event is in inbox and audit, bare hands get each outcome, and mail is pushed, fetched and pulled."""
+    """Covers the inbox, the audit log, each outcome of manual requests, and push, fetch and pull delivery."""
     assert said["device"].endswith("sent 1; pending 0\n")
     assert re.search(r"^device-01  1  .*  heartbeat$", said["look"], re.MULTILINE)
     for word in ("tenant.create", "device.enrol", "accepted"):
@@ -153,7 +153,7 @@ def test_demo(home: Path):
 
 
 def test_every_block_of_the_quickstart_is_run():
-    """No block stands there that the test above leaves out, but the one that makes the environment."""
+    """The block that sets up the environment is exempt."""
     assert set(BLOCKS) == {"install", "serve", *TYPED}
     assert QUICKSTART.count("```sh") == len(BLOCKS)
 

@@ -1,4 +1,4 @@
-"""docs/receiving.md: the receiver and the puller that stand there run, and take and refuse what they should."""
+"""The receiver and puller examples in docs/receiving.md accept and reject the right deliveries."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ def key_set(public_key: bytes) -> str:
 
 
 def envelope(sequence: int, *, seed: bytes = SEED, **route: str) -> bytes:
-    """An envelope of the control plane's."""
+    """Build an outbound envelope."""
     payload = {
         "protocol": "controlplane/v1",
         "schemaVersion": 1,
@@ -63,7 +63,7 @@ class Pusher:
     secrets: Sequence[Secret]
 
     def push(self, body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
-        """How one attempt went; signed with `secrets`, else with the destination's, by a clock that is off."""
+        """Push once and return the result, optionally with other `secrets` or a skewed clock."""
         mail = PushRequest(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
 
         async def send() -> AttemptResult:
@@ -90,8 +90,7 @@ def settings(scheme: Scheme, folder: Path, store: Path | None = None) -> dict[st
 
 
 @pytest.mark.parametrize("scheme", Scheme)
-def test_the_receiver(scheme: Scheme, tmp_path: Path):
-    """It takes an event once, answers a duplicate and a test alike, and refuses what either signature does not hold."""
+def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, tmp_path: Path):
     file = program("receiving.md", "receiver.py", tmp_path)
     with running([sys.executable, file], settings(scheme, tmp_path), tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
@@ -133,8 +132,7 @@ def test_the_receiver(scheme: Scheme, tmp_path: Path):
     ]
 
 
-def test_a_receiver_without_room(tmp_path: Path):
-    """It asks for time, and postseal leaves it that."""
+def test_a_full_receiver_gets_the_delay_it_requests(tmp_path: Path):
     file = program("receiving.md", "receiver.py", tmp_path)
     environment = settings(Scheme.V1, tmp_path, tmp_path / "nowhere" / "store.db")
     with running([sys.executable, file], environment, tmp_path) as receiver:
@@ -144,7 +142,7 @@ def test_a_receiver_without_room(tmp_path: Path):
 
 
 def ask(url: str, credential: str, document: object = None, **headers: str) -> Any:
-    """What the service answers."""
+    """Return the service's response."""
     body = None if document is None else json.dumps(document).encode()
     fields = {"Authorization": f"Bearer {credential}", "Content-Type": "application/json", **headers}
     with urllib.request.urlopen(urllib.request.Request(url, body, fields), timeout=30) as answer:  # noqa: S310 - ours
@@ -152,8 +150,8 @@ def ask(url: str, credential: str, document: object = None, **headers: str) -> A
 
 
 @pytest.mark.timeout(120)
-def test_the_puller(access: Access, tmp_path: Path):
-    """It claims, verifies with the keys that the service publishes, and settles; what it refuses is a dead letter."""
+def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
+    """It uses the service's published keys. Rejected deliveries become dead letters."""
     device = enrol(access)
     new_destination(access, device.name, mode="pull")
     signing_key(access, tmp_path / "signing")
@@ -191,7 +189,7 @@ def test_the_puller(access: Access, tmp_path: Path):
 
 
 def spoil(store: Path, audience: str, sequence: int) -> None:
-    """Let another event have come under that sequence."""
+    """Simulate a different event with the same sequence."""
     table = (tables.DOCS / "receiving.md").read_text().split('TABLE = """')[1].split('"""')[0]
     connection = sqlite3.connect(store)
     with connection:
@@ -202,14 +200,12 @@ def spoil(store: Path, audience: str, sequence: int) -> None:
 
 
 def test_every_block_is_run():
-    """No Python stands on the page that the tests above leave out."""
     page = (tables.DOCS / "receiving.md").read_text()
     marked = page.count("<!-- part: receiver.py -->\n```python\n") + page.count("<!-- part: puller.py -->\n```python\n")
     assert page.count("```python\n") == marked
 
 
-def test_the_vector_of_a_request():
-    """Section 7 of the protocol: secrets, headers, body and signatures belong together."""
+def test_the_section_7_request_vector_is_consistent():
     section = (tables.DOCS / "protocol.md").read_text().split("## 7.")[1].split("## 8.")[0]
     table = section.split("<!-- vector: webhook -->")[1].split("\n\n")[0]
     seed, delivery = bytes(range(32)), UUID("019368a0-0000-7000-8000-000000000003")

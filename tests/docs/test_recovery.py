@@ -1,4 +1,4 @@
-"""docs/recovery.md: its walks are typed as they stand there, and print what stands there."""
+"""The walkthroughs in docs/recovery.md produce the documented output."""
 
 import os
 import re
@@ -24,7 +24,7 @@ COUNTS = re.compile(r"(sizeBytes|schemaVersion|rows|sha256) \w+")
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """One that the database's account can pass through; at the end no server of its homes lives, and it is gone."""
+    """A directory that the database user can traverse. Teardown stops its servers and removes it."""
     folder = Path(tempfile.mkdtemp(prefix="postseal-docs-", dir="/tmp")).resolve()
     folder.chmod(0o711)
     for name in PLACES:
@@ -40,7 +40,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture
 def typed(folder: Path) -> Iterator[Typed]:
-    """A shell that knows nothing but where the programs are."""
+    """A shell with a minimal environment that can find the programs."""
     port = free_port()
     environment = {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}", "POSTSEAL_PORT": port}
     ours = {"127.0.0.1:8080": f"127.0.0.1:{port}"} | {f"/{name}/": f"{folder}/{name}/" for name in PLACES}
@@ -49,7 +49,7 @@ def typed(folder: Path) -> Iterator[Typed]:
 
 
 def walk(typed: Typed, blocks: list[tuple[str, str]], folder: Path) -> None:
-    """Each command prints what stands below it, but for ids, times, counts and the widths of columns."""
+    """Assert that each command prints the documented output, ignoring ids, times, counts and column widths."""
     for number, (kind, block) in enumerate(blocks):
         for command, expected in commands(block):
             if kind == "beside":
@@ -61,20 +61,18 @@ def walk(typed: Typed, blocks: list[tuple[str, str]], folder: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-def test_a_lost_server(typed: Typed, folder: Path):
-    """From a service that runs, over backup, loss and restore, to its device that talks to another machine."""
+def test_a_lost_server_is_restored_from_backup(typed: Typed, folder: Path):
     assert len(LOST_SERVER) > 5
     walk(typed, LOST_SERVER, folder)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-def test_to_a_point_in_time(typed: Typed, folder: Path):
-    """On from there: streamed WAL, full and incremental backups, and a recovery to the moment before a mistake."""
+def test_point_in_time_recovery_undoes_a_mistake(typed: Typed, folder: Path):
+    """Uses streamed WAL with full and incremental backups."""
     assert len(BLOCKS) > len(LOST_SERVER)
     walk(typed, BLOCKS, folder)
 
 
 def test_every_block_is_run():
-    """No command with its output stands there that the walk leaves out."""
     assert PAGE.count("```console") == len(BLOCKS)

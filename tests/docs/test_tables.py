@@ -1,4 +1,4 @@
-"""The tables of docs/settings.md and docs/reasons.md say what the code says."""
+"""The tables in docs/settings.md and docs/reasons.md match the code."""
 
 import tables
 
@@ -12,18 +12,16 @@ REASONS = list(tables.rows((tables.DOCS / "reasons.md").read_text()))
 WIRE_WORDS = {"yes": True, "no": False}
 
 
-def test_settings_table():
-    """Each setting stands in the table with its default, bounds and meaning; tables.py prints the table anew."""
+def test_the_settings_table_matches_the_code():
+    """Run tables.py to regenerate the table."""
     assert tables.settings_table() in SETTINGS
 
 
-def test_each_word_once_and_in_order():
-    """The tables name each outcome and each reason once, in the order in which the checks are made."""
+def test_outcomes_and_reasons_are_listed_once_in_check_order():
     assert [row[0] for row in REASONS] == [*Outcome, *Reason]
 
 
-def test_statuses():
-    """The tables give the HTTP status that the service gives."""
+def test_documented_http_statuses_match_the_code():
     correlation_id = bytes(16)
     given = {
         outcome.value: responses.from_verdict(Receipt(outcome, bytes(32), 1, 1, 1, correlation_id)).status
@@ -32,14 +30,12 @@ def test_statuses():
     assert {row[0]: int(row[1]) for row in REASONS} == given
 
 
-def test_retryable():
-    """The tables call those reasons retryable that the service does."""
+def test_documented_retryable_reasons_match_the_code():
     said = {row[0]: WIRE_WORDS[row[2]] for row in REASONS[len(Outcome) :]}
     assert said == {reason.value: reason.retryable for reason in Reason}
 
 
-def test_invariants_table():
-    """The page names each invariant once, in the order in which they are listed."""
+def test_invariants_are_documented_once_and_in_order():
     assert [row[0] for row in VERIFYING] == list(Invariant)
 
 

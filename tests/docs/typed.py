@@ -1,4 +1,4 @@
-"""A shell in which the console blocks of a page are typed, and what they print beside what stands there."""
+"""Runs a page's console blocks in a shell and compares their output with the page."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from typing import IO
 from programs import ENDED_S
 
 END = "== end"
-# What is another one each time: ids, keys, and secrets. Those of the page stand for those of the run.
+# Ids, keys and secrets differ in each run. The page's values are mapped to the actual values.
 NAMES = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{64}|whpk_[A-Za-z0-9+/=]+|(?<![\w-])[\w-]{43}(?![\w-])"
 )
@@ -23,7 +23,7 @@ FOLDER = re.compile(r"\S*(?=/signing/)")
 
 
 class Typed:
-    """A shell in which one command after another is typed."""
+    """A shell that runs commands in sequence."""
 
     def __init__(self, shell: subprocess.Popen[str], ports: dict[str, str]) -> None:
         assert shell.stdin is not None
@@ -33,14 +33,14 @@ class Typed:
         self._ours = ports
 
     def run(self, command: str, expected: str) -> tuple[str, str]:
-        """What the page says that a command prints, and what it prints; both without what is another one each time."""
+        """Return a command's documented and actual output, with variable values normalised."""
         self._type(f"{{ {self._as_here(command)}\n}} </dev/null; echo '{END}'")
         printed = "".join(iter(self._out.readline, f"{END}\n"))
         self._ours |= dict(zip(NAMES.findall(expected), NAMES.findall(printed), strict=False))
         return plain(self._as_here(expected)), plain(printed)
 
     def begin(self, command: str, expected: str, log: Path) -> None:
-        """Let a command run beside the others, once it has printed what the page says."""
+        """Start a background command and wait for its documented output."""
         self._type(f"{self._as_here(command)} >{log} 2>&1 </dev/null &")
         give_up_s = time.monotonic() + ENDED_S
         while not log.exists() or self._as_here(expected) not in log.read_text():
@@ -58,7 +58,7 @@ class Typed:
 
 
 def plain(text: str) -> str:
-    """Without times and the folder of the keys, and with columns of any width."""
+    """Normalise times, the key directory and column widths."""
     return re.sub(r"[ \t]+", " ", FOLDER.sub("", TIMES.sub("TIME", text))).strip()
 
 
@@ -70,19 +70,19 @@ def commands(block: str) -> Iterator[tuple[str, str]]:
 
 
 def blocks_of(page: str) -> list[tuple[str, str]]:
-    """The marked blocks of a page: whether it is run, or runs beside the others, and its lines."""
+    """Return each marked block's mode (foreground or background) and lines."""
     return re.findall(r"<!-- (run|beside) -->\n```console\n(.*?)```", page, re.DOTALL)
 
 
 def free_port() -> str:
-    """One that nobody has."""
+    """Return an unused port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return str(server.getsockname()[1])
 
 
 @contextmanager
 def shell(ours: dict[str, str], environment: Mapping[str, str], folder: Path) -> Iterator[Typed]:
-    """One in `folder`, ended at the end with all that was begun in it; `ours` is what stands for words of the page."""
+    """Run a shell in `folder` and stop it and its children on exit. `ours` holds substitutions for the page."""
     process = subprocess.Popen(
         ["sh"],
         env=environment | {"HOME": str(folder)},
