@@ -169,3 +169,12 @@ async def test_sender_and_service_share_the_sequence(
     register(access, retiring, state="retiring")
     assert await reason(outbox, signed(payload(1), retiring)) is Reason.SEQUENCE_CONFLICT
     assert (await take(outbox, signed(payload(2), retiring))).sequence == 2
+
+
+async def test_a_repeat_is_recognised_after_its_key_has_ended(outbox: Outbox, access: Access, own_seed: bytes):
+    body = signed(payload(1), own_seed)
+    first = await take(outbox, body)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE signing_keys SET state = 'verify-only', accept_until = NULL")
+    assert (await take(outbox, body)).delivery == first.delivery
+    assert await reason(outbox, signed(payload(2), own_seed)) is Reason.KEY_UNKNOWN

@@ -42,7 +42,7 @@ SIGNING_BUDGET_S: Final = 3.0
 """A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_NO_DESTINATION = "the project has no such destination"
+_NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
 _RETIRED = "the destination's device is retired"
 _EXPIRED = "the expiry has passed"
 _REASONS = {
@@ -270,9 +270,9 @@ class Outbox:
             destination = locked.destinations.get((project, name))
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
-            await _verify_signature(connection, tenant, envelope)
-            v1.open_delivery(envelope.payload, self.kinds)
             lookup = Lookup(destination.stream, ids.idempotency_key, new_id(), ids.event_id)
+            await _verify_signature(connection, tenant, lookup, envelope)
+            v1.open_delivery(envelope.payload, self.kinds)
             if existing := await _find_envelope(connection, tenant, lookup, envelope):
                 return _result(existing, name, ids.idempotency_key)
             if destination.is_retired:
@@ -406,7 +406,8 @@ class _Batch:
                     return dsse.Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
             _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
-        return NotEnqueued(delivery, self.signing_failure, "the tenant's signing key is missing or cannot be used")
+        problem = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
+        return NotEnqueued(delivery, self.signing_failure, problem)
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
@@ -452,9 +453,12 @@ def _read_address(envelope: dsse.Envelope, tenant: str, project: str) -> tuple[s
     return audience, claims.identities()
 
 
-async def _verify_signature(connection: Connection, tenant: str, envelope: dsse.Envelope) -> None:
+async def _verify_signature(connection: Connection, tenant: str, lookup: Lookup, envelope: dsse.Envelope) -> None:
     keys = {key.keyid: key.public_key for key in await list_signing(connection, tenant)}
     if envelope.keyid not in keys:
+        stored = (await find_existing(connection, tenant, [lookup])).by_event.values()
+        if any(each.event_identity == envelope.identity for each in stored):
+            return  # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
     if not ed25519.verify(keys[envelope.keyid], envelope.signed_bytes, envelope.signature):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
