@@ -144,7 +144,7 @@ def broken_rule(error: Exception, outer: str = "the body") -> str:
     """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
     rule, _, place = str(error).partition(" - at `$")
     if rule.startswith(("Invalid enum value", "Object contains unknown field")):
-        rule = "nothing that is allowed there"
+        rule = "has an unknown member or value"
     return f"{place.strip('`.') or outer}: {plain_rule(rule)}"
 
 

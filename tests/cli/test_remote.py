@@ -3,6 +3,8 @@
 import json
 import socket
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from uuid import uuid4
 
@@ -12,6 +14,7 @@ from running import on, started
 
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant
+from postseal.cli.output import text
 from postseal.database.access import Access
 from postseal.wire.identity import generate_credential
 
@@ -96,7 +99,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
     for credential, message in (
         (generate_credential().reveal(), "rejected the credential"),
         (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "a sender credential"),
-        ("ps_two\nlines", "credential is required"),
+        ("ps_two\nlines", "must contain only the credential"),
         ("", "credential is required"),
     ):
         file.write_text(credential + "\n")
@@ -130,7 +133,7 @@ def test_operations_without_a_route_need_the_database(remote: Cli, tenant: str) 
 
 
 def test_bulk_cancel_covers_only_the_credentials_projects(
-    local: Cli, remote: Cli, tenant: str, shared_access: Access
+    monkeypatch: pytest.MonkeyPatch, local: Cli, remote: Cli, tenant: str, shared_access: Access
 ) -> None:
     other = f"other-{uuid4()}"
     new_tenant(shared_access, other)
@@ -146,4 +149,33 @@ def test_bulk_cancel_covers_only_the_credentials_projects(
             )
     assert "Cancel 1 deliveries?" in remote("delivery", "cancel", "--all").err
     assert remote("delivery", "cancel", "--all", "--yes").text == "1 cancelled\n"
+    monkeypatch.delenv("POSTSEAL_CREDENTIAL")
     assert local("delivery", "cancel", "--all", "--yes").text == "2 cancelled\n"
+
+
+def test_a_command_meant_for_the_service_does_not_fall_back_to_the_database(local: Cli, tenant: str, url: str) -> None:
+    assert "--service-url" in local("delivery", "cancel", "--all", "--yes").why
+    assert "--service-url" in local("destination", "change", tenant, "apollo", "orders", "--url", url).why
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "body"),
+    [
+        ("POST", "deliveries/cancel", '{"destination":null}'),
+        ("POST", "dead-letters/dismiss", '{"untilMs":null}'),
+        ("POST", "deliveries/cancel?project=apollo", "{}"),
+        ("GET", "audit?after=", None),
+    ],
+)
+def test_a_broken_filter_is_refused(
+    url: str, tenant: str, shared_access: Access, method: str, target: str, body: str | None
+) -> None:
+    credential = issue(shared_access, tenant, None, ["apollo"], "operator").reveal()
+    headers = {"Authorization": f"Bearer {credential}", "Content-Type": "application/json"}
+    with closing(HTTPConnection(url.removeprefix("http://"))) as connection:
+        connection.request(method, f"/v1/admin/{target}", body, headers)
+        assert connection.getresponse().status == 400
+
+
+def test_values_cannot_control_the_terminal() -> None:
+    assert text("\x1b[2J") == r"\x1b[2J"

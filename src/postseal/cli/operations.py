@@ -1,5 +1,6 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
+import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -217,6 +218,10 @@ def _runner(
     if url is None:
         if credential_file is not None:
             raise BadParameter("--credential-file requires --service-url")
+        # The user probably meant the service. Locally, the command would cover all tenants or redirect a destination.
+        is_risky = operation.method == "POST" and operation.paths and (tenant is None or "url" in operation.fields)
+        if is_risky and os.environ.get("POSTSEAL_CREDENTIAL"):
+            fail("POSTSEAL_CREDENTIAL is set: name the service with --service-url, or unset it to use the database")
         return lambda operation, request: _run_locally(session, tenant, operation, request)
     if not operation.paths:
         fail(f"`{operation.command}` needs direct access to the database: run it without --url")
@@ -277,10 +282,11 @@ class Pager:
         if getattr(page, "next", None) is None or len(page.items) == self._limit:
             self.request = None
             return
+        cursor = "before" if is_backward else "after"
+        if page.next == getattr(self.request, cursor):
+            fail("the service returned the same page again: check for a caching proxy")
         limit = self.request.limit if self._limit is None else self._limit - len(page.items)
-        self.request = msgspec.structs.replace(
-            self.request, limit=limit, **{"before" if is_backward else "after": page.next}
-        )
+        self.request = msgspec.structs.replace(self.request, limit=limit, **{cursor: page.next})
 
 
 def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> bool:

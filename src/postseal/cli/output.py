@@ -98,7 +98,7 @@ def text(value: object) -> str:
         case dict():
             return json.dumps(value, separators=(",", ":"))
         case _:
-            return str(value)
+            return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
 
 
 @contextmanager

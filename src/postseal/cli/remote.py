@@ -49,6 +49,8 @@ class RemoteService:
 
         if credential_file:
             credential = credential_file.read_text("ascii", "replace").strip()
+            if not _is_token(credential):
+                fail(f"{credential_file} must contain only the credential")
         else:
             credential = os.environ.get("POSTSEAL_CREDENTIAL", "").strip()
         if not _is_token(credential):
@@ -109,9 +111,11 @@ def _encode(operation: Operation[Any, Any], request: Request) -> tuple[str, byte
             f"on a remote service this command needs a {' and a '.join(sorted(operation.path_fields - in_path.keys()))}"
         )
     target = path.format_map(in_path)
+    nullable = {field.json_name for field in operation.fields.values() if field.null_option}
+    values = {name: value for name, value in values.items() if value is not None or name in nullable}
     if operation.method == "POST":
         return target, msgspec.json.encode(values) if operation.fields.keys() - operation.path_fields else None
-    query = urlencode({name: value for name, value in values.items() if value is not None})
+    query = urlencode(values)
     return f"{target}?{query}" if query else target, None
 
 

@@ -1,6 +1,7 @@
 """The admin API: one route for each path of each operation."""
 
-from typing import Annotated, Any
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -28,7 +29,7 @@ def operation_routes(service: Service, router: Router) -> list[Route]:
     # OpenAPI names schemas after their types, so operations that share a request type must share its HTTP form.
     types: dict[object, type[Struct]] = {}
     for operation in load_operations():
-        key = (operation.request_type, frozenset(operation.path_fields))
+        key = (operation.method, operation.request_type, frozenset(operation.path_fields))
         parameters = types.setdefault(key, _without_path_fields(operation))
         routes += [_route(service, router, operation, path, parameters) for path in operation.paths]
     return routes
@@ -37,7 +38,10 @@ def operation_routes(service: Service, router: Router) -> list[Route]:
 def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
     """Derive the type of the query or the body."""
     fields = [
-        (field.name, field.annotation, msgspec.field(name=field.json_name, default=field.default))
+        # A body omits an optional member. A null is more likely a client's bug, and would widen a bulk change.
+        (field.name, _without_none(field.annotation), msgspec.field(name=field.json_name, default_factory=NoneType))
+        if operation.method == "POST" and field.default is None and not field.null_option
+        else (field.name, field.annotation, msgspec.field(name=field.json_name, default=field.default))
         for field in operation.fields.values()
         if field.name not in operation.path_fields
     ]
@@ -47,6 +51,14 @@ def _without_path_fields(operation: Operation[Any, Any]) -> type[Struct]:
     return msgspec.defstruct(
         request.__name__, fields, namespace={"__doc__": request.__doc__}, kw_only=True, forbid_unknown_fields=True
     )
+
+
+def _without_none(annotation: Any) -> Any:
+    """Turn `T | None` into `T`, also inside `Annotated`."""
+    if get_origin(annotation) is Annotated:
+        inner, *metadata = get_args(annotation)
+        return Annotated[_without_none(inner), *metadata]
+    return get_args(annotation)[0] if get_origin(annotation) in (Union, UnionType) else annotation
 
 
 def _route(

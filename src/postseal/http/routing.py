@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.inspect import IntType
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.responses import Response
@@ -28,7 +29,7 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
-from postseal.registry.fields import Id, Keyid, Uuid
+from postseal.registry.fields import Id, Keyid, Uuid, fields_of
 
 JSON: Final = "application/json"
 NO_STORE: Final = {"cache-control": "no-store"}
@@ -268,9 +269,13 @@ def _read_path(request: Request) -> dict[str, str]:
 
 
 def _read_query(request: Request, schema: type[Q]) -> Q:
+    # Ignoring a misplaced filter would widen a bulk change.
+    if request.method == "POST" and request.query_params.keys() - set(schema.__struct_encode_fields__):
+        raise Refused(Reason.REQUEST_INVALID, "unknown query parameter: see /docs for the parameters of this request")
     values = _single_values(schema, request.query_params.getlist)
-    if "" in values.values():  # An empty filter or cursor is the same as none.
-        optional = {each.encode_name for each in msgspec.structs.fields(schema) if each.default is None}
+    if "" in values.values():  # An empty filter or cursor is the same as none, unless it is a number.
+        fields = fields_of(schema).values()
+        optional = {each.json_name for each in fields if each.default is None and not isinstance(each.type, IntType)}
         values = {name: value for name, value in values.items() if value or name not in optional}
     try:
         query = msgspec.convert(values, schema, strict=False)

@@ -61,7 +61,7 @@ def doc(description: str, **attributes: Any) -> Meta:
     return Meta(description=description, extra={"description": description, **attributes})
 
 
-def fields_of(request: type[Request]) -> dict[str, Field]:
+def fields_of(request: type[Struct]) -> dict[str, Field]:
     """Describe the fields of a request type, by name."""
     fields: dict[str, Field] = {}
     for field in structs.fields(request):

@@ -380,5 +380,5 @@ def _not_found() -> AdminError:
 def _forbidden() -> Refused:
     return Refused(
         Reason.ROLE_FORBIDDEN,
-        "the credential lacks some of the projects that this changes: use one that has all of them",
+        "the credential lacks some of the projects that this request covers: use one that has all of them",
     )
