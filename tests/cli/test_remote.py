@@ -100,7 +100,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
         (generate_credential().reveal(), "rejected the credential"),
         (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "a sender credential"),
         ("ps_two\nlines", "must contain only the credential"),
-        ("", "credential is required"),
+        ("", "must contain only the credential"),
     ):
         file.write_text(credential + "\n")
         why = remote("device", "list", tenant, "--credential-file", file).why
