@@ -25,7 +25,7 @@ _notes = os.open(sys.argv.pop(1), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 _worker_config, _exchange = compose.worker_config, exchange.exchange
 
 
-async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list[exchange.Answer]:
+async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list[exchange.Result]:
     answers = await _exchange(connection, calls)
     if random.random() < LOST_SHARE:
         os.write(_notes, b"lost\n")
