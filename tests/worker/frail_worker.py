@@ -12,7 +12,7 @@ from dataclasses import replace
 import psycopg
 
 from postseal.cli import main
-from postseal.database import exchange
+from postseal.database import exchange, transaction
 from postseal.database.transaction import Connection
 from postseal.rules.delivery import Backoff
 from postseal.service import compose
@@ -27,13 +27,13 @@ _worker_config, _exchange = compose.worker_config, exchange.exchange
 
 async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list[exchange.Result]:
     answers = await _exchange(connection, calls)
-    if random.random() < LOST_SHARE:
+    if len(calls) > 1 and calls[-1] is transaction.COMMIT and random.random() < LOST_SHARE:
         os.write(_notes, b"lost\n")
         raise psycopg.OperationalError("the answer was lost")
     return answers
 
 
-exchange.exchange = _lossy
+transaction.exchange = _lossy
 compose.worker_config = lambda settings: replace(
     _worker_config(settings), lease_s=random.uniform(*LEASES_S), backoff=BACKOFF
 )
