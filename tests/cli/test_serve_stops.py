@@ -214,6 +214,6 @@ def test_unresponsive_database_does_not_block_shutdown() -> None:
                 took_s = time.monotonic() - begun_s
                 envelope.join()
             print(f"exit code {code} after {took_s:.1f} s")
-            assert took_s < SHUTDOWN_S + 2
+            assert took_s < shutdown_timeout_s(Settings()) + 2
             assert code in (0, FORCED_EXIT_CODE)
             assert "Traceback" not in "".join(err.rest())
