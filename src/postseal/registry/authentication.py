@@ -210,6 +210,8 @@ class Authenticator:
         if running is None:
             running = self._verifying[digest] = asyncio.ensure_future(self._verifier.verify(credential))
             running.add_done_callback(lambda _: self._verifying.pop(digest))
+            # Retrieve the error, or asyncio logs a traceback if every caller has left.
+            running.add_done_callback(lambda done: done.cancelled() or done.exception())
         # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
 
