@@ -74,7 +74,7 @@ async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: 
         fill(access, box, 4)
         await until_async(lambda: worker.in_flight == 4)
         assert shown(service, "deliveries_in_flight") == 4
-        assert (shown(service, "pool_connections", pool="worker", state="idle") or 0) > 0
+        await until_async(lambda: shown(service, "pool_connections", pool="worker", state="idle"))
         gate.set()
         await until_async(lambda: worker.in_flight == 0)
         assert shown(service, "deliveries_in_flight") == 0
