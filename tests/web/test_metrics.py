@@ -20,7 +20,7 @@ from wire import Answer, Client, get, post, post_batch
 from family import running_family
 from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
-from postseal.http import health, responses
+from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
 from postseal.outcomes import Outcome, Reason
 from postseal.registry import authentication
@@ -38,7 +38,7 @@ LOG_LINES_PER_S = 2
 @pytest.fixture(autouse=True)
 def always_new(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable caching so that each scrape reads the database."""
-    monkeypatch.setattr(health, "CACHE_S", 0.0)
+    monkeypatch.setattr(app, "CACHE_S", 0.0)
     monkeypatch.setattr("postseal.service.status.BACKLOG_FOR_S", 0.0)
 
 
@@ -250,7 +250,7 @@ def test_format_follows_the_accept_header(site: Site) -> None:
 
 
 def test_output_is_cached(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "CACHE_S", 1000.0)
+    monkeypatch.setattr(app, "CACHE_S", 1000.0)
     first = site.ask(get("/metrics"))
     monkeypatch.setattr(Sampler, "sample_backlog", None)
     assert site.ask(get("/metrics")).body == first.body

@@ -18,7 +18,7 @@ from fleet import Device, as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.database.migrate import read_passwords
 from postseal.database.transaction import Connection
-from postseal.http import streams
+from postseal.http import ingest
 from postseal.ingest import notify
 from postseal.ingest.notify import channel_of, read_contiguous
 from postseal.registry import authentication
@@ -230,7 +230,7 @@ def test_revocation_ends_a_long_poll_within_the_cache_lifetime(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
-    monkeypatch.setattr(streams, "AUTHENTICATE_EVERY_S", 0.1)
+    monkeypatch.setattr(ingest, "AUTHENTICATE_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)
         wait_for_look(looks, site.device)

@@ -16,9 +16,9 @@ from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from postseal.http.ingest import ITEM_TYPES
 from postseal.http.responses import Problem, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
-from postseal.http.streams import ITEM_TYPES
 from postseal.outcomes import Reason
 from postseal.wire.schema import Kinds, envelope_schema, payload_schema
 
