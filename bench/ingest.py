@@ -36,7 +36,7 @@ from bench.rig import (
     workplace,
 )
 from postseal.database.access import Access
-from postseal.database.postmaster import find_binaries
+from postseal.database.embedded import find_binaries
 
 PGBENCH_STREAMS = 64
 CONNECTIONS = 64

@@ -12,7 +12,7 @@ from ran import Cli
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.postmaster import MAX_CONNECTIONS
+from postseal.database.embedded import MAX_CONNECTIONS
 from postseal.service.compose import connections_per_process
 from postseal.settings import Settings
 

@@ -18,7 +18,7 @@ from test_commands import send
 from fleet import enrol
 from postseal.cli.program import NOUNS, VERBS
 from postseal.database.access import Access
-from postseal.database.postmaster import Home
+from postseal.database.embedded import Home
 
 
 def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

@@ -15,9 +15,9 @@ from structlog.testing import CapturingLogger
 
 from disks import mounted
 from fleet import Device, enrol, stored
-from postseal.database import postmaster
+from postseal.database import embedded
 from postseal.database.access import Access, open_access
-from postseal.database.postmaster import Home, living_pid
+from postseal.database.embedded import Home, living_pid
 from postseal.errors import Refused, Unavailable
 from postseal.outcomes import Reason, Receipt
 from postseal.service.compose import Service, running_service
@@ -30,7 +30,7 @@ SENDERS = 4
 
 def short_steps() -> tuple[tuple[signal.Signals, float], ...]:
     """Return the steps that stop a stuck server, with shorter timeouts for all but the last."""
-    return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in postmaster.STUCK_STEPS_SECONDS)
+    return tuple((step, 10 if step is signal.SIGKILL else 0.5) for step, _ in embedded.STUCK_STEPS_SECONDS)
 
 
 class Log:

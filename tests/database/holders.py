@@ -13,8 +13,7 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from postseal.database.embedded import EmbeddedServer, start_or_join
-from postseal.database.postmaster import Home, server_lives, stop_postmaster
+from postseal.database.embedded import EmbeddedServer, Home, server_lives, start_or_join, stop_postmaster
 
 WAIT_SECONDS = 30
 

@@ -8,7 +8,7 @@ from faults import small_disk
 from disks import in_own_namespace
 from fleet import as_owner, enrol
 from postseal.database.access import Access
-from postseal.database.postmaster import MIB
+from postseal.database.embedded import MIB
 from postseal.recovery.backup import back_up
 
 

@@ -18,10 +18,9 @@ from structlog.testing import capture_logs
 from disks import build_sync_shim, in_own_namespace
 from fleet import as_owner
 from made_home import put_made_home
-from postseal.database import embedded, postmaster
+from postseal.database import embedded
 from postseal.database.access import Access
-from postseal.database.embedded import Disk, open_home
-from postseal.database.postmaster import MIB, Home, living_pid, server_lives
+from postseal.database.embedded import MIB, Disk, Home, living_pid, open_home, server_lives
 from postseal.errors import StartupError, Unavailable
 from until import until
 
@@ -50,7 +49,7 @@ def home(place: Path) -> Iterator[Path]:
 
 @pytest.fixture(autouse=True)
 def fast_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(postmaster, "STUCK_STEPS_SECONDS", short_steps())
+    monkeypatch.setattr(embedded, "STUCK_STEPS_SECONDS", short_steps())
     monkeypatch.setattr(embedded, "CHECK_SECONDS", 0.05)
     monkeypatch.setattr(embedded, "_terminate_process", lambda: None)
 
@@ -205,12 +204,12 @@ def test_a_long_server_log_is_rotated(home: Path, monkeypatch: pytest.MonkeyPatc
     older = paths.log_file.with_name("postgres.log.1")
     if not can_copy:
         older.mkdir()
-    monkeypatch.setattr(postmaster, "MAX_LOG_BYTES", 50_000)
+    monkeypatch.setattr(embedded, "MAX_LOG_BYTES", 50_000)
     query(server, "DO $$ BEGIN RAISE LOG '%', repeat('earlier', 10000); END $$")
     with embedded.monitor(paths, Disk(paths, min_free_bytes=0, log=log), log):
         until(lambda: "earlier" not in paths.log_file.read_text())
     query(server, "DO $$ BEGIN RAISE LOG 'later'; END $$")
-    postmaster.rotate_log(paths)
+    embedded.rotate_log(paths)
     server.release()
     assert "later" in paths.log_file.read_text()
     assert "\0" not in paths.log_file.read_text()

@@ -17,9 +17,9 @@ import pytest
 from faults import Log, loaded_service, missing
 from holders import own_folder, start, stop_servers_in
 
-from postseal.database import postmaster
+from postseal.database import embedded
+from postseal.database.embedded import Home, living_pid
 from postseal.database.pool import conninfo_for
-from postseal.database.postmaster import Home, living_pid
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio]
 
@@ -97,5 +97,5 @@ async def test_acknowledged_envelopes_survive_a_power_cut(place: Path):
 
 async def test_a_power_cut_without_fsync_loses_envelopes(place: Path, monkeypatch: pytest.MonkeyPatch):
     """Shows that the simulated power cut is effective."""
-    monkeypatch.setitem(postmaster.SETTINGS, "fsync", "off")
+    monkeypatch.setitem(embedded.SETTINGS, "fsync", "off")
     assert await lost_by_power_cut(place) >= ENVELOPES // 2

@@ -15,7 +15,7 @@ from programs import BIN, ENDED_S, program
 from typed import Typed, commands, free_port, shell
 
 from postseal.cli.own_device import parser
-from postseal.database.postmaster import BUFFERS_VARIABLE, Home, server_lives
+from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives
 from until import until
 
 PAGE = (tables.DOCS / "device.md").read_text()

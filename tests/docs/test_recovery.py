@@ -12,7 +12,7 @@ import tables
 from programs import BIN
 from typed import Typed, blocks_of, commands, free_port, shell
 
-from postseal.database.postmaster import Home, server_lives, stop_postmaster
+from postseal.database.embedded import Home, server_lives, stop_postmaster
 
 PAGE = (tables.DOCS / "recovery.md").read_text()
 BLOCKS = blocks_of(PAGE)

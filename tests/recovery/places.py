@@ -13,7 +13,7 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.postmaster import find_binaries
+from postseal.database.embedded import find_binaries
 
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 

@@ -20,12 +20,11 @@ from psycopg.conninfo import make_conninfo
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
 from postseal.database.access import Access
+from postseal.database.embedded import try_lock
 from postseal.database.migrate import migrations, read_passwords
-from postseal.database.postmaster import try_lock
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
-from postseal.recovery.backup import back_up
-from postseal.recovery.restore import check_files, read_manifest
+from postseal.recovery.backup import back_up, check_files, read_manifest
 from until import until, waits_for_lock
 
 

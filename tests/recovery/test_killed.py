@@ -14,8 +14,7 @@ from places import Target
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
-from postseal.recovery.backup import UNFINISHED, back_up
-from postseal.recovery.restore import check_files, read_manifest, restore
+from postseal.recovery.backup import UNFINISHED, back_up, check_files, read_manifest, restore
 from until import until
 
 POSTSEAL = Path(sys.executable).with_name("postseal")

@@ -21,9 +21,17 @@ from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
 from postseal.errors import ArchiveError, StartupError
-from postseal.recovery import restore as module
-from postseal.recovery.backup import MANIFEST, back_up, hash_file, list_files, write_manifest
-from postseal.recovery.restore import read_manifest, require_unused, restore
+from postseal.recovery import backup as module
+from postseal.recovery.backup import (
+    MANIFEST,
+    back_up,
+    hash_file,
+    list_files,
+    read_manifest,
+    require_unused,
+    restore,
+    write_manifest,
+)
 
 LATEST = migrations()[-1].version
 

@@ -16,8 +16,7 @@ from places import Target
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
 from postseal.outcomes import Outcome, Receipt
-from postseal.recovery.backup import Manifest, back_up
-from postseal.recovery.restore import restore
+from postseal.recovery.backup import Manifest, back_up, restore
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

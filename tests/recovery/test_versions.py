@@ -9,9 +9,8 @@ from places import contents, new_target
 from fleet import enrol
 from own_server import own_server
 from postseal.database.access import Access
-from postseal.database.postmaster import FOLDER_VARIABLE, SYSTEM_ROOT
-from postseal.recovery.backup import back_up
-from postseal.recovery.restore import restore
+from postseal.database.embedded import FOLDER_VARIABLE, SYSTEM_ROOT
+from postseal.recovery.backup import back_up, restore
 
 
 @pytest.mark.soak

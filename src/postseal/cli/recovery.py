@@ -15,10 +15,9 @@ from typer import BadParameter, Exit, Option, Typer, echo
 from postseal.cli.command import Session, command
 from postseal.cli.output import Record, print_json, print_record, print_table, record, text
 from postseal.database.access import Access, connect_at_startup
-from postseal.database.embedded import home_of, make_data_folder
+from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
 from postseal.database.pool import Database, Part
-from postseal.database.postmaster import Home
 from postseal.process import run_until_signal
 from postseal.registry.operation import record_event
 
@@ -82,7 +81,7 @@ def restore_database(
     ] = False,
 ) -> None:
     """Restore an archive into an unused database and verify it. All rows are restored or none."""
-    from postseal.recovery.restore import restore
+    from postseal.recovery.backup import restore
 
     archive = archive.expanduser().absolute()
     with session.access(migrates=False) as access:  # `restore` migrates after checking that the database is unused

@@ -19,9 +19,8 @@ from postseal import logs
 from postseal.cli.command import Session, command
 from postseal.cli.output import fail, print_json, print_table, record
 from postseal.database.access import Access
-from postseal.database.embedded import home_of
+from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Database, Part
-from postseal.database.postmaster import MAX_CONNECTIONS
 from postseal.errors import StartupError
 from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
 from postseal.settings import MAX_PORT

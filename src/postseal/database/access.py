@@ -11,10 +11,9 @@ from pathlib import Path
 import psycopg
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.embedded import Disk, home_of, monitor, start_or_join
+from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
 from postseal.database.pool import Part, conninfo_for
-from postseal.database.postmaster import MIB, Home
 from postseal.database.reaper import Reaper
 from postseal.database.transaction import SET_UP, Session
 from postseal.errors import StartupError
