@@ -16,9 +16,7 @@ from receivers import PAIR, SHARED, close_after, receiving, response
 
 from postseal.delivery.push import PROBE
 from postseal.delivery.push.secrets import Verifier, for_receiver, sign
-from postseal.receiver import echo
-from postseal.receiver.echo import Echo, Result, listen
-from postseal.receiver.key_set import EnvelopeKeys, KeysUnreadable, fetch_key_set, parse_key_set
+from postseal.receiver import Echo, EnvelopeKeys, KeysUnreadable, Result, fetch_key_set, listen, parse_key_set
 from postseal.registry.kinds import load_kinds
 from postseal.wire import base64url, canonical, dsse, ed25519
 
@@ -67,7 +65,7 @@ def test_duplicates_and_conflicts_are_detected_per_audience():
 
 
 def test_memory_of_duplicates_is_bounded(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(echo, "MAX_REMEMBERED", 1)
+    monkeypatch.setattr("postseal.receiver.MAX_TRACKED", 1)
     receiver, first = make_echo(), delivery(1)
     assert not any(post(receiver, body).event["duplicate"] for body in (first, delivery(2), first))
 
@@ -119,7 +117,7 @@ def test_fail_first_counts_per_delivery_and_spares_destination_tests():
     ],
 )
 def test_requests_are_bounded(request_bytes: bytes, status: bytes, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(echo, "READ_TIMEOUT_S", 30 if status else 0.5)
+    monkeypatch.setattr("postseal.receiver.READ_TIMEOUT_S", 30 if status else 0.5)
     with (
         listen(make_echo(), "127.0.0.1", 0, Mock()) as url,
         socket.create_connection(("127.0.0.1", urlsplit(url).port), 30) as client,

@@ -9,8 +9,7 @@ from typer import BadParameter, Option, Typer, echo
 
 from postseal.cli.output import fail, one_line_errors, print_json
 from postseal.delivery.push.secrets import Verifier
-from postseal.receiver.echo import Echo, Result, listen
-from postseal.receiver.key_set import EnvelopeKeys, fetch_key_set
+from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kinds import load_kinds
 from postseal.wire.schema import NO_KINDS
 

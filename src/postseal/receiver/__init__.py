@@ -1,1 +1,0 @@
-"""Code for receivers of deliveries: key sets and the echo receiver."""
