@@ -29,7 +29,7 @@ from postseal.delivery.push import PushRequest, Scheme, Secret, Sender
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
 from postseal.process import collect_rarely
-from postseal.registry.signer import folder_of, write_key
+from postseal.registry.signing_keys import folder_of, write_key
 from postseal.rules.delivery import AttemptResult, Verdict
 from postseal.service.compose import composed_worker, deployment_key, running_worker
 from postseal.settings import Settings

@@ -17,11 +17,11 @@ from bench.rig import TASK_STATUS, Device, database, enrolled, publish, sealed, 
 from postseal.correlation import new_correlation_id
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
+from postseal.errors import Outcome, Receipt, Verdict
 from postseal.http import responses
 from postseal.ingest.commit import Arrival, CommitConnection, GroupDecision
 from postseal.ingest.store import LockedStream, LookupNames, OpenGroup
 from postseal.metrics import Metrics
-from postseal.outcomes import Outcome, Receipt, Verdict
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey

@@ -15,9 +15,9 @@ from postseal.delivery.deliveries import cancel
 from postseal.delivery.destinations import Skip, skip_sequences
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, renew, settle
-from postseal.outcomes import Receipt
+from postseal.errors import Receipt
 from postseal.registry.operation import Operator
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
 from postseal.service.compose import running_service

@@ -10,7 +10,7 @@ import msgspec
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.delivery.enqueue import DeliveryRequest
-from postseal.registry.signer import write_key
+from postseal.registry.signing_keys import write_key
 from postseal.wire import dsse, ed25519, v1
 
 TENANT, PROJECT, DESTINATION = "acme", "apollo", "orders"

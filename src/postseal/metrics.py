@@ -22,7 +22,7 @@ from prometheus_client import (
     values,
 )
 
-from postseal.outcomes import Outcome, Reason
+from postseal.errors import Outcome, Reason
 
 FOLDER_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 

@@ -19,9 +19,8 @@ import msgspec
 
 from postseal.delivery.push import PROBE
 from postseal.delivery.push.secrets import ID, SignatureInvalid, Verifier
-from postseal.errors import PostsealError, Refused
+from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
-from postseal.outcomes import Reason
 from postseal.wire import base64url, dsse, ed25519, v1
 from postseal.wire.schema import NO_KINDS, Kinds
 

@@ -11,7 +11,7 @@ from running import DEADLINE_S, on, started
 from fleet import Device, enrol
 from own_server import own_server
 from postseal.database.access import Access
-from postseal.outcomes import Receipt
+from postseal.errors import Receipt
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

@@ -3,8 +3,7 @@
 import pytest
 from ran import Cli
 
-from postseal.registry.fields import Request, Result
-from postseal.registry.operation import Operator, load_operations, operation
+from postseal.registry.operation import Operator, Request, Result, load_operations, operation
 
 
 class Count(Result):

@@ -20,7 +20,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import dead_letters, deliveries, pending
 from postseal.delivery.push.http import classify_response
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult
 from postseal.service.status import OutboundBacklog, read_outbound_backlog
 from postseal.wire import ed25519

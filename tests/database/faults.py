@@ -18,8 +18,7 @@ from fleet import Device, enrol, stored
 from postseal.database import embedded
 from postseal.database.access import Access, open_access
 from postseal.database.embedded import Home, living_pid
-from postseal.errors import Refused, Unavailable
-from postseal.outcomes import Reason, Receipt
+from postseal.errors import Reason, Receipt, Refused, Unavailable
 from postseal.service.compose import Service, running_service
 from postseal.settings import load_settings
 

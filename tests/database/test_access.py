@@ -14,7 +14,7 @@ from postseal.database.access import Access, open_access
 from postseal.database.embedded import home_of
 from postseal.delivery.destinations import deployment_key_file
 from postseal.errors import StartupError
-from postseal.registry.signer import folder_of
+from postseal.registry.signing_keys import folder_of
 from postseal.settings import PATHS, Settings, load_settings
 
 LOG = structlog.wrap_logger(structlog.ReturnLogger())

@@ -22,7 +22,7 @@ from postseal.delivery.deliveries import (
     _page_statement,
     find_page,
 )
-from postseal.registry.fields import milliseconds
+from postseal.registry.operation import milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 

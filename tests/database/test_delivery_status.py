@@ -22,7 +22,7 @@ from postseal.delivery.deliveries import (
     list_intents,
 )
 from postseal.delivery.relay import drop_intents, take_intents
-from postseal.registry.fields import from_milliseconds, milliseconds
+from postseal.registry.operation import from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 

@@ -14,7 +14,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery import destinations
 from postseal.delivery.destinations import Destination, DestinationList, DestinationsQuery, EncryptedSecret, TargetRow
 from postseal.registry.devices import DeviceName, retire_device
-from postseal.registry.fields import milliseconds
+from postseal.registry.operation import milliseconds
 from postseal.rules.delivery import Code, Verdict
 
 

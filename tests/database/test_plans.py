@@ -14,8 +14,8 @@ import pytest
 from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
+from postseal.errors import Receipt
 from postseal.ingest.store import LOCK_STREAMS, LOOK_UP, READ_KEYS, WRITE
-from postseal.outcomes import Receipt
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

@@ -29,10 +29,9 @@ from postseal.registry.devices import (
     invite_device,
     retire_device,
 )
-from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName
-from postseal.registry.operation import Operator
-from postseal.registry.signer import PemFolder
+from postseal.registry.operation import Operator, Request
+from postseal.registry.signing_keys import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service.compose import running_service
 from postseal.settings import Settings

@@ -22,9 +22,9 @@ from postseal.device import (
 )
 from postseal.device.http import HttpClient, Response
 from postseal.registry import keys, signing_keys
-from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName
-from postseal.registry.signer import write_key
+from postseal.registry.operation import Request
+from postseal.registry.signing_keys import write_key
 from postseal.settings import Settings
 from postseal.wire import ed25519
 

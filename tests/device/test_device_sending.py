@@ -12,8 +12,7 @@ from fleet import as_owner
 from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFull, Sent, Unreachable, outbox
 from postseal.device.http import HttpClient, Response
 from postseal.device.sync import BATCH_EVENTS
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.rules.sending import RefusalAction
 
 OWN_KIND = "acme.thing"

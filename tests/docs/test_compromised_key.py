@@ -21,8 +21,7 @@ from outgoing import Destination, new_destination, wish
 from postseal.cli.program import program
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.registry.signer import PemFolder
-from postseal.registry.signing_keys import Keysets
+from postseal.registry.signing_keys import Keysets, PemFolder
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.wire import base64url, ed25519, keyset

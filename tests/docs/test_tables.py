@@ -2,8 +2,8 @@
 
 import tables
 
+from postseal.errors import Outcome, Reason, Receipt, Refusal
 from postseal.http import responses
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal
 from postseal.recovery.invariants import Invariant
 
 VERIFYING = list(tables.rows((tables.DOCS / "recovery.md").read_text().partition("\n## Verify\n")[2]))

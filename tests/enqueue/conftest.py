@@ -9,7 +9,7 @@ from outgoing import Destination, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.wire import ed25519
 from postseal.wire.schema import NO_KINDS
 

@@ -27,9 +27,8 @@ from outgoing import (
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
-from postseal.errors import Unavailable
-from postseal.outcomes import Reason
-from postseal.registry.signer import PemFolder, SigningFailed
+from postseal.errors import Reason, Unavailable
+from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.wire import ed25519
 from postseal.wire.schema import NO_KINDS
@@ -273,7 +272,7 @@ async def test_failed_signature_uses_no_sequence(
     fail: Callable[[], Awaitable[bytes]],
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("postseal.registry.signer.SIGN_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("postseal.registry.signing_keys.SIGN_TIMEOUT_S", 0.05)
     outbox = Outbox(database, FailingKeys(folder, fail), kinds=NO_KINDS, attempt_limit=8)
     with capture_logs() as logs:
         results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")

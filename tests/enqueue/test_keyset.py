@@ -13,13 +13,11 @@ from fleet import as_owner
 from outgoing import signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
-from postseal.registry.signer import PemFolder, path_of, write_key
-from postseal.registry.signing_keys import Keysets
+from postseal.registry.signing_keys import Keysets, PemFolder, path_of, write_key
 from postseal.settings import Settings
 from postseal.wire import canonical, ed25519, keyset
 from postseal.wire.keyset import KeysetRefused, follow

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from postseal.registry.signer import CACHE_TTL_S, PemFolder, SigningFailed, path_of, write_key
+from postseal.registry.signing_keys import CACHE_TTL_S, PemFolder, SigningFailed, path_of, write_key
 from postseal.rules.delivery import EnqueueCode
 from postseal.wire import ed25519
 

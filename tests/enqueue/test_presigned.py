@@ -11,9 +11,8 @@ from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, regist
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery.enqueue import Enqueued, Outbox
-from postseal.errors import Refused
-from postseal.outcomes import Reason
-from postseal.registry.signer import PemFolder
+from postseal.errors import Reason, Refused
+from postseal.registry.signing_keys import PemFolder
 from postseal.wire import dsse, ed25519
 from postseal.wire.schema import NO_KINDS
 

@@ -21,7 +21,7 @@ from postseal.database.pool import Database
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
 from postseal.delivery.relay import Relay
-from postseal.registry.signer import PemFolder, SigningKeys
+from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
 from postseal.wire.schema import NO_KINDS

@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 from wire_samples import sample
 
-from postseal.errors import Refused, StartupError
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kinds import read_kinds
 from postseal.wire import v1
 from postseal.wire.schema import Kinds

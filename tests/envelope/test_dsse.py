@@ -13,8 +13,7 @@ from securesystemslib.exceptions import VerificationError
 from securesystemslib.signer import SSlibKey  # pyright: ignore[reportPrivateImportUsage]  # documented there
 from wire_samples import SEED, canonical, payloads, sample
 
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.wire import dsse, ed25519, v1
 
 PUBLIC = ed25519.public_key(SEED)

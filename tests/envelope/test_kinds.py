@@ -14,8 +14,7 @@ from jsonschema import Draft202012Validator, ValidationError, validators
 from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_taken, read, refusal, rfc8785, schema_with
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
-from postseal.errors import Refused, StartupError
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.wire import v1
 from postseal.wire.schema import payload_schema

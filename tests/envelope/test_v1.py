@@ -10,8 +10,7 @@ import msgspec
 import pytest
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.wire import v1
 
 TYPE_CONFUSIONS: tuple[Any, ...] = (None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})

@@ -17,13 +17,12 @@ from every_kind import JOB_FILE, KINDS, data_of, event
 from independent import is_event, is_version_1, read_json, rfc8785
 from securesystemslib.dsse import Envelope as DsseEnvelope
 
-from postseal.errors import Refused, StartupError
+from postseal.errors import Reason, Refused, StartupError
 from postseal.http.device import Enrolment, decode_base64url
 from postseal.http.request import UNKNOWN_PEER, TrustedProxies, read_head
 from postseal.http.routing import decode_body
 from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
-from postseal.outcomes import Reason
 from postseal.registry.devices import code_hash
 from postseal.registry.kinds import read_kinds
 from postseal.wire import dsse, ed25519, identity, v1

@@ -9,8 +9,8 @@ from every_kind import DATA, JOB, JOB_FILE, data_of
 
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
+from postseal.errors import Outcome, Reason, Receipt, Refusal, Verdict
 from postseal.ingest.receive import MAX_BATCH_LINES
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 

@@ -14,9 +14,8 @@ from typing import Any
 
 from postseal import logs
 from postseal.database.access import Access
-from postseal.errors import Unavailable
+from postseal.errors import Reason, Receipt, Unavailable
 from postseal.ingest.receive import Inbound
-from postseal.outcomes import Reason, Receipt
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 

@@ -13,9 +13,8 @@ from fleet import Device
 from postseal import limits
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection
-from postseal.errors import Refused, Unavailable
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.limits import EventLoopTurn, Rate
-from postseal.outcomes import Reason
 from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
 from postseal.registry.operation import record_event
 from postseal.service.compose import running_service

@@ -23,10 +23,9 @@ from postseal import limits
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
 from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
-from postseal.errors import Unavailable
+from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.ingest import commit, store
 from postseal.ingest.notify import Notifier
-from postseal.outcomes import Outcome, Reason, Receipt, Verdict
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from until import until_async, waits_for_lock

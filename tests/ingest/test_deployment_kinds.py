@@ -8,8 +8,7 @@ import pytest
 
 from fleet import Device, stored
 from postseal.database.access import Access
-from postseal.errors import StartupError
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal
+from postseal.errors import Outcome, Reason, Receipt, Refusal, StartupError
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

@@ -6,7 +6,7 @@ import pytest
 
 from fleet import Device, as_owner, locked_stream
 from postseal.database.access import Access
-from postseal.outcomes import Outcome, Reason
+from postseal.errors import Outcome, Reason
 from postseal.service.compose import Service
 from until import until_async, waits_for_lock
 

@@ -8,9 +8,9 @@ import pytest
 
 from fleet import Device, add_key, as_owner
 from postseal.database.access import Access
+from postseal.errors import Outcome, Reason
 from postseal.ingest.commit import KEY_USE_INTERVAL_S, RecentKeyUses
 from postseal.ingest.store import KeyUse, LookupNames, RetainedRow
-from postseal.outcomes import Outcome, Reason
 from postseal.rules.stream import StreamKey
 from postseal.service.compose import Service
 from postseal.wire import ed25519

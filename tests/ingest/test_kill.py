@@ -21,7 +21,7 @@ import pytest
 from fleet import Device, enrol, stored
 from own_server import OwnServer, own_server
 from postseal.database.access import Access
-from postseal.outcomes import Outcome, Receipt
+from postseal.errors import Outcome, Receipt
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

@@ -7,8 +7,8 @@ import pytest
 from fleet import Device, as_owner
 from postseal.correlation import text
 from postseal.database.access import Access
+from postseal.errors import Reason, Refusal
 from postseal.ingest.commit import AuditOnly, Committer
-from postseal.outcomes import Reason, Refusal
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import running_service
 from postseal.settings import Settings

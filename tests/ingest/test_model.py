@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from fleet import Device, add_key, as_owner, enrol, signed
 from postseal.database.access import Access
-from postseal.outcomes import Outcome, Reason, Receipt, Verdict
+from postseal.errors import Outcome, Reason, Receipt, Verdict
 from postseal.rules.stream import Cursor, bitmap_from_bytes, bitmap_to_bytes
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings

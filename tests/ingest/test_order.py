@@ -17,9 +17,8 @@ import pytest
 
 from fleet import PEER, Device, add_key, as_owner, enrol, issue
 from postseal.database.access import Access
-from postseal.errors import Refused
+from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt, Refused
 from postseal.ingest.receive import Inbound
-from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import canonical, dsse, ed25519, v1

@@ -11,10 +11,9 @@ from psycopg_pool.base import AttemptWithBackoff
 from fleet import PEER, Device, enrol, stored
 from own_server import OwnServer, own_server
 from postseal.database import pool
-from postseal.errors import Unavailable
+from postseal.errors import Outcome, Reason, Receipt, Unavailable
 from postseal.ingest import commit
 from postseal.ingest.receive import Inbound
-from postseal.outcomes import Outcome, Reason, Receipt
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 

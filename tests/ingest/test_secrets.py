@@ -21,11 +21,10 @@ from fleet import PEER, Device, as_owner, issue
 from postseal import logs
 from postseal.database.access import Access
 from postseal.database.migrate import read_passwords
-from postseal.errors import Refused
+from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Refused, Verdict
 from postseal.ingest import store
 from postseal.ingest.commit import Committer, Entry
 from postseal.ingest.receive import Inbound
-from postseal.outcomes import REASONS_OF_ENVELOPES, Outcome, Reason, Verdict
 from postseal.service.compose import Service
 from postseal.wire import dsse, ed25519
 from postseal.wire.identity import PlainCredential, generate_credential

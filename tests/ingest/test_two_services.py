@@ -8,7 +8,7 @@ import pytest
 
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
-from postseal.outcomes import Outcome, Receipt, Verdict
+from postseal.errors import Outcome, Receipt, Verdict
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 

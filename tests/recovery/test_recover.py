@@ -19,7 +19,7 @@ from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
 from postseal.ingest.receive import Inbound
 from postseal.recovery.recover import Recovery, recover
 from postseal.recovery.verify import verify
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings

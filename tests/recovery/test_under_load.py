@@ -15,7 +15,7 @@ from places import Target
 
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
-from postseal.outcomes import Outcome, Receipt
+from postseal.errors import Outcome, Receipt
 from postseal.recovery.backup import Manifest, back_up, restore
 from postseal.service.compose import running_service
 from postseal.settings import Settings

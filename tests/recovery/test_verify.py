@@ -21,8 +21,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.queue import ClaimLimit, Settlement, claim, settle
-from postseal.errors import StartupError
-from postseal.outcomes import Receipt
+from postseal.errors import Receipt, StartupError
 from postseal.recovery.invariants import CHECKS, Invariant
 from postseal.recovery.verify import (
     MAX_REPORTED,
@@ -35,7 +34,7 @@ from postseal.recovery.verify import (
     run_checks,
     verify,
 )
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings

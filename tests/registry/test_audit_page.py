@@ -11,7 +11,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.registry import audit
 from postseal.registry.audit import EventQuery, list_events
-from postseal.registry.fields import milliseconds
+from postseal.registry.operation import milliseconds
 
 pytestmark = pytest.mark.anyio
 

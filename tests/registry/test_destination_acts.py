@@ -25,8 +25,7 @@ from postseal.delivery.destinations import (
     SecretRotation,
     Skip,
 )
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason
 from postseal.registry.devices import (
     DeviceName,
     retire_device,

@@ -9,9 +9,8 @@ from acts import do, scalar, trail
 from fleet import Device, as_owner, enrol, payload_of
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.errors import AdminError
+from postseal.errors import AdminError, Outcome, Reason
 from postseal.ingest.read import list_keys
-from postseal.outcomes import Outcome, Reason
 from postseal.registry import keys
 from postseal.registry.devices import (
     DeviceName,

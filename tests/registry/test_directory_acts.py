@@ -11,8 +11,7 @@ from acts import counts, scalar, trail
 from fleet import as_owner, enrol, issue, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason
 from postseal.registry import keys
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.authentication import Role, TokenVerifier
@@ -32,8 +31,8 @@ from postseal.registry.devices import (
     list_devices,
     retire_device,
 )
-from postseal.registry.fields import Request
 from postseal.registry.keys import KeyName, KeysQuery
+from postseal.registry.operation import Request
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant, list_projects, list_tenants
 

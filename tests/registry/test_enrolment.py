@@ -12,8 +12,7 @@ from acts import counts, scalar, trail
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.registry import keys
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.credentials import (

@@ -10,8 +10,7 @@ from fleet import enrol, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Database
 from postseal.errors import AdminError, Refused
-from postseal.registry.fields import ProjectFilter, Request
-from postseal.registry.operation import Operator, operation
+from postseal.registry.operation import Operator, ProjectFilter, Request, operation
 from postseal.settings import Settings
 
 pytestmark = pytest.mark.anyio

@@ -11,8 +11,7 @@ from acts import scalar, trail
 from fleet import Device, as_owner, enrol, local_operator, locked_stream
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.errors import AdminError
-from postseal.outcomes import Outcome, Reason
+from postseal.errors import AdminError, Outcome, Reason
 from postseal.registry import keys
 from postseal.registry.devices import (
     DeviceName,

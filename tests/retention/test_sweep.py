@@ -16,9 +16,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection
 from postseal.delivery import sweep as sql
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
-from postseal.errors import Unavailable
+from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable
 from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from postseal.device.sync import BLOCKED, explain_blocked
-from postseal.outcomes import REASONS_OF_ENVELOPES, Reason
+from postseal.errors import REASONS_OF_ENVELOPES, Reason
 from postseal.rules.sending import RefusalAction, fate
 
 CASES = tuple(product((True, False), repeat=3))

@@ -7,7 +7,7 @@ from itertools import combinations
 import pytest
 from msgspec import structs
 
-from postseal.outcomes import Outcome, Reason
+from postseal.errors import Outcome, Reason
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, Matches, StreamDecision, judge
 

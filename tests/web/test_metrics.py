@@ -20,9 +20,9 @@ from wire import Answer, Client, get, post, post_batch
 from family import running_family
 from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
+from postseal.errors import Outcome, Reason
 from postseal.http import app, responses
 from postseal.metrics import FOLDER_VARIABLE, Metrics, mark_dead, share_as
-from postseal.outcomes import Outcome, Reason
 from postseal.registry import authentication
 from postseal.service.status import Sampler
 from postseal.settings import Settings

@@ -43,9 +43,9 @@ from wire import NDJSON, get, post, request
 from fleet import Device, enrol, issue
 from outgoing import new_destination, signing_key
 from postseal.database.access import Access
+from postseal.errors import Reason
 from postseal.http.app import App
 from postseal.limits import Rate
-from postseal.outcomes import Reason
 from postseal.registry import authentication
 from postseal.service.compose import running_service
 from postseal.settings import Settings

@@ -2,9 +2,9 @@
 
 import pytest
 
+from postseal.errors import Outcome, Reason, Refusal
 from postseal.http import responses
 from postseal.limits import Quota
-from postseal.outcomes import Outcome, Reason, Refusal
 from postseal.registry.authentication import RateLimited
 
 CORRELATION_ID = bytes(16)

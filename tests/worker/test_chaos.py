@@ -22,7 +22,7 @@ from own_server import own_server
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
 from postseal.recovery.verify import verify
-from postseal.registry.signer import PemFolder
+from postseal.registry.signing_keys import PemFolder
 from postseal.wire.schema import NO_KINDS
 
 pytestmark = pytest.mark.anyio

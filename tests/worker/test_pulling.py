@@ -14,8 +14,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pull import PullQueue, PullSettlement, PullVerdict
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, claim
+from postseal.errors import Reason
 from postseal.limits import Rate
-from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from until import PATIENCE_S, until_async
 

@@ -16,8 +16,7 @@ from postseal import logs
 from postseal.cli.output import Record, one_line_errors, print_json, print_record
 from postseal.database.access import Access, open_access
 from postseal.database.pool import Connection, Database, Part
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason
 from postseal.process import defer_signals, run_until_signal
 from postseal.settings import Settings, load_settings
 

@@ -10,8 +10,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal.cli.command import Session, TenantName, command
 from postseal.cli.output import record
 from postseal.database.pool import Database, Part
-from postseal.errors import AdminError, Refused, Unavailable
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason, Refused, Unavailable
 from postseal.private_files import write_private
 from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import Enrolled, enrol

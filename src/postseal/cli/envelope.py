@@ -11,8 +11,7 @@ from typing import Annotated, Any
 from typer import Argument, Option, Typer, echo
 
 from postseal.cli.output import one_line_errors, print_json, print_record
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason
 from postseal.wire import canonical, dsse, ed25519, v1
 
 app = Typer()

@@ -41,7 +41,7 @@ def backup_database(
     """Write an archive of the database while the service runs. Key and password files are not included."""
     from postseal.delivery.destinations import deployment_key_file
     from postseal.recovery.backup import back_up
-    from postseal.registry.signer import folder_of
+    from postseal.registry.signing_keys import folder_of
 
     settings, archive = session.settings, to.expanduser().absolute()
     with session.access(migrates=False) as access:  # a backup taken before an upgrade must keep the old schema

@@ -26,10 +26,19 @@ from postseal.delivery.pending import (
     format_count,
 )
 from postseal.delivery.sweep import block_sweep
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import EPOCH, ProjectFilter, Request, Result, Time, doc, from_milliseconds
-from postseal.registry.operation import Operator, decode_rows, operation
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
+    EPOCH,
+    Operator,
+    ProjectFilter,
+    Request,
+    Result,
+    Time,
+    decode_rows,
+    doc,
+    from_milliseconds,
+    operation,
+)
 from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.schema import ID
 

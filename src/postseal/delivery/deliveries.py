@@ -23,20 +23,25 @@ from postseal.delivery.pending import (
     check_code,
     execute_indexed,
 )
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import (
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
     DEFAULT_LIMIT,
+    Document,
     Limit,
+    Operator,
     ProjectFilter,
     ProjectId,
     Request,
     Result,
+    Table,
     Uuid,
+    View,
+    decode_rows,
     doc,
     from_milliseconds,
+    operation,
+    record_event,
 )
-from postseal.registry.operation import Document, Operator, Table, View, decode_rows, operation, record_event
 from postseal.rules.delivery import Code, EnqueueCode
 from postseal.wire.schema import ID, IDEMPOTENCY_KEY
 

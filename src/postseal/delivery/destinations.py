@@ -27,22 +27,25 @@ from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import http_sender
 from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, for_receiver, load_deployment_key, make_secret
 from postseal.delivery.queue import bring_forward
-from postseal.errors import AdminError, StartupError, Unavailable
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.registry import streams
-from postseal.registry.fields import (
+from postseal.registry.operation import (
     DEFAULT_LIMIT,
     AuditReason,
+    Document,
     Id,
     Limit,
+    Operator,
     ProjectFilter,
     ProjectId,
     Request,
     Result,
     SecretResult,
+    Table,
+    View,
     doc,
+    operation,
 )
-from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from postseal.wire.canonical import MAX_INTEGER

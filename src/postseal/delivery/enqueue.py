@@ -24,12 +24,19 @@ from postseal.database import arrays
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
-from postseal.errors import PATTERNS, Refused, Unavailable
+from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import EventLoopTurn
-from postseal.outcomes import Reason
 from postseal.registry.kinds import kinds_of
-from postseal.registry.signer import PemFolder, SigningFailed, SigningKeys, folder_of, sign
-from postseal.registry.signing_keys import FIND_ACTIVE, SigningKey, list_signing
+from postseal.registry.signing_keys import (
+    FIND_ACTIVE,
+    PemFolder,
+    SigningFailed,
+    SigningKey,
+    SigningKeys,
+    folder_of,
+    list_signing,
+    sign,
+)
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import canonical, dsse, ed25519, v1

@@ -13,10 +13,8 @@ from msgspec import Meta, Struct
 from psycopg import AsyncCursor
 
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import Id, ProjectFilter, Request, Result, doc
-from postseal.registry.operation import Document, Operator, operation
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import Code
 
 MAX_STEP_ROWS = 1_000

@@ -30,9 +30,8 @@ from postseal.delivery.queue import (
     settle,
 )
 from postseal.delivery.worker import Reports
-from postseal.errors import Refused
+from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Rate, RateLimiter
-from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 

@@ -28,8 +28,7 @@ from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Unreachable
-from postseal.outcomes import Reason
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
 from postseal.wire.keyset import KeysetRefused
 

@@ -24,8 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 import msgspec
 
-from postseal.errors import NotEnrolled, RequestLost, Unreachable
-from postseal.outcomes import Reason
+from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
 from postseal.wire.canonical import MAX_INTEGER
 

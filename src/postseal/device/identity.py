@@ -17,8 +17,7 @@ from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull
-from postseal.outcomes import Reason
+from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import base64url, dsse, ed25519
 from postseal.wire.identity import generate_credential, parse_credential, prove

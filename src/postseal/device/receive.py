@@ -21,8 +21,7 @@ from postseal.device.http import NEW_CODE, HttpClient, Response
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, decode_payload
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Refused, RequestLost, Unreachable
-from postseal.outcomes import Reason
+from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.wire import dsse, ed25519, keyset, v1
 from postseal.wire.canonical import MAX_INTEGER
 

@@ -24,8 +24,7 @@ from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Refused, RequestLost, Unreachable
-from postseal.outcomes import Reason
+from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction
 from postseal.wire import dsse
 

@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from postseal import correlation
 from postseal.correlation import new_correlation_id
-from postseal.errors import AdminError, Refused, Unavailable
+from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
 from postseal.http.device import DeviceEndpoints
@@ -34,7 +34,6 @@ from postseal.http.responses import Refusals
 from postseal.http.routing import JSON, Content, Route, Router, json_response, operation_routes, public_route
 from postseal.logs import where
 from postseal.metrics import Metrics
-from postseal.outcomes import Reason, Refusal
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service
 from postseal.service.status import Readiness, Sampler

@@ -18,7 +18,7 @@ from postseal.delivery.deliveries import DeliveriesQuery, Delivery, DeliveryList
 from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
-from postseal.errors import Refused, Unavailable
+from postseal.errors import Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.responses import Refusals
 from postseal.http.routing import (
@@ -39,9 +39,8 @@ from postseal.http.routing import (
     read_headers,
 )
 from postseal.limits import EventLoopTurn
-from postseal.outcomes import Reason, Refusal
 from postseal.registry.authentication import Role, VerifiedIdentity
-from postseal.registry.fields import Id, Uuid, milliseconds
+from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.service.compose import Service
 from postseal.settings import MAX_ATTEMPTS

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from postseal.correlation import new_correlation_id
-from postseal.errors import Refused, Unavailable
+from postseal.errors import Reason, Refused, Unavailable
 from postseal.http.request import BodyBudget, TrustedProxies, read_head, receive_body
 from postseal.http.routing import (
     JSON,
@@ -25,10 +25,9 @@ from postseal.http.routing import (
     public_route,
 )
 from postseal.limits import Rate, RateLimiter
-from postseal.outcomes import Reason
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.registry.enrolment import add_key, enrol, renew_credential
-from postseal.registry.fields import milliseconds
+from postseal.registry.operation import milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
 from postseal.wire import base64url

@@ -19,10 +19,10 @@ from starlette.types import Message, Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from postseal.correlation import new_correlation_id
+from postseal.errors import Reason, Refusal
 from postseal.http import responses
 from postseal.http.app import App
 from postseal.http.request import BODY_DEADLINE, DISCONNECTED, UNKNOWN_PEER
-from postseal.outcomes import Reason, Refusal
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64

@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from starlette.types import Receive, Scope, Send
 
 from postseal.correlation import new_correlation_id
-from postseal.errors import Refused, Unavailable
+from postseal.errors import REASONS_OF_ENVELOPES, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.request import CALLER, BodyBudget, BodyRefused, Head, TrustedProxies, read_head, receive_body
 from postseal.http.responses import Refusals
@@ -31,9 +31,8 @@ from postseal.ingest import read
 from postseal.ingest.read import EnvelopeRow, KeyRow, Page, read_keys, read_page, read_stream, read_streams
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound, Inbox
 from postseal.limits import EventLoopTurn, peer_key
-from postseal.outcomes import REASONS_OF_ENVELOPES, Reason, Refusal
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
-from postseal.registry.fields import DEFAULT_LIMIT, Limit, milliseconds
+from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
 from postseal.wire import base64url, dsse

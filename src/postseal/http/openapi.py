@@ -16,10 +16,10 @@ from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from postseal.errors import Reason
 from postseal.http.ingest import ITEM_TYPES
 from postseal.http.responses import Problem, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
-from postseal.outcomes import Reason
 from postseal.wire.schema import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]

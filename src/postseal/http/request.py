@@ -9,8 +9,7 @@ from dataclasses import dataclass
 
 from starlette.types import Message, Receive, Scope
 
-from postseal.errors import PostsealError, Refused, StartupError, Unavailable
-from postseal.outcomes import Reason
+from postseal.errors import PostsealError, Reason, Refused, StartupError, Unavailable
 from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address

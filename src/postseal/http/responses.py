@@ -19,11 +19,10 @@ from structlog.typing import FilteringBoundLogger
 from postseal import correlation
 from postseal.delivery.enqueue import DestinationFull
 from postseal.delivery.pull import ClaimRepeated
-from postseal.errors import Refused
+from postseal.errors import Outcome, Reason, Receipt, Refusal, Refused, Verdict
 from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 
 Header = tuple[bytes, bytes]

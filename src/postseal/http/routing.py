@@ -19,9 +19,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from postseal.database.pool import Database
-from postseal.errors import Refused, broken_rule
+from postseal.errors import Reason, Refused, broken_rule
 from postseal.http.request import CALLER, BodyBudget, TrustedProxies, read_head, receive_body
-from postseal.outcomes import Reason
 from postseal.registry.authentication import (
     BYTES_A_PERMIT,
     CALL_PERMITS,
@@ -31,8 +30,7 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
-from postseal.registry.fields import Id, Keyid, Uuid, fields_of
-from postseal.registry.operation import TENANT_HEADER, Operation, Operator, load_operations
+from postseal.registry.operation import TENANT_HEADER, Id, Keyid, Operation, Operator, Uuid, fields_of, load_operations
 from postseal.service.compose import Service
 
 JSON: Final = "application/json"

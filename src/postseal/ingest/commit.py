@@ -31,12 +31,11 @@ from postseal.database.transaction import (
     has_ended,
     within_deadline,
 )
-from postseal.errors import Unavailable
+from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
 from postseal.ingest.store import AuditRow, KeyUse, LookupNames, OpenGroup, RetainedRow, commit_group, open_group
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
-from postseal.outcomes import Outcome, Reason, Receipt, Refusal, Verdict, unavailable
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, Matches, StreamKey, judge

@@ -10,8 +10,7 @@ from datetime import datetime
 from typing import LiteralString
 
 from postseal.database.pool import Connection, Database
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity, require_role
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW

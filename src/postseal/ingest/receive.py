@@ -24,11 +24,10 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
-from postseal.errors import Refused, Unavailable
+from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import ENVELOPE, Arrival, AuditOnly, Committer, Entry
 from postseal.ingest.store import LookupNames
 from postseal.limits import Cache, EventLoopTurn, Lookups, Rate, RateLimiter
-from postseal.outcomes import Reason, Refusal, Verdict, unavailable
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.wire import dsse, ed25519, v1

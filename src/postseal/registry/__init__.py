@@ -1,14 +1,13 @@
 """What operators manage, one module per subject with its types, SQL and operations."""
 
 OPERATION_MODULES = {
-    "postseal.registry.tenants": ("tenant", "project"),
+    "postseal.registry.tenants": ("tenant", "project", "login"),
     "postseal.registry.devices": ("device",),
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.keys": ("key",),
     "postseal.registry.signing_keys": ("key",),
     "postseal.registry.streams": ("stream",),
     "postseal.delivery.destinations": ("destination",),
-    "postseal.registry.logins": ("login",),
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),
     "postseal.delivery.deliveries": ("delivery", "intent"),

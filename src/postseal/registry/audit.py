@@ -10,9 +10,20 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta, structs
 
 from postseal.database.transaction import SET_PLANS
-from postseal.outcomes import Outcome, Reason
-from postseal.registry.fields import DEFAULT_LIMIT, Limit, ProjectFilter, Request, Result, Time, doc
-from postseal.registry.operation import Document, Operator, Table, operation
+from postseal.errors import Outcome, Reason
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    Document,
+    Limit,
+    Operator,
+    ProjectFilter,
+    Request,
+    Result,
+    Table,
+    Time,
+    doc,
+    operation,
+)
 from postseal.wire.canonical import MAX_INTEGER
 
 MAX_SCANNED = 10_000

@@ -18,9 +18,8 @@ from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.errors import Refused
+from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Lookups, Quota, Rate, RateLimiter, peer_key
-from postseal.outcomes import Reason
 from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000

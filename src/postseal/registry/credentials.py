@@ -9,15 +9,15 @@ from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
 from postseal.database.pool import Connection
-from postseal.errors import AdminError, Refused
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role
 from postseal.registry.devices import require_visible
-from postseal.registry.fields import (
+from postseal.registry.operation import (
     DEFAULT_LIMIT,
     DeviceFilter,
     Id,
     Limit,
+    Operator,
     ProjectFilter,
     ProjectIds,
     Request,
@@ -26,8 +26,8 @@ from postseal.registry.fields import (
     Uuid,
     doc,
     milliseconds,
+    operation,
 )
-from postseal.registry.operation import Operator, operation
 from postseal.wire.identity import generate_credential
 
 INSERT: LiteralString = """

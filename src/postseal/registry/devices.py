@@ -11,10 +11,21 @@ from dataclasses import dataclass
 from typing import Annotated, LiteralString
 
 from postseal.database.pool import Connection
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import DEFAULT_LIMIT, DeviceId, Id, Limit, ProjectIds, Request, Result, SecretResult, doc
-from postseal.registry.operation import Document, Operator, operation
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    DeviceId,
+    Document,
+    Id,
+    Limit,
+    Operator,
+    ProjectIds,
+    Request,
+    Result,
+    SecretResult,
+    doc,
+    operation,
+)
 
 RESERVED_DEVICE = "controlplane"
 """The producer of the service's own envelopes (protocol section 1)."""

@@ -10,8 +10,7 @@ from typing import Any, LiteralString, NoReturn
 from uuid import UUID
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.registry import credentials, devices, keys
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import code_hash

@@ -12,21 +12,24 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta
 
 from postseal.database.transaction import Connection
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
+from postseal.errors import AdminError, Reason
 from postseal.registry import devices
-from postseal.registry.fields import (
+from postseal.registry.operation import (
     DEFAULT_LIMIT,
     DeviceFilter,
     DeviceId,
+    Document,
     Keyid,
     Limit,
+    Operator,
     Request,
     Result,
+    Table,
+    View,
     doc,
     milliseconds,
+    operation,
 )
-from postseal.registry.operation import Document, Operator, Table, View, operation
 from postseal.registry.retention import is_on_hold
 from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use

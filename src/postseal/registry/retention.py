@@ -11,10 +11,20 @@ from typing import Annotated, LiteralString
 from msgspec import Meta
 
 from postseal.database.pool import Connection
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import AuditReason, Id, ProjectFilter, Request, Result, doc
-from postseal.registry.operation import Document, Operator, Table, View, operation
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
+    AuditReason,
+    Document,
+    Id,
+    Operator,
+    ProjectFilter,
+    Request,
+    Result,
+    Table,
+    View,
+    doc,
+    operation,
+)
 from postseal.settings import MAX_RETENTION_DAYS
 
 HoldId = Annotated[Id, doc("The name of the legal hold.")]

@@ -7,20 +7,22 @@ from msgspec import UNSET, Meta, UnsetType, field
 from psycopg.rows import TupleRow
 
 from postseal.database.transaction import Connection
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import (
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
     DEFAULT_LIMIT,
     AuditReason,
+    Document,
     Id,
     Limit,
+    Operator,
     ProjectFilter,
     ProjectId,
     Request,
     Result,
+    Table,
     doc,
+    operation,
 )
-from postseal.registry.operation import Document, Operator, Table, operation
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 from postseal.wire.canonical import MAX_INTEGER
 

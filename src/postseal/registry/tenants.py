@@ -1,13 +1,15 @@
-"""Tenants and their projects. Neither is ever deleted."""
+"""Tenants, their projects, and the database logins that may insert intents for them.
 
-from typing import Annotated, LiteralString
+Tenants and projects are never deleted. The database administrator creates each login, as a member of the role
+`<role prefix>_enqueue`.
+"""
+
+from typing import Annotated, Final, LiteralString
 
 from msgspec import field
 
-from postseal.errors import AdminError
-from postseal.outcomes import Reason
-from postseal.registry.fields import Id, Request, Result, doc
-from postseal.registry.operation import Operator, operation
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import Document, Id, Operator, ProjectIds, Request, Result, doc, operation
 
 
 class NewTenant(Request):
@@ -91,3 +93,78 @@ ORDER BY project
 async def list_projects(operator: Operator, _: Request) -> ProjectList:
     """List projects."""
     return ProjectList(await operator.fetch(Project, LIST_PROJECTS))
+
+
+MAX_LOGIN_BYTES: Final = 63
+"""PostgreSQL's limit for a role name."""
+
+
+def _check_login(login: str) -> None:
+    if not login.isprintable() or not 1 <= len(login.encode()) <= MAX_LOGIN_BYTES:
+        raise ValueError(f"expected 1 to {MAX_LOGIN_BYTES} printable bytes")
+
+
+class LoginName(Request):
+    """A database login."""
+
+    login: Annotated[str, doc("A database role that is a member of the enqueue role.", check=_check_login)]
+
+
+class NewLogin(LoginName):
+    """A login to allow."""
+
+    projects: ProjectIds
+
+
+class Login(Result):
+    """A login and the projects for which it may insert intents."""
+
+    login: str
+    projects: list[str]
+
+
+class LoginList(Result):
+    """Logins, ordered by name."""
+
+    items: list[Login]
+
+
+LIST_LOGINS: LiteralString = "SELECT login, projects FROM enqueue_logins WHERE tenant = %(tenant)s ORDER BY login"
+DELETE_LOGIN: LiteralString = "DELETE FROM enqueue_logins WHERE tenant = %(tenant)s AND login = %(login)s"
+INSERT_LOGIN: LiteralString = """
+INSERT INTO enqueue_logins (login, tenant, projects) VALUES (%(login)s, %(tenant)s, %(projects)s)
+ON CONFLICT DO NOTHING
+"""
+
+
+def _show_login(login: Document) -> str:
+    return f"login {login['login']} may insert intents for {', '.join(login['projects'])} of tenant {login['tenant']}"
+
+
+@operation("POST", command="login allow TENANT LOGIN", show=_show_login)
+async def allow_login(operator: Operator, request: NewLogin) -> Login:
+    """Allow a login to insert intents. These projects replace its earlier ones in the tenant."""
+    projects = sorted(set(request.projects))
+    await operator.execute(DELETE_LOGIN, request)
+    if not await operator.execute(INSERT_LOGIN, request, projects=projects):
+        raise AdminError(Reason.CONFLICT, f"login {request.login!r} was changed concurrently: check it, then retry")
+    await operator.audit("login.allow", login=request.login, projects=projects)
+    return Login(request.login, projects)
+
+
+@operation("GET", command="login list TENANT")
+async def list_logins(operator: Operator, _: Request) -> LoginList:
+    """List the logins that may insert intents."""
+    return LoginList(await operator.fetch(Login, LIST_LOGINS))
+
+
+@operation(
+    "POST", command="login disallow TENANT LOGIN", show="login {login} may no longer insert intents for tenant {tenant}"
+)
+async def disallow_login(operator: Operator, request: LoginName) -> None:
+    """Stop a login from inserting intents. Its existing intents are still sent."""
+    if not await operator.execute(DELETE_LOGIN, request):
+        raise AdminError(
+            Reason.NOT_FOUND, f"tenant {operator.tenant!r} allows no such login: see `postseal login list`"
+        )
+    await operator.audit("login.disallow", login=request.login)

@@ -5,7 +5,7 @@ An event leaves the outbox only after a final response to exactly its bytes.
 
 from enum import Enum, auto
 
-from postseal.outcomes import Reason
+from postseal.errors import Reason
 
 
 class RefusalAction(Enum):

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from postseal.outcomes import Outcome, Reason
+from postseal.errors import Outcome, Reason
 from postseal.rules.keys import KeyState
 
 

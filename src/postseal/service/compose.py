@@ -30,7 +30,7 @@ from postseal.ingest.receive import Inbox
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
-from postseal.registry.signer import SigningKeys
+from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.settings import Settings
 from postseal.wire.schema import Kinds

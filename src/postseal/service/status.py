@@ -28,7 +28,7 @@ from postseal.limits import RateLimiter
 from postseal.logs import where
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
-from postseal.registry.signer import PemFolder, SigningKeys
+from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings
 
 SAMPLE_EVERY_S = 1.0

@@ -11,8 +11,7 @@ import hashlib
 
 import msgspec
 
-from postseal.errors import Refused
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
 from postseal.wire.schema import KEYID
 

@@ -15,8 +15,7 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from postseal.errors import Refused, plain_rule
-from postseal.outcomes import Reason
+from postseal.errors import Reason, Refused, plain_rule
 from postseal.wire import canonical, schema
 from postseal.wire.dsse import MAX_PAYLOAD_BYTES
 from postseal.wire.schema import NO_KINDS, Kinds
