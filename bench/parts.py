@@ -25,7 +25,9 @@ from postseal.metrics import Metrics
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey
-from postseal.wire import dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap
+from postseal.wire.payload import read_claims
 
 ENVELOPES = 2_000
 REPEATS = 7
@@ -49,7 +51,7 @@ def steps(device: Device) -> dict[str, float]:
     """Microseconds of each pure step on one envelope."""
     bodies = [sealed(device, number, TASK_STATUS) for number in range(1, ENVELOPES + 1)]
     public_key = ed25519.public_key(device.seed)
-    opened = [dsse.unwrap(body) for body in bodies]
+    opened = [unwrap(body) for body in bodies]
     receipts: list[Verdict] = [
         Receipt(Outcome.ACCEPTED, each.identity, 1, 1, 1, new_correlation_id()) for each in opened
     ]
@@ -61,8 +63,8 @@ def steps(device: Device) -> dict[str, float]:
         {},
     )
     return {
-        "unwrap (JSON, base64, PAE, hash)": each_us(dsse.unwrap, bodies),
-        "payload (JSON, closed members, canonical form)": each_us(read_claims, [each.payload for each in opened]),
+        "unwrap (JSON, base64, PAE, hash)": each_us(unwrap, bodies),
+        "payload (JSON, closed members, canonical form)": each_us(check_claims, [each.payload for each in opened]),
         "verify (Ed25519)": each_us(lambda each: ed25519.verify(public_key, each.signed_bytes, each.signature), opened),
         "correlation id": each_us(lambda _: new_correlation_id(), bodies),
         "judge": each_us(lambda several: judged(several, group), [arrivals[:256]] * 4) / 256,
@@ -70,9 +72,9 @@ def steps(device: Device) -> dict[str, float]:
     }
 
 
-def read_claims(payload: bytes) -> None:
+def check_claims(payload: bytes) -> None:
     """Steps 2a to 2d, and 4 of a kind of ours."""
-    claims = v1.read_claims(payload)
+    claims = read_claims(payload)
     claims.route()
     claims.identities()
 
@@ -141,8 +143,8 @@ async def stream_of(access: Access, device: Device) -> StreamKey:
 
 def arrival(device: Device, body: bytes, key: StreamKey) -> Arrival:
     """What checks 1 to 4 make of an envelope."""
-    envelope = dsse.unwrap(body)
-    names = v1.read_claims(envelope.payload).identities()
+    envelope = unwrap(body)
+    names = read_claims(envelope.payload).identities()
     hashed = hashlib.sha256(names.idempotency_key.encode()).digest()[:16]
     return Arrival(
         VerifiedIdentity("bench", "bench", device.name, Role.DEVICE, "bench", frozenset({"main"})),

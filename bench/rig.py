@@ -31,7 +31,8 @@ from postseal.database.access import Access
 from postseal.database.embedded import start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.settings import ENVIRONMENT_PREFIX
-from postseal.wire import canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, sign_payload, wrap
 from postseal.wire.identity import generate_credential
 
 HERE = Path(__file__).parent
@@ -238,7 +239,7 @@ def write_requests(file: Path, shares: Sequence[Share], lines: int, *, as_one_li
 def framed(share: Share, lines: int) -> list[bytes]:
     """A share's requests."""
     path = b"/v1/envelopes" if lines == 1 else b"/v1/envelopes/batch"
-    media_type = dsse.ENVELOPE_MEDIA_TYPE.encode() if lines == 1 else b"application/x-ndjson"
+    media_type = ENVELOPE_MEDIA_TYPE.encode() if lines == 1 else b"application/x-ndjson"
     head = (
         b"POST %s HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\n"
         b"Content-Length: %%d\r\n\r\n" % (path, share.device.credential.encode(), media_type)
@@ -253,7 +254,7 @@ def framed(share: Share, lines: int) -> list[bytes]:
 
 def sealed(device: Device, sequence: int, kind: str) -> bytes:
     """An envelope with the data of a task's status under the name `kind`, about 430 bytes of payload."""
-    payload = canonical.encode(
+    payload = canonical_json(
         {
             "protocol": "controlplane/v1",
             "schemaVersion": 1,
@@ -272,8 +273,8 @@ def sealed(device: Device, sequence: int, kind: str) -> bytes:
             },
         }
     )
-    envelope = dsse.seal(payload, device.seed)
-    return dsse.wrap(envelope.payload, envelope.keyid, envelope.signature)
+    envelope = sign_payload(payload, device.seed)
+    return wrap(envelope.payload, envelope.keyid, envelope.signature)
 
 
 def median(rounds: Sequence[Mapping[str, float]], name: str) -> float:

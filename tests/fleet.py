@@ -16,7 +16,8 @@ from postseal.ingest.receive import Inbound
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import Operator
 from postseal.settings import Settings
-from postseal.wire import canonical, dsse, ed25519, identity
+from postseal.wire import ed25519, identity
+from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
 from postseal.wire.identity import PlainCredential, generate_credential
 
 PEER = "192.0.2.7"
@@ -75,13 +76,13 @@ class Device:
 
 def signed(payload: dict[str, Any], seed: bytes) -> bytes:
     """An envelope over the canonical form of `payload`."""
-    sealed = dsse.seal(canonical.encode(payload), seed)
-    return dsse.wrap(sealed.payload, sealed.keyid, sealed.signature)
+    sealed = sign_payload(canonical_json(payload), seed)
+    return wrap(sealed.payload, sealed.keyid, sealed.signature)
 
 
 def payload_of(body: bytes) -> dict[str, Any]:
     """Return an envelope's payload."""
-    return json.loads(dsse.unwrap(body).payload)
+    return json.loads(unwrap(body).payload)
 
 
 def enrol(

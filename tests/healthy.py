@@ -22,7 +22,7 @@ from postseal.registry.streams import NewFloor, raise_floor
 from postseal.rules.delivery import Code, Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 ACCOUNT = "owner-1"
 LEASE_S = 3600.0

@@ -11,7 +11,9 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.delivery.enqueue import DeliveryRequest
 from postseal.registry.signing_keys import write_key
-from postseal.wire import dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap, wrap
+from postseal.wire.payload import Route, open_delivery
 
 TENANT, PROJECT, DESTINATION = "acme", "apollo", "orders"
 URL = "https://receiver.example.net/hook"
@@ -184,12 +186,12 @@ def require_whole(destination: Destination, public_key: bytes) -> list[Kept]:
     rows = destination.rows()
     assert [row.sequence for row in rows] == list(range(1, destination.highest() + 1))
     for row in rows:
-        envelope = dsse.unwrap(dsse.wrap(row.payload, row.keyid, row.signature))
+        envelope = unwrap(wrap(row.payload, row.keyid, row.signature))
         assert ed25519.verify(public_key, envelope.signed_bytes, row.signature)
         assert row.keyid == ed25519.thumbprint(public_key)
         assert row.event_identity == envelope.identity
-        event = v1.open_delivery(row.payload)
-        assert event.route == v1.Route(
+        event = open_delivery(row.payload)
+        assert event.route == Route(
             tenant=destination.tenant,
             project=destination.project,
             producer="controlplane",

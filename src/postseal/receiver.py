@@ -21,8 +21,9 @@ from postseal.delivery.push import PROBE
 from postseal.delivery.push.secrets import ID, SignatureInvalid, Verifier
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
-from postseal.wire import base64url, dsse, ed25519, v1
-from postseal.wire.schema import NO_KINDS, Kinds
+from postseal.wire import ed25519
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, from_base64url, unwrap
+from postseal.wire.payload import NO_KINDS, Kinds, open_delivery
 
 MAX_KEY_SET_BYTES = 65_536
 RELOAD_INTERVAL_S = 5.0
@@ -103,7 +104,7 @@ def parse_key_set(raw: bytes) -> dict[str, bytes]:
         raise KeysUnreadable(f"The key set is larger than {MAX_KEY_SET_BYTES} bytes.")
     try:
         jwks = msgspec.json.decode(raw, type=_JwkSet).keys
-        keys = [base64url.decode(jwk.x) for jwk in jwks if (jwk.kty, jwk.crv) == ("OKP", "Ed25519")]
+        keys = [from_base64url(jwk.x) for jwk in jwks if (jwk.kty, jwk.crv) == ("OKP", "Ed25519")]
         for key in keys:
             ed25519.check_public_key(key)
     except (ValueError, RecursionError):
@@ -146,19 +147,19 @@ class Echo:
                 self._failures.remember(delivery, attempt)
                 return Result(500, f"failed on purpose ({attempt} of {self._fail_first})", delivery)
         try:
-            return Result(204, None, delivery, self._accept(dsse.unwrap(body)))
+            return Result(204, None, delivery, self._accept(unwrap(body)))
         except Refused as error:
             return Result(400, str(error), delivery)
         except KeysUnreadable as error:
             return Result(503, str(error), delivery)
 
-    def _accept(self, envelope: dsse.Envelope) -> dict[str, Any]:
+    def _accept(self, envelope: Envelope) -> dict[str, Any]:
         key = self._keys.find(envelope.keyid)
         if key is None:
             raise Refused(Reason.KEY_UNKNOWN, "the envelope's key is not in the tenant's key set")
         if not ed25519.verify(key, envelope.signed_bytes, envelope.signature):
             raise Refused(Reason.SIGNATURE_INVALID, "the envelope's signature is invalid")
-        payload = v1.open_delivery(envelope.payload, self._kinds)
+        payload = open_delivery(envelope.payload, self._kinds)
         route = payload.route
         if route.audience is msgspec.UNSET or self._audience not in (None, route.audience):
             raise Refused(Reason.ROUTE_MISMATCH, "the envelope is for another audience")
@@ -193,8 +194,8 @@ def listen(receiver: Echo, host: str, port: int, on_result: Callable[[Result], N
             length = headers.get("content-length", "")
             if "transfer-encoding" in headers or not re.fullmatch(r"[0-9]{1,18}", length):
                 result = Result(411, "the request needs a Content-Length")
-            elif int(length) > dsse.MAX_ENVELOPE_BYTES:
-                result = Result(413, f"the body is larger than {dsse.MAX_ENVELOPE_BYTES} bytes")
+            elif int(length) > MAX_ENVELOPE_BYTES:
+                result = Result(413, f"the body is larger than {MAX_ENVELOPE_BYTES} bytes")
             else:
                 result = receiver.receive(headers, self.rfile.read(int(length)))
             with reporting:

@@ -10,7 +10,8 @@ from ran import Cli
 
 from fleet import add_key, as_owner, enrol
 from postseal.database.access import Access
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap
 
 WITHOUT_THE_SERVERS_HALF = """
 import sys
@@ -54,7 +55,7 @@ def test_signing_an_envelope_needs_no_server_extra(tmp_path: Path):
     key.write_bytes(ed25519.seed_to_pem(seed))
     sealed = run_light("envelope", "seal", "--key", str(key), "acme", "main", "d1", "7")
     assert (sealed.returncode, sealed.stderr) == (0, "")
-    envelope = dsse.unwrap(sealed.stdout.encode().rstrip(b"\n"))
+    envelope = unwrap(sealed.stdout.encode().rstrip(b"\n"))
     assert ed25519.verify(ed25519.public_key(seed), envelope.signed_bytes, envelope.signature)
     file = tmp_path / "envelope.json"
     file.write_text(sealed.stdout)

@@ -16,7 +16,8 @@ from postseal.delivery.push.addresses import read_networks
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import for_receiver, make_secret
 from postseal.rules.delivery import Code
-from postseal.wire import canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import canonical_json, sign_payload, wrap
 
 SEED = bytes(range(32))
 SHARED, PAIR = make_secret(Scheme.V1), make_secret(Scheme.V1A)
@@ -43,8 +44,8 @@ def envelope() -> bytes:
         "issuedAtMs": 1767225600000,
         "data": {"kind": "heartbeat", "bootId": str(UUID(int=1)), "uptimeMs": 5, "queueDepth": 0},
     }
-    sealed = dsse.seal(canonical.encode(payload), SEED)
-    return dsse.wrap(sealed.payload, sealed.keyid, sealed.signature)
+    sealed = sign_payload(canonical_json(payload), SEED)
+    return wrap(sealed.payload, sealed.keyid, sealed.signature)
 
 
 def send(url: str, *times: int) -> list[Code | None]:

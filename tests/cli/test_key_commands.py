@@ -12,7 +12,8 @@ from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import base64url, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import to_base64url
 
 DAY_MS = 86_400_000
 
@@ -42,7 +43,7 @@ def new_key() -> tuple[str, str]:
     """The public key and the id of a key that begins with a hyphen, as one in 64 does."""
     while True:
         public_key = ed25519.public_key(ed25519.generate())
-        if (text := base64url.encode(public_key)).startswith("-"):
+        if (text := to_base64url(public_key)).startswith("-"):
             return text, ed25519.thumbprint(public_key)
 
 
@@ -161,5 +162,5 @@ def test_usage_error_exits_with_2_and_changes_nothing(commands: Cli, words: list
 
 
 def test_public_key_that_is_not_a_curve_point_is_refused(commands: Cli, device: Device) -> None:
-    why = commands("key", "rotate", "acme", "d1", "--public-key", base64url.encode(bytes(32))).why
+    why = commands("key", "rotate", "acme", "d1", "--public-key", to_base64url(bytes(32))).why
     assert "not a canonical Ed25519 public key" in why

@@ -29,7 +29,7 @@ from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, f
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
 from postseal.service.status import read_outbound_backlog
-from postseal.wire import dsse
+from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_a_lease_carries_the_envelope(access: Access):
     assert timedelta(seconds=60) <= lease.lease_ends - now < timedelta(seconds=60) + LATE
     assert orders.rows("stage, due_at, attempt, token", "queue") == [("leased", lease.lease_ends, 1, lease.token)]
     assert repr(lease) == f"Lease({row.delivery}, 1)"
-    assert lease.event_identity == hashlib.sha256(dsse.pae(dsse.PAYLOAD_TYPE, row.payload)).digest()
+    assert lease.event_identity == hashlib.sha256(pae(PAYLOAD_TYPE, row.payload)).digest()
 
 
 def test_leased_and_future_deliveries_are_not_claimed(access: Access):

@@ -35,7 +35,7 @@ from postseal.registry.signing_keys import PemFolder
 from postseal.registry.streams import NewFloor, raise_floor
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 T = TypeVar("T")
 Opened = Callable[..., Device]

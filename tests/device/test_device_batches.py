@@ -11,7 +11,7 @@ from hostile import answer, between, listening
 from plane import Opened, Plane, beat
 
 from postseal.device import Device, Event, Received, Unreachable, client, http
-from postseal.wire import dsse
+from postseal.wire.envelope import unwrap
 from until import until
 
 PAGE = b"<html>Request Entity Too Large"
@@ -139,7 +139,7 @@ def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Op
     stuck = b"hermes"
 
     def judge(body: bytes) -> bytes | None:
-        has_stuck = any(stuck in dsse.unwrap(line).payload for line in body.split())
+        has_stuck = any(stuck in unwrap(line).payload for line in body.split())
         return answer("502 Bad Gateway", PAGE) if has_stuck else None
 
     with through(device, plane, judge), device.connected():
@@ -211,7 +211,7 @@ def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device:
     device.send_all([Event("heartbeat", beat(number)) for number in (7, 7, 10, 11, 12)])
 
     def judge(body: bytes) -> bytes | None:
-        is_refused = any(b'"uptimeMs":7}' in dsse.unwrap(line).payload for line in body.split())
+        is_refused = any(b'"uptimeMs":7}' in unwrap(line).payload for line in body.split())
         return answer("403 Forbidden", PAGE) if is_refused else None
 
     with through(device, plane, judge), device.connected():

@@ -9,12 +9,11 @@ from plane import Opened, Plane, beat, require_once, running_plane
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment
+from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, outbox
 from postseal.device import home as place
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
-from postseal.wire import dsse
 
 SEND = HttpClient.send
 
@@ -299,7 +298,7 @@ def test_an_event_that_outgrows_the_limit_is_rejected_and_leaves_no_gap(
     [(largest,)] = device._store.query("SELECT max(length(payload)) FROM events")
     plane.retire("sensor")
     with monkeypatch.context() as patched:
-        patched.setattr(enrolment, "fetch_keyset", lambda *_: patched.setattr(dsse, "MAX_PAYLOAD_BYTES", largest))
+        patched.setattr(enrolment, "fetch_keyset", lambda *_: patched.setattr(outbox, "MAX_PAYLOAD_BYTES", largest))
         plane.enrol(home, "sensor-renamed")
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["payload_invalid"]
     device.sync()

@@ -16,7 +16,7 @@ from plane import Plane, beat
 from postseal.device import Device, DeviceError, NotEnrolled, Unreachable
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
-from postseal.wire import dsse
+from postseal.wire.envelope import unwrap
 
 LARGEST = 2**53 - 1
 BATCH, STREAM, CLAIM = "/v1/envelopes/batch", "/v1/projects/apollo/streams/sensor", "/v1/deliveries/claim"
@@ -47,7 +47,7 @@ class Impostor:
 
     def _answer(self, path: str, body: bytes) -> bytes:
         if path == BATCH:
-            events = [dsse.unwrap(line) for line in body.split()]
+            events = [unwrap(line) for line in body.split()]
             lines = [
                 json.dumps(
                     {"eventIdentity": event.identity.hex()}

@@ -24,7 +24,8 @@ from postseal.database.pool import Database, Part
 from postseal.registry.signing_keys import Keysets, PemFolder
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import base64url, ed25519, keyset
+from postseal.wire import ed25519, keyset
+from postseal.wire.envelope import to_base64url
 
 PAGE = (tables.DOCS / "runbooks" / "compromised-key.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(r"<!-- run: (signing|device|operator) -->\n```sh\n(.*?)```", PAGE, re.DOTALL)
@@ -130,7 +131,7 @@ def test_a_compromised_device_key_is_replaced(deployment: Access):
         "DEVICE": device.name,
         "OLD": device.keyid,
         "CREDENTIAL_ID": str(stolen.credential_id),
-        "PUBLIC_KEY": base64url.encode(ed25519.public_key(seed)),
+        "PUBLIC_KEY": to_base64url(ed25519.public_key(seed)),
         "SEQUENCE": "3",
     }
     printed = Operator(names).run("device")

@@ -16,7 +16,9 @@ import typer
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
 from postseal.database.migrate import BOUND_LOGINS
-from postseal.wire import dsse, ed25519, identity, v1
+from postseal.wire import ed25519, identity
+from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
+from postseal.wire.payload import open_payload
 
 PROTOCOL = (tables.DOCS / "protocol.md").read_text()
 GLOSSARY = (tables.DOCS / "glossary.md").read_text()
@@ -139,17 +141,17 @@ def test_the_section_12_test_vector_is_consistent():
     seed = bytes(range(32))
     public_key = ed25519.public_key(seed)
     payload, body = vector("payload"), vector("envelope")
-    v1.open_payload(payload)
-    sealed = dsse.seal(payload, seed)
-    assert dsse.wrap(sealed.payload, sealed.keyid, sealed.signature) == body
+    open_payload(payload)
+    sealed = sign_payload(payload, seed)
+    assert wrap(sealed.payload, sealed.keyid, sealed.signature) == body
     proof = identity.prove(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
     expected = [
         public_key.hex(),
         ed25519.thumbprint(public_key),
         sealed.identity.hex(),
-        dsse.undecodable_identity(b"").hex(),
+        undecodable_identity(b"").hex(),
         f"An event, {len(payload)} bytes",
-        dsse.pae("http://example.com/HelloWorld", b"hello world").decode(),
+        pae("http://example.com/HelloWorld", b"hello world").decode(),
         *(base64.urlsafe_b64encode(raw).rstrip(b"=").decode() for raw in (public_key, proof)),
     ]
     fields = identity.sign_request(seed, method="POST", path="/v1/deliveries/claim", body=b'{"number":1}')

@@ -25,7 +25,8 @@ from postseal.delivery.push import PROBE, PushRequest, Scheme, Secret
 from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import for_receiver, make_secret, sign
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.wire import canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import canonical_json, sign_payload, wrap
 
 SEED = bytes(range(32))
 ROUTE = {"tenant": "acme", "project": "apollo", "producer": "controlplane", "audience": "orders"}
@@ -51,8 +52,8 @@ def envelope(sequence: int, *, seed: bytes = SEED, **route: str) -> bytes:
         "issuedAtMs": 1_767_225_600_000,
         "data": decision(),
     }
-    sealed = dsse.seal(canonical.encode(payload), seed)
-    return dsse.wrap(sealed.payload, sealed.keyid, sealed.signature)
+    sealed = sign_payload(canonical_json(payload), seed)
+    return wrap(sealed.payload, sealed.keyid, sealed.signature)
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
 from postseal.registry.signing_keys import PemFolder
 from postseal.wire import ed25519
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 ATTEMPT_LIMIT = 8
 

@@ -31,7 +31,7 @@ from postseal.errors import Reason, Unavailable
 from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.wire import ed25519
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

@@ -19,7 +19,8 @@ from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
 from postseal.registry.signing_keys import Keysets, PemFolder, path_of, write_key
 from postseal.settings import Settings
-from postseal.wire import canonical, ed25519, keyset
+from postseal.wire import ed25519, keyset
+from postseal.wire.envelope import canonical_json
 from postseal.wire.keyset import KeysetRefused, follow
 
 pytestmark = pytest.mark.anyio
@@ -77,7 +78,7 @@ def believed(raw: bytes, *seeds: bytes, version: int = 0) -> keyset.Keyset:
 
 
 def forged(seed: bytes, payload: Any, kind: str = keyset.KEYSET_PAYLOAD_TYPE) -> bytes:
-    raw = payload if isinstance(payload, bytes) else canonical.encode(payload)
+    raw = payload if isinstance(payload, bytes) else canonical_json(payload)
     message = b"DSSEv1 %d %b %d %b" % (len(kind), kind.encode(), len(raw), raw)
     signed = keyset.wrap(raw, [(keyid_of(seed), ed25519.sign(seed, message))])
     return msgspec.json.encode(msgspec.structs.replace(signed, payload_type=kind))

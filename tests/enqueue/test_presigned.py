@@ -13,8 +13,9 @@ from postseal.database.pool import Database
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.errors import Reason, Refused
 from postseal.registry.signing_keys import PemFolder
-from postseal.wire import dsse, ed25519
-from postseal.wire.schema import NO_KINDS
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap, wrap
+from postseal.wire.payload import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 
@@ -54,12 +55,12 @@ async def reason(outbox: Outbox, body: bytes, **options: Any) -> Reason:
 async def test_envelopes_are_stored_unchanged_and_once(outbox: Outbox, destination: Destination, own_seed: bytes):
     first, second = signed(payload(1), own_seed), signed(payload(2), own_seed)
     made = await take(outbox, first, attempt_limit=2)
-    assert (made.sequence, made.new, made.event_identity) == (1, True, dsse.unwrap(first).identity)
+    assert (made.sequence, made.new, made.event_identity) == (1, True, unwrap(first).identity)
     assert (await take(outbox, second)).sequence == 2
     again = await take(outbox, first)
     assert (again.delivery, again.new) == (made.delivery, False)
     rows = require_whole(destination, ed25519.public_key(own_seed))
-    assert [dsse.wrap(row.payload, row.keyid, row.signature) for row in rows] == [first, second]
+    assert [wrap(row.payload, row.keyid, row.signature) for row in rows] == [first, second]
     assert [row.attempt_limit for row in rows] == [2, 8]
 
 
@@ -108,8 +109,8 @@ async def test_signature_needs_a_usable_key_of_the_tenant(outbox: Outbox, access
     assert await reason(outbox, signed(payload(1), stranger)) is Reason.KEY_UNKNOWN
     register(access, stranger, state="revoked")
     assert await reason(outbox, signed(payload(1), stranger)) is Reason.KEY_UNKNOWN
-    good = dsse.unwrap(signed(payload(1), own_seed))
-    forged = dsse.wrap(good.payload, good.keyid, ed25519.sign(stranger, good.signed_bytes))
+    good = unwrap(signed(payload(1), own_seed))
+    forged = wrap(good.payload, good.keyid, ed25519.sign(stranger, good.signed_bytes))
     assert await reason(outbox, forged) is Reason.SIGNATURE_INVALID
     assert await reason(outbox, b"{}") is Reason.ENVELOPE_MALFORMED
 

@@ -24,7 +24,7 @@ from postseal.delivery.relay import Relay
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 from until import until_async
 
 pytestmark = pytest.mark.anyio

@@ -8,8 +8,7 @@ from wire_samples import sample
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kinds import read_kinds
-from postseal.wire import v1
-from postseal.wire.schema import Kinds
+from postseal.wire.payload import CustomPayload, Kinds, encode_payload, open_payload
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 UUID_PATTERN = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$"
@@ -59,11 +58,11 @@ def rfc8785(value: object) -> bytes:
 def is_taken(raw: bytes, kinds: Kinds) -> bool:
     """Whether the payload opens; every refusal here is `payload_invalid`."""
     try:
-        opened = v1.open_payload(raw, kinds)
+        opened = open_payload(raw, kinds)
     except Refused as refused:
         if refused.reason is not Reason.PAYLOAD_INVALID:
             raise
         return False
-    assert isinstance(opened, v1.CustomPayload)
-    assert v1.encode_payload(opened, kinds) == raw
+    assert isinstance(opened, CustomPayload)
+    assert encode_payload(opened, kinds) == raw
     return True

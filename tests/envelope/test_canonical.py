@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from postseal.wire import canonical
+from postseal.wire.envelope import canonical_json, is_canonical
 
 TABLE = [
     ("\b\t\n\f\r", rb'"\b\t\n\f\r"'),
@@ -26,9 +26,9 @@ TABLE = [
 
 @pytest.mark.parametrize(("value", "raw"), TABLE)
 def test_encoding_matches_rfc_8785(value: object, raw: bytes):
-    assert canonical.encode(value) == raw
-    assert canonical.is_canonical(raw, value)
-    assert not canonical.is_canonical(raw + b" ", value)
+    assert canonical_json(value) == raw
+    assert is_canonical(raw, value)
+    assert not is_canonical(raw + b" ", value)
 
 
 def nested(depth: int) -> list[object]:
@@ -61,8 +61,8 @@ def nested(depth: int) -> list[object]:
 )
 def test_unsupported_values_raise_value_error(value: object):
     with pytest.raises(ValueError):  # noqa: PT011  # the type is the promise; texts differ by cause
-        canonical.encode(value)
-    assert not canonical.is_canonical(b"1.0", value)
+        canonical_json(value)
+    assert not is_canonical(b"1.0", value)
 
 
 NAMES = st.text(st.characters(max_codepoint=127), max_size=5)
@@ -76,6 +76,6 @@ VALUES = st.recursive(
 @settings(deadline=None)  # tolerate a slow machine
 @given(VALUES)
 def test_supported_values_round_trip(value: object):
-    raw = canonical.encode(value)
+    raw = canonical_json(value)
     assert json.loads(raw) == value
-    assert canonical.is_canonical(raw, json.loads(raw))
+    assert is_canonical(raw, json.loads(raw))

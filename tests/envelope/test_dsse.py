@@ -14,20 +14,31 @@ from securesystemslib.signer import SSlibKey  # pyright: ignore[reportPrivateImp
 from wire_samples import SEED, canonical, payloads, sample
 
 from postseal.errors import Reason, Refused
-from postseal.wire import dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import (
+    MAX_ENVELOPE_BYTES,
+    MAX_PAYLOAD_BYTES,
+    PAYLOAD_TYPE,
+    pae,
+    sign_payload,
+    undecodable_identity,
+    unwrap,
+    wrap,
+)
+from postseal.wire.payload import encode_payload, open_payload
 
 PUBLIC = ed25519.public_key(SEED)
-SEALED = dsse.seal(canonical(sample()), SEED)
-BODY = dsse.wrap(SEALED.payload, SEALED.keyid, SEALED.signature)
+SEALED = sign_payload(canonical(sample()), SEED)
+BODY = wrap(SEALED.payload, SEALED.keyid, SEALED.signature)
 
 
 def test_pae_matches_protocol_section_12():
     expected = b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"
-    assert dsse.pae("http://example.com/HelloWorld", b"hello world") == expected
+    assert pae("http://example.com/HelloWorld", b"hello world") == expected
 
 
 def test_pae_counts_bytes_not_characters():
-    assert dsse.pae("\u00e9", "\u00e9\u00e9".encode()) == "DSSEv1 2 \u00e9 4 \u00e9\u00e9".encode()
+    assert pae("\u00e9", "\u00e9\u00e9".encode()) == "DSSEv1 2 \u00e9 4 \u00e9\u00e9".encode()
 
 
 def test_wrap_writes_the_canonical_form():
@@ -36,45 +47,45 @@ def test_wrap_writes_the_canonical_form():
         b'{"payload":"e30=","payloadType":"application/vnd.controlplane.event.v1+json",'
         b'"signatures":[{"keyid":"K","sig":"' + b"A" * 86 + b'=="}]}'
     )
-    assert dsse.wrap(b"{}", "K", bytes(64)) == expected
+    assert wrap(b"{}", "K", bytes(64)) == expected
 
 
 def test_seal_sets_key_id_signed_bytes_identity_and_signature():
     assert SEALED.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
-    assert SEALED.signed_bytes == dsse.pae(dsse.PAYLOAD_TYPE, SEALED.payload)
+    assert SEALED.signed_bytes == pae(PAYLOAD_TYPE, SEALED.payload)
     assert SEALED.identity == hashlib.sha256(SEALED.signed_bytes).digest()
     assert ed25519.verify(PUBLIC, SEALED.signed_bytes, SEALED.signature)
-    assert dsse.unwrap(BODY) == SEALED
+    assert unwrap(BODY) == SEALED
 
 
 def test_identity_is_unchanged_by_key_rotation():
-    assert dsse.seal(SEALED.payload, bytes(32)).identity == SEALED.identity
+    assert sign_payload(SEALED.payload, bytes(32)).identity == SEALED.identity
 
 
-@pytest.mark.parametrize("length", [0, dsse.MAX_PAYLOAD_BYTES + 1])
+@pytest.mark.parametrize("length", [0, MAX_PAYLOAD_BYTES + 1])
 def test_seal_enforces_the_payload_size_limit(length: int):
     with pytest.raises(ValueError, match="1 to 4096 bytes"):
-        dsse.seal(bytes(length), SEED)
+        sign_payload(bytes(length), SEED)
 
 
-@pytest.mark.parametrize("length", [1, 2, 3, dsse.MAX_PAYLOAD_BYTES])
+@pytest.mark.parametrize("length", [1, 2, 3, MAX_PAYLOAD_BYTES])
 def test_payload_bounds_are_inclusive(length: int):
     """1 to 4,096 bytes go through, and the largest fits the body limit."""
-    sealed = dsse.seal(bytes(length), SEED)
-    body = dsse.wrap(sealed.payload, sealed.keyid, sealed.signature)
-    assert dsse.unwrap(body) == sealed
-    assert len(body) <= dsse.MAX_ENVELOPE_BYTES
+    sealed = sign_payload(bytes(length), SEED)
+    body = wrap(sealed.payload, sealed.keyid, sealed.signature)
+    assert unwrap(body) == sealed
+    assert len(body) <= MAX_ENVELOPE_BYTES
 
 
 @settings(deadline=None)  # tolerate a slow machine
 @given(payloads(audience=False), st.binary(min_size=32, max_size=32))
 def test_round_trip(payload: dict[str, Any], seed: bytes):
     raw = canonical(payload)
-    sealed = dsse.seal(raw, seed)
-    envelope = dsse.unwrap(dsse.wrap(sealed.payload, sealed.keyid, sealed.signature))
+    sealed = sign_payload(raw, seed)
+    envelope = unwrap(wrap(sealed.payload, sealed.keyid, sealed.signature))
     assert envelope == sealed
     assert ed25519.verify(ed25519.public_key(seed), envelope.signed_bytes, envelope.signature)
-    assert v1.encode_payload(v1.open_payload(envelope.payload)) == raw
+    assert encode_payload(open_payload(envelope.payload)) == raw
 
 
 def test_securesystemslib_reads_and_verifies_us():
@@ -93,8 +104,8 @@ def test_white_space_and_order_are_free():
     reordered = {name: json.loads(BODY)[name] for name in ("signatures", "payloadType", "payload")}
     [signature] = reordered["signatures"]
     reordered["signatures"] = [{"sig": signature["sig"], "keyid": signature["keyid"]}]
-    assert dsse.unwrap(json.dumps(reordered, indent="\t").encode()) == SEALED
-    assert dsse.unwrap(b"\r\n " + BODY.replace(b",", b" ,\t").replace(b":", b"\n:") + b"\r\n") == SEALED
+    assert unwrap(json.dumps(reordered, indent="\t").encode()) == SEALED
+    assert unwrap(b"\r\n " + BODY.replace(b",", b" ,\t").replace(b":", b"\n:") + b"\r\n") == SEALED
 
 
 def test_every_single_bit_flip_is_rejected():
@@ -103,7 +114,7 @@ def test_every_single_bit_flip_is_rejected():
         flipped = bytearray(BODY)
         flipped[bit // 8] ^= 1 << bit % 8
         try:
-            envelope = dsse.unwrap(bytes(flipped))
+            envelope = unwrap(bytes(flipped))
         except Refused:
             continue
         key = keys.get(envelope.keyid)
@@ -112,7 +123,7 @@ def test_every_single_bit_flip_is_rejected():
 
 B64 = base64.b64encode(SEALED.payload)
 SIG = base64.b64encode(SEALED.signature)
-TYPE = dsse.PAYLOAD_TYPE.encode()
+TYPE = PAYLOAD_TYPE.encode()
 KEYID = SEALED.keyid.encode()
 SIGNATURES = b'[{"keyid":"%b","sig":"%b"}]' % (KEYID, SIG)
 
@@ -208,7 +219,7 @@ MALFORMED = {
 def test_malformed_envelopes_are_rejected_without_quoting_the_body(malformed: bytes):
     assert malformed != BODY
     with pytest.raises(Refused) as caught:
-        dsse.unwrap(malformed)
+        unwrap(malformed)
     assert caught.value.reason is Reason.ENVELOPE_MALFORMED
     assert caught.value.__cause__ is None
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
@@ -219,11 +230,11 @@ def test_malformed_envelopes_are_rejected_without_quoting_the_body(malformed: by
 @given(st.binary(max_size=200) | st.text(max_size=200).map(str.encode))
 def test_random_bytes_are_rejected_as_malformed(noise: bytes):
     with pytest.raises(Refused) as caught:
-        dsse.unwrap(noise)
+        unwrap(noise)
     assert caught.value.reason is Reason.ENVELOPE_MALFORMED
 
 
 def test_an_undecodable_body_is_identified_by_a_prefixed_sha256():
     expected = hashlib.sha256(b"postseal-undecodable\x00" + BODY).digest()
-    assert dsse.undecodable_identity(BODY) == expected
+    assert undecodable_identity(BODY) == expected
     assert expected != SEALED.identity

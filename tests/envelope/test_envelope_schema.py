@@ -8,12 +8,12 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from postseal.errors import Refused
-from postseal.wire import dsse
-from postseal.wire.schema import envelope_schema
+from postseal.wire.envelope import sign_payload, unwrap, wrap
+from postseal.wire.payload import envelope_schema
 
 SCHEMA = json.loads(envelope_schema())
-SEALED = dsse.seal(b"{}", bytes(range(32)))
-GOOD: dict[str, Any] = json.loads(dsse.wrap(SEALED.payload, SEALED.keyid, SEALED.signature))
+SEALED = sign_payload(b"{}", bytes(range(32)))
+GOOD: dict[str, Any] = json.loads(wrap(SEALED.payload, SEALED.keyid, SEALED.signature))
 [SIGNATURE] = GOOD["signatures"]
 
 
@@ -68,7 +68,7 @@ def test_schema_and_code_agree(envelope: object, taken: bool) -> None:
     assert Draft202012Validator(SCHEMA).is_valid(envelope) is taken
     body = json.dumps(envelope).encode()
     if taken:
-        dsse.unwrap(body)
+        unwrap(body)
     else:
         with pytest.raises(Refused, match="envelope_malformed"):
-            dsse.unwrap(body)
+            unwrap(body)

@@ -16,8 +16,7 @@ from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
-from postseal.wire import v1
-from postseal.wire.schema import payload_schema
+from postseal.wire.payload import CustomPayload, Payload, encode_payload, open_delivery, open_payload, payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
 
@@ -153,10 +152,10 @@ CANONICAL = canonical(sample() | {"data": task()})
 
 def test_the_canonical_form_opens():
     """The data round-trips, and built-in kinds still work."""
-    opened = v1.open_payload(CANONICAL, KINDS)
-    assert isinstance(opened, v1.CustomPayload)
+    opened = open_payload(CANONICAL, KINDS)
+    assert isinstance(opened, CustomPayload)
     assert opened.data == task()
-    assert isinstance(v1.open_payload(canonical(sample()), KINDS), v1.Payload)
+    assert isinstance(open_payload(canonical(sample()), KINDS), Payload)
 
 
 @pytest.mark.parametrize(
@@ -221,14 +220,14 @@ def test_a_nested_member_named_kind_is_ordinary_data():
 
 def test_a_lone_surrogate_is_rejected_in_step_2():
     with pytest.raises(Refused, match=Reason.ENVELOPE_MALFORMED):
-        v1.open_payload(CANONICAL.replace(b'"note":"a"', b'"note":"\\ud800"'), KINDS)
+        open_payload(CANONICAL.replace(b'"note":"a"', b'"note":"\\ud800"'), KINDS)
 
 
 @pytest.mark.parametrize("old", [b'"controlplane/v1"', b'"schemaVersion":1'])
 def test_an_unsupported_version_is_reported_before_data_errors(old: bytes):
     raw = CANONICAL.replace(old, old[:-1] + (b"2" if old.endswith(b"1") else b'0"')).replace(b'"queued"', b'"q"')
     with pytest.raises(Refused, match=Reason.SCHEMA_VERSION_UNSUPPORTED):
-        v1.open_payload(raw, KINDS)
+        open_payload(raw, KINDS)
 
 
 def test_an_unregistered_kind_is_payload_invalid():
@@ -247,7 +246,7 @@ def test_an_unregistered_kind_is_payload_invalid():
 )
 def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, Any], detail: str):
     with pytest.raises(Refused) as caught:
-        v1.open_payload(canonical(sample() | {"data": task() | changes}), KINDS)
+        open_payload(canonical(sample() | {"data": task() | changes}), KINDS)
     assert caught.value.detail == detail
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
 
@@ -255,20 +254,20 @@ def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, An
 def test_custom_kinds_work_in_both_directions():
     payload = sample() | {"data": task()}
     payload["route"]["audience"] = "device-01"
-    opened = v1.open_delivery(canonical(payload), KINDS)
+    opened = open_delivery(canonical(payload), KINDS)
     assert opened.route.audience == "device-01"
-    assert v1.encode_payload(opened, KINDS) == canonical(payload)
+    assert encode_payload(opened, KINDS) == canonical(payload)
     with pytest.raises(Refused, match="audience"):
-        v1.open_payload(canonical(payload), KINDS)
+        open_payload(canonical(payload), KINDS)
 
 
 @pytest.mark.parametrize("value", [5.0, 101, None, "5"])
 def test_encode_payload_enforces_the_schema(value: object):
-    opened = v1.open_payload(CANONICAL, KINDS)
-    assert isinstance(opened, v1.CustomPayload)
+    opened = open_payload(CANONICAL, KINDS)
+    assert isinstance(opened, CustomPayload)
     opened.data["progress"] = value
     with pytest.raises(ValueError, match="is invalid"):
-        v1.encode_payload(opened, KINDS)
+        encode_payload(opened, KINDS)
 
 
 # -- the published schema

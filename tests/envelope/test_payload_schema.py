@@ -13,8 +13,7 @@ from jsonschema import Draft202012Validator, ValidationError, validators
 from wire_samples import DIGEST, UUID_TEXT, canonical, payloads, sample
 
 from postseal.errors import Refused
-from postseal.wire import v1
-from postseal.wire.schema import payload_schema
+from postseal.wire.payload import open_delivery, open_payload, payload_schema
 
 
 def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:
@@ -30,7 +29,7 @@ VALIDATOR = cast("Any", validators).extend(Draft202012Validator, {"pattern": ecm
 def code_takes(payload: dict[str, Any]) -> bool:
     """Whether one direction of the code opens the payload's canonical form."""
     raw = canonical(payload)
-    for read in (v1.open_payload, v1.open_delivery):
+    for read in (open_payload, open_delivery):
         try:
             read(raw)
         except Refused:

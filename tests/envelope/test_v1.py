@@ -11,7 +11,7 @@ import pytest
 from wire_samples import DIGEST, UUID_TEXT, canonical, sample
 
 from postseal.errors import Reason, Refused
-from postseal.wire import v1
+from postseal.wire.payload import Heartbeat, Route, encode_payload, open_delivery, open_payload, read_claims
 
 TYPE_CONFUSIONS: tuple[Any, ...] = (None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})
 
@@ -70,46 +70,46 @@ NO_OBJECT = [
 
 @pytest.mark.parametrize("payload", [*NO_OBJECT, b"[" * 4096, b'{"a":' + b"[" * 4000, b'{"a":"\\ud800"}', b'{"a":NaN}'])
 def test_2a_a_non_object_is_envelope_malformed(payload: bytes):
-    assert reason_of(lambda: v1.read_claims(payload)) is Reason.ENVELOPE_MALFORMED
-    assert reason_of(lambda: v1.open_payload(payload)) is Reason.ENVELOPE_MALFORMED
+    assert reason_of(lambda: read_claims(payload)) is Reason.ENVELOPE_MALFORMED
+    assert reason_of(lambda: open_payload(payload)) is Reason.ENVELOPE_MALFORMED
 
 
 @pytest.mark.parametrize("number", [b"1e999", b"-1e999", b"1" * 4000, b"1.5", b"0.1e-400"])
 def test_2a_huge_numbers_are_valid_json(number: bytes):
     """Later steps reject them, each with its own reason."""
     payload = canonical(sample()).replace(b'"sequence":1', b'"sequence":' + number)
-    assert reason_of(lambda: v1.read_claims(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
-    assert reason_of(lambda: v1.open_payload(payload)) is Reason.PAYLOAD_INVALID
+    assert reason_of(lambda: read_claims(payload).identities()) is Reason.IDENTITY_OUT_OF_BOUNDS
+    assert reason_of(lambda: open_payload(payload)) is Reason.PAYLOAD_INVALID
 
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
 @pytest.mark.parametrize("value", [None, True, 1, 1.0, [], {}])
 def test_2b_a_non_string_route_member_is_out_of_bounds(name: str, value: object):
-    claims = v1.read_claims(json.dumps(changed(f"route.{name}", value)).encode())
+    claims = read_claims(json.dumps(changed(f"route.{name}", value)).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize("payload", [without("route"), *(changed("route", v) for v in TYPE_CONFUSIONS)])
 def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, Any]):
-    claims = v1.read_claims(json.dumps(payload).encode())
+    claims = read_claims(json.dumps(payload).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
 def test_2b_a_missing_route_member_is_out_of_bounds(name: str):
-    claims = v1.read_claims(canonical(without(f"route.{name}")))
+    claims = read_claims(canonical(without(f"route.{name}")))
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
 def test_2b_any_strings_are_a_route():
     """Strings of any form, and further members, pass here: they match no caller, and step 4 is strict."""
     payload = changed("route", {"tenant": "", "project": "A\n", "producer": "\u00e9", "audience": 1, "x": None})
-    route = v1.read_claims(json.dumps(payload).encode()).route()
-    assert route == v1.Route(tenant="", project="A\n", producer="\u00e9")
+    route = read_claims(json.dumps(payload).encode()).route()
+    assert route == Route(tenant="", project="A\n", producer="\u00e9")
 
 
 def test_2d_identities_are_parsed_into_types():
-    identities = v1.read_claims(canonical(sample())).identities()
+    identities = read_claims(canonical(sample())).identities()
     assert identities.event_id == UUID(UUID_TEXT)
     assert identities.idempotency_key == "heartbeat:1"
     assert identities.sequence == 1
@@ -140,15 +140,15 @@ BAD_IDENTITIES: list[tuple[str, object]] = [
 @pytest.mark.parametrize(("name", "value"), BAD_IDENTITIES)
 def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
     raw = json.dumps(changed(name, value), sort_keys=True, separators=(",", ":")).encode()
-    claims = v1.read_claims(raw)
+    claims = read_claims(raw)
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
-    assert reason_of(lambda: v1.open_payload(raw)) is Reason.PAYLOAD_INVALID
+    assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
 @pytest.mark.parametrize("name", ["eventId", "idempotencyKey", "sequence"])
 def test_2d_missing_identities_are_out_of_bounds(name: str):
-    claims = v1.read_claims(canonical(without(name)))
+    claims = read_claims(canonical(without(name)))
     assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
@@ -162,7 +162,7 @@ def test_claims_ignore_everything_else():
         "extra": None,
         "issuedAtMs": -1,
     }
-    claims = v1.read_claims(b" " + json.dumps(payload).encode())
+    claims = read_claims(b" " + json.dumps(payload).encode())
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is None
 
@@ -173,20 +173,20 @@ def test_claims_ignore_everything_else():
 @pytest.mark.parametrize("value", ["controlplane/v2", "ControlPlane/v1", "controlplane/v1\n", "", None, 1, [], {}])
 def test_4_another_protocol_is_unsupported(value: object):
     payload = {**changed("protocol", value), "extra": 1.0}
-    assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
+    assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 @pytest.mark.parametrize("value", [0, 2, -1, 1.0, True, "1", None, [], {}, 2**70])
 def test_4_another_schema_version_is_unsupported(value: object):
     """Neither true nor 1.0 counts as 1."""
     payload = {**changed("schemaVersion", value), "data": None}
-    assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
+    assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 @pytest.mark.parametrize("name", ["protocol", "schemaVersion"])
 def test_4_a_missing_version_is_reported_first(name: str):
     payload = {**without(name), "extra": 1}
-    assert reason_of(lambda: v1.open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
+    assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 def data_of(kind: str, /, **members: object) -> dict[str, Any]:
@@ -222,7 +222,7 @@ def data_of(kind: str, /, **members: object) -> dict[str, Any]:
 
 def opens(payload: dict[str, Any]) -> bool:
     """Whether `open_payload` takes it; every refusal here is `payload_invalid`."""
-    reason = reason_of(lambda: v1.open_payload(canonical(payload)))
+    reason = reason_of(lambda: open_payload(canonical(payload)))
     assert reason in {None, Reason.PAYLOAD_INVALID}
     return reason is None
 
@@ -344,9 +344,9 @@ def test_sequence_time_and_idempotency_key_bounds_are_inclusive():
 def test_audience_is_required_outbound_and_forbidden_inbound():
     outbound = changed("route.audience", "device-01")
     assert not opens(outbound)
-    assert v1.open_delivery(canonical(outbound)).route.audience == "device-01"
+    assert open_delivery(canonical(outbound)).route.audience == "device-01"
     for bad in (sample(), changed("route.audience", "A"), changed("route.audience", None)):
-        assert reason_of(lambda bad=bad: v1.open_delivery(canonical(bad))) is Reason.PAYLOAD_INVALID
+        assert reason_of(lambda bad=bad: open_delivery(canonical(bad))) is Reason.PAYLOAD_INVALID
 
 
 CANONICAL = canonical(sample())
@@ -380,21 +380,21 @@ NOT_CANONICAL = {
 
 def test_canonical_form_opens():
     """The canonical form is read, typed, and encodes to itself."""
-    opened = v1.open_payload(CANONICAL)
-    assert opened.data == v1.Heartbeat(boot_id=UUID(UUID_TEXT), uptime_ms=5, queue_depth=0)
-    assert v1.encode_payload(opened) == CANONICAL
+    opened = open_payload(CANONICAL)
+    assert opened.data == Heartbeat(boot_id=UUID(UUID_TEXT), uptime_ms=5, queue_depth=0)
+    assert encode_payload(opened) == CANONICAL
 
 
 @pytest.mark.parametrize("raw", NOT_CANONICAL.values(), ids=NOT_CANONICAL.keys())
 def test_noncanonical_payloads_are_rejected_in_step_4(raw: bytes):
     assert raw != CANONICAL
-    v1.read_claims(raw)
-    assert reason_of(lambda: v1.open_payload(raw)) is Reason.PAYLOAD_INVALID
+    read_claims(raw)
+    assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
 def test_the_last_repeated_version_determines_the_reason():
     raw = CANONICAL.replace(b'"schemaVersion":1', b'"schemaVersion":1,"schemaVersion":2')
-    assert reason_of(lambda: v1.open_payload(raw)) is Reason.SCHEMA_VERSION_UNSUPPORTED
+    assert reason_of(lambda: open_payload(raw)) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
 @pytest.mark.parametrize(
@@ -408,19 +408,19 @@ def test_the_last_repeated_version_determines_the_reason():
 )
 def test_an_error_does_not_quote_input(raw: bytes):
     with pytest.raises(Refused) as caught:
-        v1.open_payload(raw)
+        open_payload(raw)
     assert "s3cret" not in str(caught.value)
 
 
 def test_an_error_names_the_invalid_member():
     with pytest.raises(Refused, match=r"\$\.data\.queueDepth is invalid: expected a whole number >= 0"):
-        v1.open_payload(canonical(changed("data.queueDepth", -1)))
+        open_payload(canonical(changed("data.queueDepth", -1)))
     with pytest.raises(Refused, match=r"\$\.data\.kind is not a known kind"):
-        v1.open_payload(canonical(changed("data.kind", "nonsense")))
+        open_payload(canonical(changed("data.kind", "nonsense")))
     with pytest.raises(Refused, match=r"\$\.data has no queueDepth"):
-        v1.open_payload(canonical(without("data.queueDepth")))
+        open_payload(canonical(without("data.queueDepth")))
     with pytest.raises(Refused, match=r"\$\.data has an unknown member"):
-        v1.open_payload(canonical(changed("data.queueDeph", 1)))
+        open_payload(canonical(changed("data.queueDeph", 1)))
 
 
 # -- encoding
@@ -433,7 +433,7 @@ def test_an_error_names_the_invalid_member():
         {"sequence": 0},
         {"sequence": 2**53},
         {"issued_at_ms": 1.0},
-        {"route": v1.Route(tenant="Acme", project="apollo", producer="device-01")},
+        {"route": Route(tenant="Acme", project="apollo", producer="device-01")},
         {"protocol": "controlplane/v2"},
         {"data": None},
         {"data": object()},
@@ -441,17 +441,17 @@ def test_an_error_names_the_invalid_member():
     ],
 )
 def test_encode_payload_rejects_invalid_payloads(changes: dict[str, Any]):
-    payload = msgspec.structs.replace(v1.open_payload(CANONICAL), **copy.copy(changes))
+    payload = msgspec.structs.replace(open_payload(CANONICAL), **copy.copy(changes))
     with pytest.raises(ValueError):  # noqa: PT011  # the type is the promise; texts differ by cause
-        v1.encode_payload(payload)
+        encode_payload(payload)
 
 
 def test_encode_payload_enforces_the_size_limit():
-    payload = msgspec.structs.replace(v1.open_payload(CANONICAL), idempotency_key="a" * 4096)
+    payload = msgspec.structs.replace(open_payload(CANONICAL), idempotency_key="a" * 4096)
     with pytest.raises(ValueError, match="more than 4096"):
-        v1.encode_payload(payload)
+        encode_payload(payload)
 
 
 def test_encode_payload_accepts_both_directions():
-    outbound = v1.open_delivery(canonical(changed("route.audience", "device-01")))
-    assert v1.encode_payload(outbound) == canonical(changed("route.audience", "device-01"))
+    outbound = open_delivery(canonical(changed("route.audience", "device-01")))
+    assert encode_payload(outbound) == canonical(changed("route.audience", "device-01"))

@@ -11,8 +11,9 @@ from typing import Any, cast
 
 import pytest
 
-from postseal.wire import dsse, ed25519, identity, v1
-from postseal.wire.schema import payload_schema
+from postseal.wire import ed25519, identity
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, unwrap, wrap
+from postseal.wire.payload import Route, open_payload, payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
 FOUR_VALUES = {
@@ -56,25 +57,25 @@ def unpadded(text: str) -> bytes:
 def test_the_envelope_recipe_sends_a_valid_envelope(tmp_path: Path, sequence: int):
     arguments = run("openssl-envelope", tmp_path, PROJECT="apollo", CREDENTIAL="token", SEQUENCE=str(sequence))
     body = (tmp_path / "envelope.json").read_bytes()
-    envelope = dsse.unwrap(body)
+    envelope = unwrap(body)
     public = ed25519.public_key(ed25519.seed_from_pem((tmp_path / "key.pem").read_bytes()))
     assert envelope.keyid == ed25519.thumbprint(public)
     assert ed25519.verify(public, envelope.signed_bytes, envelope.signature)
-    opened = v1.open_payload(envelope.payload)
-    assert opened.route == v1.Route(tenant="acme", project="apollo", producer="device-01")
+    opened = open_payload(envelope.payload)
+    assert opened.route == Route(tenant="acme", project="apollo", producer="device-01")
     assert opened.sequence == sequence
-    assert body == dsse.wrap(envelope.payload, envelope.keyid, envelope.signature)
+    assert body == wrap(envelope.payload, envelope.keyid, envelope.signature)
     assert arguments[-1] == "http://stub.invalid/v1/envelopes"
     assert "@envelope.json" in arguments
     assert "Authorization: Bearer token" in arguments
-    assert f"Content-Type: {dsse.ENVELOPE_MEDIA_TYPE}" in arguments
+    assert f"Content-Type: {ENVELOPE_MEDIA_TYPE}" in arguments
     assert {path.name for path in tmp_path.iterdir()} == {"key.pem", "envelope.json", "curl-arguments"}
 
 
 def test_the_envelope_recipe_reuses_an_existing_key(tmp_path: Path):
     (tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(bytes(range(32))))
     run("openssl-envelope", tmp_path, PROJECT="apollo", CREDENTIAL="token", SEQUENCE="1")
-    envelope = dsse.unwrap((tmp_path / "envelope.json").read_bytes())
+    envelope = unwrap((tmp_path / "envelope.json").read_bytes())
     assert envelope.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
 
 

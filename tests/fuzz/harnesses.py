@@ -25,8 +25,19 @@ from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.registry.devices import code_hash
 from postseal.registry.kinds import read_kinds
-from postseal.wire import dsse, ed25519, identity, v1
-from postseal.wire.schema import Kinds, payload_schema
+from postseal.wire import ed25519, identity
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES, unwrap, wrap
+from postseal.wire.payload import (
+    CustomPayload,
+    Identities,
+    Kinds,
+    Payload,
+    encode_payload,
+    open_delivery,
+    open_payload,
+    payload_schema,
+    read_claims,
+)
 
 T = TypeVar("T")
 
@@ -37,17 +48,17 @@ NAMES = set(re.findall(r'"([A-Za-z]+)"', payload_schema(KINDS).decode())) | {"co
 
 def body(raw: bytes) -> None:
     """An envelope is read as every DSSE library reads it, or is malformed; then its payload is read too."""
-    envelope = attempt(lambda: dsse.unwrap(raw), Reason.ENVELOPE_MALFORMED)
+    envelope = attempt(lambda: unwrap(raw), Reason.ENVELOPE_MALFORMED)
     if envelope is None:
         return
     outer = read_json(raw)
     [signature] = outer["signatures"]
     in_order = {name: outer[name] for name in ("payload", "payloadType", "signatures")}
     in_order["signatures"] = [{name: signature[name] for name in ("keyid", "sig")}]
-    emitted = dsse.wrap(envelope.payload, envelope.keyid, envelope.signature)
+    emitted = wrap(envelope.payload, envelope.keyid, envelope.signature)
     assert emitted == json.dumps(in_order, separators=(",", ":")).encode()
     assert sorted(emitted) == sorted(raw.translate(None, b" \t\r\n"))
-    assert dsse.unwrap(emitted) == envelope
+    assert unwrap(emitted) == envelope
     theirs = DsseEnvelope.from_dict(outer)  # pyright: ignore[reportUnknownMemberType]  # bare dict
     assert (theirs.payload, theirs.pae()) == (envelope.payload, envelope.signed_bytes)
     assert {keyid: bytes.fromhex(found.signature) for keyid, found in theirs.signatures.items()} == {
@@ -58,30 +69,30 @@ def body(raw: bytes) -> None:
 
 def payload(raw: bytes) -> None:
     """An event opens exactly if it is one by the published schema and RFC 8785, and comes back byte for byte."""
-    if len(raw) > dsse.MAX_PAYLOAD_BYTES:
+    if len(raw) > MAX_PAYLOAD_BYTES:
         return
-    claims = attempt(lambda: v1.read_claims(raw), Reason.ENVELOPE_MALFORMED)
+    claims = attempt(lambda: read_claims(raw), Reason.ENVELOPE_MALFORMED)
     route = claims and attempt(claims.route, Reason.IDENTITY_OUT_OF_BOUNDS)
     identities = claims and attempt(claims.identities, Reason.IDENTITY_OUT_OF_BOUNDS)
     if claims is None:
         step_4 = Reason.ENVELOPE_MALFORMED
     else:
         step_4 = Reason.PAYLOAD_INVALID if is_version_1(raw) else Reason.SCHEMA_VERSION_UNSUPPORTED
-    received = attempt(lambda: v1.open_payload(raw, KINDS), step_4)
-    sent = attempt(lambda: v1.open_delivery(raw, KINDS), step_4)
+    received = attempt(lambda: open_payload(raw, KINDS), step_4)
+    sent = attempt(lambda: open_delivery(raw, KINDS), step_4)
     assert received is None or sent is None
     opened = received or sent
     assert (opened is not None) is is_event(raw)
     if opened is None:
         return
-    assert v1.encode_payload(opened, KINDS) == raw
+    assert encode_payload(opened, KINDS) == raw
     assert route
     assert (route.tenant, route.project, route.producer) == (
         opened.route.tenant,
         opened.route.project,
         opened.route.producer,
     )
-    assert identities == v1.Identities(
+    assert identities == Identities(
         event_id=opened.event_id, idempotency_key=opened.idempotency_key, sequence=opened.sequence
     )
 
@@ -108,13 +119,13 @@ def kind(raw: bytes) -> None:
             probe = event("acme.job") | {"data": data | {name: value}}
             raw_probe = json.dumps(probe, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
             opened = opened_or_invalid(raw_probe, kinds)
-            assert opened is None or v1.encode_payload(opened, kinds) == raw_probe == rfc8785(probe)
+            assert opened is None or encode_payload(opened, kinds) == raw_probe == rfc8785(probe)
 
 
-def opened_or_invalid(raw: bytes, kinds: Kinds) -> v1.Payload | v1.CustomPayload | None:
+def opened_or_invalid(raw: bytes, kinds: Kinds) -> Payload | CustomPayload | None:
     """Return the event, or None for `payload_invalid`. The error may contain any name from the schema."""
     try:
-        return v1.open_payload(raw, kinds)
+        return open_payload(raw, kinds)
     except Refused as error:
         refused = error
     assert refused.reason is Reason.PAYLOAD_INVALID

@@ -6,7 +6,7 @@ from typing import Any, cast
 import jsonschema_rs
 from every_kind import KINDS
 
-from postseal.wire.schema import payload_schema
+from postseal.wire.payload import payload_schema
 
 MAX_INTEGER = 2**53 - 1
 SHORT_ESCAPES = {"\b": r"\b", "\t": r"\t", "\n": r"\n", "\f": r"\f", "\r": r"\r", '"': r"\"", "\\": r"\\"}

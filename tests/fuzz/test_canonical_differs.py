@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from independent import rfc8785
 
-from postseal.wire import canonical
+from postseal.wire.envelope import canonical_json, is_canonical
 
 TEXTS = st.text(st.characters(), max_size=10) | st.text(st.characters(max_codepoint=0x2F), max_size=10)
 EDGES = [2**53 - 1, 2**53, -(2**53) + 1, -(2**53), 2**63, 2**64, -(2**63) - 1, 10**400]
@@ -39,12 +39,12 @@ def form(encode: Any, value: object) -> bytes | None:
 def test_the_encoders_agree(value: object):
     """Both return the same bytes, or both reject the value."""
     raw = form(rfc8785, value)
-    assert form(canonical.encode, value) == raw
-    assert canonical.is_canonical(raw or b"", value) is (raw is not None)
+    assert form(canonical_json, value) == raw
+    assert is_canonical(raw or b"", value) is (raw is not None)
 
 
 def test_the_encoders_agree_on_every_unicode_character():
     """Both reject lone surrogates."""
     for start in range(0, 0x110000, 256):
         text = struct.pack("<256I", *range(start, start + 256)).decode("utf-32-le", "surrogatepass")
-        assert form(canonical.encode, text) == form(rfc8785, text), hex(start)
+        assert form(canonical_json, text) == form(rfc8785, text), hex(start)

@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from independent import is_event, rfc8785
 
 from postseal.errors import Refused
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES, Envelope, sign_payload, unwrap, wrap
 
 SEED = bytes(range(32))
 PUBLIC = ed25519.public_key(SEED)
@@ -115,17 +116,17 @@ SENT = EVENTS.map(lambda found: found | {"route": found["route"] | {"audience": 
 ANY_EVENT = with_any_json(EVENTS | SENT)
 
 
-def envelope_of(payload: bytes) -> dsse.Envelope:
+def envelope_of(payload: bytes) -> Envelope:
     """Sign, wrap and unwrap a payload."""
-    sealed = dsse.seal(payload, SEED)
-    envelope = dsse.unwrap(dsse.wrap(sealed.payload, sealed.keyid, sealed.signature))
+    sealed = sign_payload(payload, SEED)
+    envelope = unwrap(wrap(sealed.payload, sealed.keyid, sealed.signature))
     assert envelope == sealed
     assert ed25519.verify(PUBLIC, envelope.signed_bytes, envelope.signature)
     return envelope
 
 
 @settings(max_examples=250, deadline=A_HANG)
-@given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
+@given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_a_mutated_event_opens_only_if_valid(raw: bytes):
     """A valid event round-trips. An invalid event is rejected with the reason of the failing step."""
     envelope = envelope_of(raw)
@@ -134,7 +135,7 @@ def test_a_mutated_event_opens_only_if_valid(raw: bytes):
 
 
 @settings(max_examples=100, deadline=A_HANG)
-@given(ANY_JSON.map(str.encode).filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
+@given(ANY_JSON.map(str.encode).filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_arbitrary_json_can_be_signed_but_is_not_an_event(raw: bytes):
     harnesses.payload(envelope_of(raw).payload)
     assert not is_event(raw)
@@ -142,8 +143,8 @@ def test_arbitrary_json_can_be_signed_but_is_not_an_event(raw: bytes):
 
 def outer(kind: str) -> Any:
     """An envelope as JSON."""
-    sealed = dsse.seal(rfc8785(event(kind)), SEED)
-    return json.loads(dsse.wrap(sealed.payload, sealed.keyid, sealed.signature))
+    sealed = sign_payload(rfc8785(event(kind)), SEED)
+    return json.loads(wrap(sealed.payload, sealed.keyid, sealed.signature))
 
 
 OUTERS = {kind: outer(kind) for kind in DATA}
@@ -168,7 +169,7 @@ def test_envelope_member_order_and_white_space_are_ignored(
     space = st.text(" \t\r\n", max_size=3)
     raw = json.dumps(found, separators=(f"{data.draw(space)},{data.draw(space)}", f"{data.draw(space)}:"))
     raw = data.draw(space) + raw.replace("[", f"[{data.draw(space)}").replace("}", data.draw(space) + "}")
-    assert dsse.unwrap(raw.encode()).payload == rfc8785(event(kind))
+    assert unwrap(raw.encode()).payload == rfc8785(event(kind))
     harnesses.body(raw.encode())
 
 
@@ -180,7 +181,7 @@ def test_each_sample_event_opens_unless_truncated(kind: str):
     for length in range(1, len(raw)):
         harnesses.payload(raw[:length])
     with pytest.raises(Refused):
-        dsse.unwrap(raw)
+        unwrap(raw)
 
 
 @pytest.mark.parametrize("kind", DATA)
@@ -197,6 +198,6 @@ def test_noncanonical_member_encodings_are_rejected(kind: str):
 
 @pytest.mark.soak
 @settings(max_examples=5000, deadline=A_HANG)
-@given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= dsse.MAX_PAYLOAD_BYTES))
+@given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_a_mutated_event_opens_only_if_valid_in_a_long_run(raw: bytes):
     harnesses.payload(envelope_of(raw).payload)

@@ -12,7 +12,8 @@ from postseal.ingest.commit import AuditOnly, Committer
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import sign_payload, unwrap, wrap
 
 pytestmark = pytest.mark.anyio
 
@@ -70,8 +71,8 @@ async def test_an_audit_event_that_failed_is_tried_again(
 
 async def test_envelopes_with_an_unknown_key_cost_more(access: Access, device: Device):
     """Each one needs a query, and costs four times the processor time of a valid envelope."""
-    unknown = dsse.seal(dsse.unwrap(device.envelope(1)).payload, ed25519.generate())
-    line = dsse.wrap(unknown.payload, unknown.keyid, unknown.signature)
+    unknown = sign_payload(unwrap(device.envelope(1)).payload, ed25519.generate())
+    line = wrap(unknown.payload, unknown.keyid, unknown.signature)
     async with running_service(Settings(sync_burst=100, sync_permits_per_s=0.001), access) as service:
         await service.inbox.receive_batch(device.inbound(b"\n".join([line] * 25)))
         with pytest.raises(RateLimited):

@@ -26,7 +26,8 @@ from postseal.errors import Outcome, Reason, Receipt, Verdict
 from postseal.rules.stream import Cursor, bitmap_from_bytes, bitmap_to_bytes
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap
 
 WINDOW = 8
 DEVICES = 2
@@ -144,7 +145,7 @@ class InboundMachine(RuleBasedStateMachine):
             payload = self._payload(model, kind, earlier, max(1, model.contiguous + ahead))
             key = signer % len(model.seeds)
             bodies.append(signed(payload, model.seeds[key]))
-            identity = dsse.unwrap(bodies[-1]).identity
+            identity = unwrap(bodies[-1]).identity
             answer = model.receive(payload, identity, model.key_states[key])
             expected.append((answer, model.contiguous, model.highest))
             model.sent.append(payload)

@@ -21,8 +21,10 @@ from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt, Refu
 from postseal.ingest.receive import Inbound
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
-from postseal.wire import canonical, dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import PAYLOAD_TYPE, canonical_json, sign_payload, unwrap, wrap
 from postseal.wire.identity import PlainCredential, generate_credential
+from postseal.wire.payload import open_claims
 
 pytestmark = pytest.mark.anyio
 
@@ -43,7 +45,7 @@ class Draft:
     peer: str = PEER
     credential: str = "device"
     limited: bool = False
-    outer_type: str = dsse.PAYLOAD_TYPE
+    outer_type: str = PAYLOAD_TYPE
     no_object: bool = False
     sent_before: bool = False
     unknown_key: bool = False
@@ -204,11 +206,11 @@ class Scene:
         elif draft.sent_before:
             payload = self.sent[device.name]
         else:
-            payload = canonical.encode(device.payload(SEQUENCES + 1, **draft.members))
-        sealed = dsse.seal(payload, seed)
+            payload = canonical_json(device.payload(SEQUENCES + 1, **draft.members))
+        sealed = sign_payload(payload, seed)
         signature = bytes(64) if draft.break_signature else sealed.signature
-        body = dsse.wrap(sealed.payload, sealed.keyid, signature)
-        return body.replace(dsse.PAYLOAD_TYPE.encode(), draft.outer_type.encode())
+        body = wrap(sealed.payload, sealed.keyid, signature)
+        return body.replace(PAYLOAD_TYPE.encode(), draft.outer_type.encode())
 
 
 @pytest.fixture
@@ -224,7 +226,7 @@ def called(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         return noted
 
     monkeypatch.setattr(ed25519, "verify", noting(VERIFY, ed25519.verify))
-    monkeypatch.setattr(v1, "open_claims", noting(OPEN, v1.open_claims))
+    monkeypatch.setattr("postseal.ingest.receive.open_claims", noting(OPEN, open_claims))
     return called
 
 
@@ -248,7 +250,7 @@ async def scene(access: Access, owner: psycopg.Connection[tuple[Any, ...]], call
             for sequence in range(1, SEQUENCES + 1):
                 event = NAMES_OF_3 if sequence == 3 else dict[str, Any]()
                 body = device.envelope(sequence, **event)
-                sent[device.name] = dsse.unwrap(body).payload
+                sent[device.name] = unwrap(body).payload
                 assert isinstance(await service.inbox.receive(device.inbound(body)), Receipt)
             owner.execute("UPDATE keys SET state = %s WHERE keyid = %s", [key_state, device.keyid])
             owner.execute(

@@ -26,7 +26,8 @@ from postseal.ingest import store
 from postseal.ingest.commit import Committer, Entry
 from postseal.ingest.receive import Inbound
 from postseal.service.compose import Service
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap, wrap
 from postseal.wire.identity import PlainCredential, generate_credential
 
 pytestmark = pytest.mark.anyio
@@ -140,8 +141,8 @@ async def _everything(
     await send(device.envelope(4, route={"tenant": FREE_TEXT, "project": FREE_TEXT, "producer": FREE_TEXT}))
     await send(FREE_TEXT.encode())
     await send(device.envelope(4, seed=ed25519.generate()))
-    sealed = dsse.unwrap(device.envelope(4))
-    await send(dsse.wrap(sealed.payload, sealed.keyid, ed25519.sign(bytes(32), b"other")))
+    sealed = unwrap(device.envelope(4))
+    await send(wrap(sealed.payload, sealed.keyid, ed25519.sign(bytes(32), b"other")))
     await send(device.envelope(4), stranger.reveal())
     await send(device.envelope(4), operator.reveal())
     with as_owner(access) as owner:
@@ -179,7 +180,7 @@ def _canaries(
         yield from _spellings("payload", text.encode())
     for body in bodies:
         if body.startswith(b"{"):
-            envelope = dsse.unwrap(body)
+            envelope = unwrap(body)
             yield from _spellings("signature", envelope.signature)
             yield from _spellings("payload", envelope.payload[:60])
 

@@ -18,7 +18,8 @@ from postseal.delivery.push import PROBE
 from postseal.delivery.push.secrets import Verifier, for_receiver, sign
 from postseal.receiver import Echo, EnvelopeKeys, KeysUnreadable, Result, fetch_key_set, listen, parse_key_set
 from postseal.registry.kinds import load_kinds
-from postseal.wire import base64url, canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import canonical_json, sign_payload, to_base64url, wrap
 
 pytestmark = pytest.mark.anyio
 
@@ -28,7 +29,7 @@ KEYID, OTHER_KEYID = map(ed25519.thumbprint, (KEY, OTHER_KEY))
 
 
 def key_set(*keys: bytes) -> bytes:
-    jwks = [{"kty": "OKP", "crv": "Ed25519", "kid": "ignored", "x": base64url.encode(key)} for key in keys]
+    jwks = [{"kty": "OKP", "crv": "Ed25519", "kid": "ignored", "x": to_base64url(key)} for key in keys]
     return json.dumps({"keys": jwks}).encode()
 
 
@@ -44,8 +45,8 @@ def delivery(sequence: int = 1, *, seed: bytes = SEED, audience: str | None = "e
         "issuedAtMs": 1767225600000,
         "data": {"kind": "heartbeat", "bootId": str(UUID(int=1)), "uptimeMs": 5, "queueDepth": 0},
     }
-    sealed = dsse.seal(canonical.encode(payload | changed), seed)
-    return dsse.wrap(sealed.payload, sealed.keyid, sealed.signature)
+    sealed = sign_payload(canonical_json(payload | changed), seed)
+    return wrap(sealed.payload, sealed.keyid, sealed.signature)
 
 
 def make_echo(keys: EnvelopeKeys | None = None, audience: str | None = None, **options: Any) -> Echo:

@@ -23,7 +23,7 @@ from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import Verdict
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 ACCOUNT = "os:operator"
 UNTOUCHED = (

@@ -31,7 +31,7 @@ from postseal.registry.devices import (
     retire_device,
 )
 from postseal.settings import Settings
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

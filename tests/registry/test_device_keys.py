@@ -22,7 +22,8 @@ from postseal.registry.retention import NewHold, Release, place_hold, release_ho
 from postseal.rules.keys import MAX_KEYS, BlockerKind
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire import base64url, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import to_base64url
 
 pytestmark = pytest.mark.anyio
 
@@ -48,7 +49,7 @@ def new_key() -> tuple[bytes, bytes]:
 
 async def register(database: Database, device: str, public_key: bytes, overlap_s: int | None = None) -> keys.AddedKey:
     """Add a key, or with an overlap rotate to it."""
-    return await keys.register_key(operator(database), NewKey(device, base64url.encode(public_key), overlap_s))
+    return await keys.register_key(operator(database), NewKey(device, to_base64url(public_key), overlap_s))
 
 
 async def states(database: Database) -> dict[str, str]:

@@ -22,7 +22,7 @@ from postseal.registry.streams import NewFloor, Range, StreamName, raise_floor, 
 from postseal.rules.stream import bitmap_to_bytes
 from postseal.service.compose import running_service
 from postseal.settings import Settings
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER
 from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio

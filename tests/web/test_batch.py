@@ -13,7 +13,7 @@ from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
 from postseal.http.guard import MAX_HEAD_BYTES
 from postseal.settings import Settings
-from postseal.wire import dsse
+from postseal.wire.envelope import undecodable_identity
 from until import until
 
 BURST = 200
@@ -67,7 +67,7 @@ def test_undecodable_lines_share_one_audit_event_per_reason(site: Site) -> None:
             "WHERE device = %s AND outcome = 'refused'",
             [device.name],
         ).fetchall()
-    assert rows == [(correlation_id, 51, dsse.undecodable_identity(b"x"))]
+    assert rows == [(correlation_id, 51, undecodable_identity(b"x"))]
 
 
 @pytest.mark.parametrize("end", [b"", b"\n"])

@@ -12,7 +12,8 @@ from wire import Answer, get, post, post_batch
 from fleet import Device, add_key, as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.settings import Settings
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap, wrap
 
 
 def send(site: Site, device: Device, body: bytes) -> Answer:
@@ -40,7 +41,7 @@ def test_each_outcome_returns_its_status_and_cursors(site: Site) -> None:
         for sequence, status, outcome, contiguous, highest in expected:
             answer = client.ask(post(token, bodies[sequence]))
             correlation_id = answer.document["correlationId"]
-            identity = dsse.unwrap(bodies[sequence]).identity
+            identity = unwrap(bodies[sequence]).identity
             assert answer.status == status
             assert answer.headers["content-type"] == "application/json"
             assert answer.document == {
@@ -57,8 +58,8 @@ def test_each_outcome_returns_its_status_and_cursors(site: Site) -> None:
 
 def forged(device: Device) -> bytes:
     """Build a well-formed envelope with an invalid signature."""
-    whole = dsse.unwrap(device.envelope(3))
-    return dsse.wrap(whole.payload, whole.keyid, bytes(64))
+    whole = unwrap(device.envelope(3))
+    return wrap(whole.payload, whole.keyid, bytes(64))
 
 
 TAKEN = "0190d3a4-7b7c-7cc1-8e5b-000000000001"
@@ -99,7 +100,7 @@ def test_every_refusal_is_a_problem_and_is_audited(
     (audit,) = site.audits(document["correlationId"])
     assert audit[:2] == ("refused", reason)
     decodable = reason != "envelope_malformed"
-    assert audit[3] == (dsse.unwrap(envelope).identity if decodable else undecodable(envelope))
+    assert audit[3] == (unwrap(envelope).identity if decodable else undecodable(envelope))
     assert audit[4] is not decodable
 
 

@@ -7,7 +7,7 @@ from served import Site
 from wire import get, request
 
 from fleet import issue
-from postseal.wire.schema import payload_schema
+from postseal.wire.payload import payload_schema
 
 TRICKS = [
     "/",

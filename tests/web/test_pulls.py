@@ -24,7 +24,9 @@ from postseal.delivery import pull
 from postseal.delivery.pull import PullQueue
 from postseal.delivery.queue import Lease
 from postseal.registry import authentication
-from postseal.wire import dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import unwrap
+from postseal.wire.payload import open_delivery
 from until import until
 
 CLAIM, SETTLE = "/v1/deliveries/claim", "/v1/deliveries/settle"
@@ -128,10 +130,10 @@ def test_claimed_deliveries_are_ordered_and_verify_with_the_published_key(puller
         }
     ]
     for item in items:
-        envelope = dsse.unwrap(json.dumps(item["envelope"]).encode())
+        envelope = unwrap(json.dumps(item["envelope"]).encode())
         assert ed25519.verify(public_key, envelope.signed_bytes, envelope.signature)
         assert envelope.identity.hex() == item["eventIdentity"]
-        assert v1.open_delivery(envelope.payload).route.audience == puller.name
+        assert open_delivery(envelope.payload).route.audience == puller.name
         assert 0 < item["leaseEndsMs"] / 1000 - time.time() < 61
     assert puller.claim() == []
 

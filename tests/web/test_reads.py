@@ -12,7 +12,8 @@ from fleet import Device, as_owner, enrol, issue
 from postseal.ingest import read as reading
 from postseal.registry.streams import Stream, describe_page
 from postseal.rules.stream import Cursor, StreamKey
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import PAYLOAD_TYPE, unwrap
 
 STREAMS = "/v1/projects/apollo/streams"
 
@@ -134,10 +135,10 @@ def test_envelopes_are_returned_unchanged_up_to_the_contiguous_cursor(
     assert (page["contiguousThrough"], page["next"]) == (2, 2)
     assert [item["sequence"] for item in page["items"]] == [1, 2]
     for item in page["items"]:
-        sent = dsse.unwrap(bodies[item["sequence"]])
+        sent = unwrap(bodies[item["sequence"]])
         assert item["eventIdentity"] == sent.identity.hex()
         assert item["acceptedAtMs"] > 1_700_000_000_000
-        assert item["envelope"]["payloadType"] == dsse.PAYLOAD_TYPE
+        assert item["envelope"]["payloadType"] == PAYLOAD_TYPE
         assert base64.b64decode(item["envelope"]["payload"]) == sent.payload
         (signature,) = item["envelope"]["signatures"]
         assert (signature["keyid"], base64.b64decode(signature["sig"])) == (device.keyid, sent.signature)

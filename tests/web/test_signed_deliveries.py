@@ -13,7 +13,8 @@ from wire import Answer
 from fleet import as_owner, signed
 from outgoing import decision, require_whole
 from postseal.database.access import Access
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, unwrap, wrap
 
 NEXT = "/v1/projects/apollo/destinations/orders/next-sequence"
 
@@ -51,7 +52,7 @@ def envelope(sender: Mailer, sequence: int = 1, **route: str) -> bytes:
 
 
 def post(sender: Mailer, body: bytes, path: str = DELIVERIES, credential: str | None = None) -> Answer:
-    return sender.post(path, body, credential=credential, content_type=dsse.ENVELOPE_MEDIA_TYPE)
+    return sender.post(path, body, credential=credential, content_type=ENVELOPE_MEDIA_TYPE)
 
 
 def test_envelope_is_stored_unchanged_and_a_replay_adds_nothing(sender: Mailer):
@@ -61,7 +62,7 @@ def test_envelope_is_stored_unchanged_and_a_replay_adds_nothing(sender: Mailer):
     first = post(sender, body, f"{DELIVERIES}?attemptLimit=3&expiresAtMs=4000000000000")
     assert first.status == 201
     _, row = require_whole(sender.destination, sender.public_key)
-    assert dsse.wrap(row.payload, row.keyid, row.signature) == body
+    assert wrap(row.payload, row.keyid, row.signature) == body
     assert (row.attempt_limit, row.expires_at.timestamp()) == (3, 4_000_000_000)
     sender.destination.end(2, "delivered")
     replay = post(sender, body)
@@ -81,8 +82,8 @@ def test_other_tenants_and_their_keys_are_refused(sender: Mailer, site: Site, fo
     assert post(sender, envelope(other)).reason == "route_mismatch"
     foreign = envelope(other, tenant=sender.tenant)
     assert post(sender, foreign).reason == "key_unknown"
-    parts = dsse.unwrap(foreign)
-    forged = dsse.wrap(parts.payload, ed25519.thumbprint(sender.public_key), parts.signature)
+    parts = unwrap(foreign)
+    forged = wrap(parts.payload, ed25519.thumbprint(sender.public_key), parts.signature)
     assert post(sender, forged).reason == "signature_invalid"
     other.also("private")
     assert sender.read(NEXT.replace("orders", "private")).reason == "not_found"
@@ -106,8 +107,8 @@ def test_limits(sender: Mailer):
     body = envelope(sender, audience="small")
     for query in ("attemptLimit=0", "attemptLimit=101", "expiresAtMs=1"):
         assert post(sender, body, f"{DELIVERIES}?{query}").reason == "request_invalid"
-    assert post(sender, body.ljust(dsse.MAX_ENVELOPE_BYTES + 1)).reason == "body_too_large"
-    assert post(sender, body.ljust(dsse.MAX_ENVELOPE_BYTES)).status == 201
+    assert post(sender, body.ljust(MAX_ENVELOPE_BYTES + 1)).reason == "body_too_large"
+    assert post(sender, body.ljust(MAX_ENVELOPE_BYTES)).status == 201
     assert post(sender, envelope(sender, 2, audience="small")).reason == "destination_full"
 
 
@@ -133,4 +134,4 @@ def test_reported_sequence_is_usable_after_a_restore(sender: Mailer, source: str
 
 def test_openapi_has_both_media_types(sender: Mailer):
     operation = sender.read("/openapi.json").document["paths"]["/v1/projects/{project}/deliveries"]["post"]
-    assert list(operation["requestBody"]["content"]) == ["application/json", dsse.ENVELOPE_MEDIA_TYPE]
+    assert list(operation["requestBody"]["content"]) == ["application/json", ENVELOPE_MEDIA_TYPE]

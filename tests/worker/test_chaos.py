@@ -23,7 +23,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Outbox
 from postseal.recovery.verify import verify
 from postseal.registry.signing_keys import PemFolder
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 

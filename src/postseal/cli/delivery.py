@@ -11,7 +11,7 @@ from postseal.cli.output import fail, print_json, print_record
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, outbox_of
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.dsse import MAX_ENVELOPE_BYTES
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES
 
 DestinationName = Annotated[str, Argument(metavar="DESTINATION", help="The destination.", show_default=False)]
 AttemptLimit = Annotated[

@@ -24,7 +24,8 @@ from typer import Option, Typer, echo
 
 from postseal.cli.output import fail, one_line_errors
 from postseal.device import Device, Received
-from postseal.wire import base64url, canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, from_base64url, sign_payload, unwrap, wrap
 
 TENANT, PROJECT, DEVICE = "demo", "main", "sensor"
 API, ADMIN_API = f"/v1/projects/{PROJECT}", f"/v1/admin/projects/{PROJECT}"
@@ -61,7 +62,7 @@ class Client:
         if key:
             headers["Idempotency-Key"] = key
         if body:
-            headers["Content-Type"] = "application/json" if isinstance(body, dict) else dsse.ENVELOPE_MEDIA_TYPE
+            headers["Content-Type"] = "application/json" if isinstance(body, dict) else ENVELOPE_MEDIA_TYPE
         content = json.dumps(body) if isinstance(body, dict) else body
         with closing(HTTPConnection(self.url.removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
             connection.request("POST" if body else "GET", path, content, headers)
@@ -121,8 +122,8 @@ def read_events(consumer: Client) -> None:
     items = consumer.call(f"{API}/streams/{DEVICE}/envelopes?after=0")["items"]
     show("sequences", [item["sequence"] for item in items], [1, 2, 3])
     for item in items:
-        envelope = dsse.unwrap(json.dumps(item["envelope"]).encode())
-        is_valid = ed25519.verify(base64url.decode(key["publicKey"]), envelope.signed_bytes, envelope.signature)
+        envelope = unwrap(json.dumps(item["envelope"]).encode())
+        is_valid = ed25519.verify(from_base64url(key["publicKey"]), envelope.signed_bytes, envelope.signature)
         show(f"signature of sequence {item['sequence']}", "verified" if is_valid else "invalid", "verified")
 
 
@@ -144,10 +145,10 @@ def send_bad_envelopes(url: str, folder: Path) -> None:
             "issuedAtMs": int(time.time() * 1000),
             "data": {"kind": kind} | HEARTBEAT,
         }
-        signed = dsse.seal(canonical.encode(payload), seed)
+        signed = sign_payload(canonical_json(payload), seed)
         if tamper:
             payload["sequence"] = sequence + 1
-        return dsse.wrap(canonical.encode(payload), signed.keyid, signed.signature)
+        return wrap(canonical_json(payload), signed.keyid, signed.signature)
 
     first = sign(1)
     for step, envelope, expected in (

@@ -11,7 +11,7 @@ from postseal.cli.output import fail, one_line_errors, print_json
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kinds import load_kinds
-from postseal.wire.schema import NO_KINDS
+from postseal.wire.payload import NO_KINDS
 
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 

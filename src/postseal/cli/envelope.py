@@ -12,7 +12,9 @@ from typer import Argument, Option, Typer, echo
 
 from postseal.cli.output import one_line_errors, print_json, print_record
 from postseal.errors import AdminError, Reason
-from postseal.wire import canonical, dsse, ed25519, v1
+from postseal.wire import ed25519
+from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
+from postseal.wire.payload import read_claims
 
 app = Typer()
 
@@ -47,10 +49,10 @@ def seal(
         "data": _heartbeat() if data is None else _parse_data(data),
     }
     try:
-        envelope = dsse.seal(canonical.encode(payload), seed)
+        envelope = sign_payload(canonical_json(payload), seed)
     except ValueError as error:
         raise AdminError(Reason.REQUEST_INVALID, f"The payload cannot be signed: {error}") from None
-    echo(dsse.wrap(envelope.payload, envelope.keyid, envelope.signature))
+    echo(wrap(envelope.payload, envelope.keyid, envelope.signature))
 
 
 @app.command("open")
@@ -62,11 +64,11 @@ def open_envelope(
 ) -> None:
     """Print an envelope without verifying its signature."""
     body = (sys.stdin.buffer.read() if file is None else file.read_bytes()).rstrip(b"\n")
-    envelope = dsse.unwrap(body)
+    envelope = unwrap(body)
     shown = {
         "eventIdentity": envelope.identity.hex(),
         "keyid": envelope.keyid,
-        "payload": v1.read_claims(envelope.payload).members,
+        "payload": read_claims(envelope.payload).members,
     }
     if as_json:
         print_json(shown)

@@ -40,7 +40,7 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.schema import ID
+from postseal.wire.payload import ID
 
 MAX_CHANGED = 1_000
 """Dead letters that one transaction redrives or dismisses."""

@@ -43,7 +43,7 @@ from postseal.registry.operation import (
     record_event,
 )
 from postseal.rules.delivery import Code, EnqueueCode
-from postseal.wire.schema import ID, IDEMPOTENCY_KEY
+from postseal.wire.payload import ID, IDEMPOTENCY_KEY
 
 MAX_ATTEMPTS_SHOWN = 100
 MAX_PAGE_ROWS = 100

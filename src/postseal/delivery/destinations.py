@@ -48,8 +48,8 @@ from postseal.registry.operation import (
 )
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
-from postseal.wire.canonical import MAX_INTEGER
-from postseal.wire.schema import ID
+from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.payload import ID
 
 MAX_OVERLAP_HOURS: Final = 30 * 24
 MAX_SECRETS: Final = 8

@@ -39,8 +39,21 @@ from postseal.registry.signing_keys import (
 )
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
-from postseal.wire import canonical, dsse, ed25519, v1
-from postseal.wire.schema import ID, IDEMPOTENCY_KEY, Kinds
+from postseal.wire import ed25519
+from postseal.wire.envelope import PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
+from postseal.wire.payload import (
+    ID,
+    IDEMPOTENCY_KEY,
+    PROTOCOL,
+    SCHEMA_VERSION,
+    CustomPayload,
+    Identities,
+    Kinds,
+    Route,
+    encode_payload,
+    open_delivery,
+    read_claims,
+)
 
 PRODUCER: Final = "controlplane"
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
@@ -269,7 +282,7 @@ class Outbox:
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
-        envelope = dsse.unwrap(body)
+        envelope = unwrap(body)
         name, ids = _read_address(envelope, tenant, project)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
@@ -279,7 +292,7 @@ class Outbox:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
             lookup = Lookup(destination.stream, ids.idempotency_key, new_id(), ids.event_id)
             await _verify_signature(connection, tenant, lookup, envelope)
-            v1.open_delivery(envelope.payload, self.kinds)
+            open_delivery(envelope.payload, self.kinds)
             if existing := await _find_envelope(connection, tenant, lookup, envelope):
                 return _result(existing, name, ids.idempotency_key)
             if destination.is_retired:
@@ -350,10 +363,10 @@ class _Batch:
         if destination.is_retired:
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _RETIRED)
 
-        event = v1.CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
-            protocol=v1.PROTOCOL,
-            schema_version=v1.SCHEMA_VERSION,
-            route=v1.Route(tenant=self.tenant, project=project, producer=PRODUCER, audience=request.destination),
+        event = CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
+            protocol=PROTOCOL,
+            schema_version=SCHEMA_VERSION,
+            route=Route(tenant=self.tenant, project=project, producer=PRODUCER, audience=request.destination),
             event_id=new_id(),
             idempotency_key=key,
             sequence=destination.highest + 1,
@@ -361,7 +374,7 @@ class _Batch:
             data=request.data,
         )
         try:
-            payload = v1.encode_payload(event, self.outbox.kinds)
+            payload = encode_payload(event, self.outbox.kinds)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
@@ -396,7 +409,7 @@ class _Batch:
         self.found.by_key[row.stream, key] = self.found.by_delivery[delivery] = added
         return _result(row, request.destination, key)
 
-    async def _sign(self, delivery: UUID, payload: bytes) -> dsse.Envelope | NotEnqueued:
+    async def _sign(self, delivery: UUID, payload: bytes) -> Envelope | NotEnqueued:
         """Sign with the active key. The first signature ignores the deadline; after a failure none is attempted."""
         if self.signing_failure is None:
             if self.rows and time.monotonic() >= self.deadline_s:
@@ -404,13 +417,13 @@ class _Batch:
                 return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, detail, tried=False)
             code, why = EnqueueCode.SIGNING_KEY_MISSING, "the tenant has no active signing key"
             if key := self.locked.signing_key:
-                message = dsse.pae(dsse.PAYLOAD_TYPE, payload)
+                message = pae(PAYLOAD_TYPE, payload)
                 try:
                     signature = await sign(self.outbox.keys, self.tenant, key.keyid, key.public_key, message)
                 except SigningFailed as error:
                     code, why = error.code, str(error)
                 else:
-                    return dsse.Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
+                    return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
             _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
         problem = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
@@ -443,12 +456,12 @@ def _check_and_hash(request: DeliveryRequest) -> bytes:
     if problem := _check_options(request.attempt_limit, request.expires_at_ms):
         raise ValueError(problem)
     content = {"destination": request.destination, "kind": request.data.get("kind"), "data": request.data}
-    return hashlib.sha256(canonical.encode(content)).digest()
+    return hashlib.sha256(canonical_json(content)).digest()
 
 
-def _read_address(envelope: dsse.Envelope, tenant: str, project: str) -> tuple[str, v1.Identities]:
+def _read_address(envelope: Envelope, tenant: str, project: str) -> tuple[str, Identities]:
     """Check that the route is the caller's. Returns the destination and the identifiers, still unverified."""
-    claims = v1.read_claims(envelope.payload)
+    claims = read_claims(envelope.payload)
     route = claims.route()
     if (route.tenant, route.project, route.producer) != (tenant, project, PRODUCER):
         raise Refused(
@@ -460,7 +473,7 @@ def _read_address(envelope: dsse.Envelope, tenant: str, project: str) -> tuple[s
     return audience, claims.identities()
 
 
-async def _verify_signature(connection: Connection, tenant: str, lookup: Lookup, envelope: dsse.Envelope) -> None:
+async def _verify_signature(connection: Connection, tenant: str, lookup: Lookup, envelope: Envelope) -> None:
     keys = {key.keyid: key.public_key for key in await list_signing(connection, tenant)}
     if envelope.keyid not in keys:
         stored = (await find_existing(connection, tenant, [lookup])).by_event.values()
@@ -471,9 +484,7 @@ async def _verify_signature(connection: Connection, tenant: str, lookup: Lookup,
         raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
 
 
-async def _find_envelope(
-    connection: Connection, tenant: str, lookup: Lookup, envelope: dsse.Envelope
-) -> Existing | None:
+async def _find_envelope(connection: Connection, tenant: str, lookup: Lookup, envelope: Envelope) -> Existing | None:
     """Return the envelope's delivery, if any. Raises Refused if another envelope has its event id or key."""
     found = await find_existing(connection, tenant, [lookup])
     if any(other.event_identity != envelope.identity for other in found.by_event.values()):

@@ -33,7 +33,7 @@ from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.transaction import SET_PLANS, Connection, in_one_exchange
 from postseal.rules.delivery import Code, Verdict
-from postseal.wire import dsse
+from postseal.wire.envelope import identity_of
 
 MAX_CLAIMED = 100
 MAX_BROUGHT_FORWARD = 1_000
@@ -81,7 +81,7 @@ class Lease(Struct, frozen=True, gc=False):
     @property
     def event_identity(self) -> bytes:
         """The hash that identifies the envelope."""
-        return dsse.identity_of(self.payload)
+        return identity_of(self.payload)
 
 
 class ClaimLimit(Struct, frozen=True):

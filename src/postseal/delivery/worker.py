@@ -33,7 +33,7 @@ from postseal.errors import StartupError, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
-from postseal.wire import dsse
+from postseal.wire.envelope import wrap
 
 PUSHES_PER_CYCLE = 256
 """More than two full claims, so that one tenant, which gets half of all permits, can keep the worker busy."""
@@ -385,7 +385,7 @@ class Worker:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
 
     async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
-        url, body = target.url, dsse.wrap(lease.payload, lease.keyid, lease.signature)
+        url, body = target.url, wrap(lease.payload, lease.keyid, lease.signature)
         request = PushRequest(
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
         )

@@ -26,7 +26,7 @@ import msgspec
 
 from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER
 
 CONNECT_TIMEOUT_S: Final = 10.0
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.

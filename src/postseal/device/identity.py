@@ -19,7 +19,8 @@ from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
-from postseal.wire import base64url, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
 from postseal.wire.identity import generate_credential, parse_credential, prove
 
 MAX_KEY_BYTES: Final = 1_024
@@ -50,12 +51,12 @@ class SigningKey:
 
     def sign(self, payload: bytes) -> bytes:
         """Return the envelope signature for a payload."""
-        return ed25519.sign_with(self._secret, dsse.pae(dsse.PAYLOAD_TYPE, payload))
+        return ed25519.sign_with(self._secret, pae(PAYLOAD_TYPE, payload))
 
     def registration(self, tenant: str, device: str, code: str) -> dict[str, str]:
         """Return the public key and the proof of possession, as members of a request."""
         proof = prove(self.seed, code=code, device=device, keyid=self.keyid, tenant=tenant)
-        return {"publicKey": base64url.encode(self.public_key), "proof": base64url.encode(proof)}
+        return {"publicKey": to_base64url(self.public_key), "proof": to_base64url(proof)}
 
 
 class KeyStore:
@@ -264,7 +265,7 @@ class Renewer:
             token = generate_credential() if text is None else parse_credential(text)
             # Write even an unchanged token: a disk that is full now could not store the result either.
             database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
-        document = {"credentialId": str(token.credential_id), "secretHash": base64url.encode(token.secret_hash)}
+        document = {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
         response = self._http.post("/v1/device/credential", document)
         if response.reason == Reason.CONFLICT:
             self._store.write("UPDATE device SET credential_next = NULL")

@@ -25,8 +25,8 @@ from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction, fate
-from postseal.wire import canonical, dsse, schema, v1
-from postseal.wire.schema import Kind, Kinds
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, wrap
+from postseal.wire.payload import IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, open_payload
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
 RETENTION_S: Final = 7 * 86_400
@@ -191,7 +191,7 @@ class Outbox:
             if not (rows or after) and database.execute(has_pending, [project]).fetchone():
                 raise Damaged  # The index contradicts the counter.
         return [
-            PendingEvent(number, project, sequence, keyid, dsse.wrap(payload, keyid, signature))
+            PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
             for number, sequence, keyid, payload, signature in rows
         ]
 
@@ -300,7 +300,7 @@ class _Writer:
 
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
         key = event.idempotency_key
-        if not isinstance(key, str) or not schema.IDEMPOTENCY_KEY.fullmatch(key):
+        if not isinstance(key, str) or not IDEMPOTENCY_KEY.fullmatch(key):
             return None  # `_encode` reports an invalid key.
         select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
         if (row := self.row(select, project, key)) is None:
@@ -324,8 +324,8 @@ class _Writer:
         event_id = _event_id(event.idempotency_key, route, data)
         key = event_id if event.idempotency_key is None else event.idempotency_key
         payload = {
-            "protocol": v1.PROTOCOL,
-            "schemaVersion": v1.SCHEMA_VERSION,
+            "protocol": PROTOCOL,
+            "schemaVersion": SCHEMA_VERSION,
             "route": route,
             "eventId": event_id,
             "idempotencyKey": key,
@@ -428,7 +428,7 @@ def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str
     """With an idempotency key the id is a hash, so the service detects a repeat that this device has forgotten."""
     if idempotency_key is not None:
         with suppress(ValueError):  # `_encode` reports invalid data.
-            digest = bytearray(hashlib.sha256(canonical.encode([idempotency_key, route, data])).digest()[:16])
+            digest = bytearray(hashlib.sha256(canonical_json([idempotency_key, route, data])).digest()[:16])
             digest[6], digest[8] = digest[6] & 0x0F | 0x80, digest[8] & 0x3F | 0x80  # UUID version 8, RFC 9562.
             return str(UUID(bytes=bytes(digest)))
     return str(UUID(bytes=new_correlation_id()))
@@ -436,10 +436,10 @@ def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str
 
 def _encode(payload: dict[str, Any]) -> bytes:
     try:
-        raw = canonical.encode(payload)
-        if len(raw) > dsse.MAX_PAYLOAD_BYTES:
-            raise EventInvalid(f"the payload has {len(raw)} bytes, more than {dsse.MAX_PAYLOAD_BYTES}")
-        v1.open_payload(raw, ANY_KIND)
+        raw = canonical_json(payload)
+        if len(raw) > MAX_PAYLOAD_BYTES:
+            raise EventInvalid(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
+        open_payload(raw, ANY_KIND)
     except Refused as refused:
         raise EventInvalid(f"the event cannot be sent: {refused.detail}") from None
     except ValueError as error:

@@ -22,8 +22,9 @@ from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, decode_payload
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
-from postseal.wire import dsse, ed25519, keyset, v1
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire import ed25519, keyset
+from postseal.wire.envelope import MAX_INTEGER, unwrap
+from postseal.wire.payload import open_delivery
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -298,7 +299,7 @@ class Receiver:
         return "delivered"
 
     def _verify(self, delivery: _Delivery) -> Received:
-        envelope = dsse.unwrap(bytes(delivery.envelope))
+        envelope = unwrap(bytes(delivery.envelope))
         if self._keys_replaced or envelope.keyid not in read_identity(self._store).trusted:
             self._refresh_keyset(KEYSET_RETRY_S)
         own = read_identity(self._store)
@@ -306,7 +307,7 @@ class Receiver:
             raise Refused(Reason.KEY_UNKNOWN, "the signing key is not trusted")
         if not ed25519.verify(public_key, envelope.signed_bytes, envelope.signature):
             raise Refused(Reason.SIGNATURE_INVALID, "the signature is not valid")
-        v1.open_delivery(envelope.payload, ANY_KIND)
+        open_delivery(envelope.payload, ANY_KIND)
         payload = decode_payload(envelope.payload)
         route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
         if payload["route"] != route or payload["sequence"] != delivery.sequence:

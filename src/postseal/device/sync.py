@@ -26,7 +26,7 @@ from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
 from postseal.rules.sending import RefusalAction
-from postseal.wire import dsse
+from postseal.wire.envelope import unwrap
 
 BATCH_EVENTS: Final = 100
 PROBE_WINDOW: Final = 1_000  # The service accepts no events much further above a gap.
@@ -401,7 +401,7 @@ class Syncer:
             self.batcher.on_lost(events, len(body) + 1, error)
             return None
         for event, verdict in zip(events, verdicts, strict=True):
-            if verdict.outcome and verdict.event_identity != dsse.unwrap(event.envelope).identity.hex():
+            if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
                 problem = "the response does not match the events that were sent"
                 raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
         self.batcher.on_delivered(events, len(body) + 1, time.monotonic() - started_s)

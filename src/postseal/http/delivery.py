@@ -44,10 +44,8 @@ from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.service.compose import Service
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire import dsse
-from postseal.wire.canonical import MAX_INTEGER
-from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES
-from postseal.wire.schema import IDEMPOTENCY_KEY
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
+from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_DATA_BYTES = 4 * MAX_PAYLOAD_BYTES
 """Limit for `data` as sent. Escapes and white space can make it longer than the canonical payload."""
@@ -461,5 +459,5 @@ def _describe_lease(lease: Lease) -> ClaimedDelivery:
         str(lease.token),
         milliseconds(lease.lease_ends),
         lease.event_identity.hex(),
-        msgspec.Raw(dsse.wrap(lease.payload, lease.keyid, lease.signature)),
+        msgspec.Raw(wrap(lease.payload, lease.keyid, lease.signature)),
     )

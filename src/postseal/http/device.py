@@ -30,7 +30,7 @@ from postseal.registry.enrolment import add_key, enrol, renew_credential
 from postseal.registry.operation import milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
-from postseal.wire import base64url
+from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.keyset import SignedKeyset
 
 MAX_ENROLMENT_BYTES = 4096
@@ -220,7 +220,7 @@ class DeviceEndpoints:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""
         database, tenant = self._service.delivery, request.caller.tenant
         keys = await database.transact(lambda connection: list_verifying(connection, tenant), tenant=tenant)
-        return SigningKeySet([SigningKey(key.keyid, base64url.encode(key.public_key), key.state) for key in keys])
+        return SigningKeySet([SigningKey(key.keyid, to_base64url(key.public_key), key.state) for key in keys])
 
     async def get_keyset(self, request: ApiRequest[Nothing, Nothing]) -> SignedKeyset:
         """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
@@ -235,6 +235,6 @@ class DeviceEndpoints:
 def decode_base64url(text: str, name: str) -> bytes:
     """Decode the member `name` of a request body. Raises Refused."""
     try:
-        return base64url.decode(text)
+        return from_base64url(text)
     except ValueError:
         raise Refused(Reason.REQUEST_INVALID, f"{name} must be in base64url without padding") from None

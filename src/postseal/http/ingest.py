@@ -35,10 +35,8 @@ from postseal.registry.authentication import Authenticator, Role, VerifiedIdenti
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
-from postseal.wire import base64url, dsse
-from postseal.wire.canonical import MAX_INTEGER
-from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
-from postseal.wire.schema import ID
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_INTEGER, to_base64url, wrap
+from postseal.wire.payload import ID
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA)
 LINES = Content(
@@ -324,7 +322,7 @@ class StreamEndpoints:
 def _describe_key(key: KeyRow) -> ProducerKey:
     return ProducerKey(
         key.keyid,
-        base64url.encode(key.public_key),
+        to_base64url(key.public_key),
         key.state,
         milliseconds(key.registered_at),
         milliseconds(key.changed_at),
@@ -338,5 +336,5 @@ def _describe_item(item: EnvelopeRow | read.ClosedRange) -> Struct:
     identity = item.event_identity.hex()
     if item.payload is None or item.signature is None:
         return ExpiredEnvelope(item.sequence, identity)
-    envelope = msgspec.Raw(dsse.wrap(item.payload, item.keyid, item.signature))
+    envelope = msgspec.Raw(wrap(item.payload, item.keyid, item.signature))
     return RetainedEnvelope(item.sequence, identity, milliseconds(item.accepted_at), envelope)

@@ -20,7 +20,7 @@ from postseal.errors import Reason
 from postseal.http.ingest import ITEM_TYPES
 from postseal.http.responses import Problem, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
-from postseal.wire.schema import Kinds, envelope_schema, payload_schema
+from postseal.wire.payload import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]
 

@@ -30,8 +30,9 @@ from postseal.ingest.store import LookupNames
 from postseal.limits import Cache, EventLoopTurn, Lookups, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
-from postseal.wire import dsse, ed25519, v1
-from postseal.wire.schema import Kinds
+from postseal.wire import ed25519
+from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
+from postseal.wire.payload import Kinds, open_claims, read_claims
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
@@ -162,12 +163,12 @@ class Inbox:
             require_role(caller, Role.DEVICE)  # 1
             if len(body) > self._max_envelope_bytes:
                 raise Refused(Reason.BODY_TOO_LARGE, f"an envelope has at most {self._max_envelope_bytes} bytes")
-            envelope = dsse.unwrap(body)  # 2
+            envelope = unwrap(body)  # 2
         except Refused as refused:
             return _undecodable(caller, body, refused)
         project = None
         try:
-            claims = v1.read_claims(envelope.payload, self._kinds)
+            claims = read_claims(envelope.payload, self._kinds)
             route = claims.route()
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
@@ -176,7 +177,7 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            v1.open_claims(claims)  # 4
+            open_claims(claims)  # 4
         except Refused as refused:
             return AuditOnly(
                 caller,
@@ -220,7 +221,7 @@ class Inbox:
             self._signers.remember(scope, signer)
         return signer
 
-    def _verify(self, signer: Signer, envelope: dsse.Envelope) -> bool:
+    def _verify(self, signer: Signer, envelope: Envelope) -> bool:
         began_s = time.perf_counter()
         is_valid = ed25519.verify(signer.public_key, envelope.signed_bytes, envelope.signature)
         self.verified += 1
@@ -249,7 +250,7 @@ def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> Aud
         caller,
         refused.reason,
         new_correlation_id(),
-        event_identity=dsse.undecodable_identity(body),
+        event_identity=undecodable_identity(body),
         undecodable=True,
         detail=refused.detail,
     )

@@ -21,7 +21,8 @@ from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
 from postseal.recovery.invariants import CHECKS, Invariant
-from postseal.wire import dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
 MAX_REPORTED = 20  # violations per invariant; the rest are only counted
 SAMPLE_ONE_IN = 100
@@ -220,7 +221,7 @@ async def _check_payloads(connection: Connection, report: Report, signatures: Si
 
 def _check_payload(stored: _Stored, report: Report, signatures: Signatures) -> None:
     place = (stored.tenant, stored.project, stored.producer, stored.destination, stored.sequence)
-    signed = dsse.pae(dsse.PAYLOAD_TYPE, stored.payload)
+    signed = pae(PAYLOAD_TYPE, stored.payload)
     identity = hashlib.sha256(signed).digest()
     if identity != stored.event_identity:
         detail = f"stored as {stored.event_identity.hex()}, but hashes to {identity.hex()}"

@@ -24,7 +24,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER
 
 MAX_SCANNED = 10_000
 """The number of events that one request examines."""

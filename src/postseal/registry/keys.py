@@ -34,7 +34,8 @@ from postseal.registry.retention import is_on_hold
 from postseal.rules import keys as rules
 from postseal.rules.keys import MAX_KEYS, Blocker, BlockerKind, KeyState, Use
 from postseal.rules.stream import StreamKey
-from postseal.wire import base64url, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import from_base64url
 
 # Expressions for a row `k` of `keys` or `signing_keys`. A retiring key expires by the database's clock.
 STATE_NOW: LiteralString = (
@@ -283,7 +284,7 @@ class NewKey(Request):
 
     def __post_init__(self) -> None:
         try:
-            base64url.decode(self.public_key)
+            from_base64url(self.public_key)
         except ValueError:
             raise ValueError("publicKey must be in base64url without padding") from None
 
@@ -317,7 +318,7 @@ async def register_key(operator: Operator, request: NewKey) -> AddedKey:
     """Add an active key to a device. No proof of possession is required. With an overlap, the other keys retire."""
     connection, tenant, device, overlap_s = operator.connection, operator.tenant, request.device, request.overlap_s
     await devices.require_owned(operator, device)
-    public_key = base64url.decode(request.public_key)
+    public_key = from_base64url(request.public_key)
     keyid = checked_keyid(public_key)
     if (await devices.lock_with_streams(connection, tenant, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")

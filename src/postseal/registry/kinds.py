@@ -17,7 +17,7 @@ from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError
 
 from postseal.errors import StartupError
 from postseal.settings import Settings
-from postseal.wire.schema import NO_KINDS, Kind, Kinds, read_schema
+from postseal.wire.payload import NO_KINDS, Kind, Kinds, read_schema
 
 MAX_KINDS: Final = 100
 MAX_SCHEMA_BYTES: Final = 65_536

@@ -32,7 +32,8 @@ from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Reason, Refused, broken_rule
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
-from postseal.wire.schema import ID, KEYID
+from postseal.wire.envelope import KEYID
+from postseal.wire.payload import ID
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DEFAULT_LIMIT: Final = 100

@@ -36,9 +36,10 @@ from postseal.registry.retention import is_on_hold
 from postseal.rules.delivery import EnqueueCode
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.settings import Settings
-from postseal.wire import base64url, ed25519, keyset
+from postseal.wire import ed25519, keyset
+from postseal.wire.envelope import KEYID, from_base64url, to_base64url
 from postseal.wire.keyset import Keyset, KeysetKey, SignedKeyset
-from postseal.wire.schema import ID, KEYID
+from postseal.wire.payload import ID
 
 SIGN_TIMEOUT_S: Final = 2.0
 CACHE_TTL_S = 5.0
@@ -386,7 +387,7 @@ async def read_keyset(connection: Connection, tenant: str) -> Keyset:
     """Read a tenant's key set, including revoked keys. An empty set has version 0."""
     rows = await (await connection.execute(READ_KEYSET, {"tenant": tenant})).fetchall()
     members = [
-        KeysetKey(keyid, base64url.encode(public_key), state, UNSET if until is None else milliseconds(until))
+        KeysetKey(keyid, to_base64url(public_key), state, UNSET if until is None else milliseconds(until))
         for _, keyid, public_key, state, until in rows
     ]
     return Keyset(members, tenant, rows[0][0] if rows else 0)
@@ -420,6 +421,6 @@ class Keysets:
 
     async def _sign(self, tenant: str, key: KeysetKey, message: bytes) -> tuple[str, bytes] | None:
         try:
-            return key.keyid, await sign(self._signer, tenant, key.keyid, base64url.decode(key.public_key), message)
+            return key.keyid, await sign(self._signer, tenant, key.keyid, from_base64url(key.public_key), message)
         except SigningFailed:
             return None  # The private key may be kept offline.

@@ -24,7 +24,7 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
-from postseal.wire.canonical import MAX_INTEGER
+from postseal.wire.envelope import MAX_INTEGER
 
 MAX_RANGES_IN_LISTS: Final = 100
 MAX_RANGES_OF_A_PAGE: Final = 2000

@@ -33,7 +33,7 @@ from postseal.registry.authentication import Authenticator, CredentialVerifier, 
 from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.settings import Settings
-from postseal.wire.schema import Kinds
+from postseal.wire.payload import Kinds
 
 NOTIFY_CONNECTIONS = 2  # NOTIFY and LISTEN
 REAPER_CONNECTIONS = 2  # The second is open only while the reaper inspects another role.

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID, uuid4
 
-from postseal.wire import base64url, canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import canonical_json, pae, to_base64url
 
 # A credential is `ps_<public id>_<secret>`. The secret has 256 random bits, so SHA-256 is a sufficient hash.
 _CREDENTIAL = re.compile(r"ps_([0-9a-f]{32})_([A-Za-z0-9_-]{43})", re.ASCII)
@@ -34,7 +35,7 @@ class PlainCredential:
 
 def generate_credential() -> PlainCredential:
     """Generate a credential."""
-    return parse_credential(f"ps_{uuid4().hex}_{base64url.encode(secrets.token_bytes(32))}")
+    return parse_credential(f"ps_{uuid4().hex}_{to_base64url(secrets.token_bytes(32))}")
 
 
 def parse_credential(text: str) -> PlainCredential:
@@ -51,8 +52,8 @@ ENROLMENT_PAYLOAD_TYPE = "application/vnd.controlplane.enrolment.v1+json"
 
 def proof_bytes(*, code: str, device: str, keyid: str, tenant: str) -> bytes:
     """Return the bytes that a proof signs."""
-    payload = canonical.encode({"code": code, "device": device, "keyid": keyid, "tenant": tenant})
-    return dsse.pae(ENROLMENT_PAYLOAD_TYPE, payload)
+    payload = canonical_json({"code": code, "device": device, "keyid": keyid, "tenant": tenant})
+    return pae(ENROLMENT_PAYLOAD_TYPE, payload)
 
 
 def prove(seed: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bytes:

@@ -11,7 +11,8 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from postseal.wire import base64url, canonical, dsse, ed25519
+from postseal.wire import ed25519
+from postseal.wire.envelope import MAX_INTEGER, canonical_json, from_base64url, is_canonical, pae
 
 KEYSET_PAYLOAD_TYPE = "application/vnd.controlplane.keyset.v1+json"
 MAX_KEYSET_BYTES = 65_536
@@ -41,11 +42,11 @@ class Keyset(Struct, frozen=True, forbid_unknown_fields=True):
 
     keys: Annotated[list[KeysetKey], Meta(max_length=MAX_SET_KEYS)]
     tenant: str
-    version: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
+    version: Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 
     def trusted(self) -> dict[str, bytes]:
         """Return the public keys that are not revoked, by key id."""
-        return {key.keyid: base64url.decode(key.public_key) for key in self.keys if key.state != REVOKED}
+        return {key.keyid: from_base64url(key.public_key) for key in self.keys if key.state != REVOKED}
 
 
 class KeysetSignature(Struct, frozen=True):
@@ -65,12 +66,12 @@ class SignedKeyset(Struct, frozen=True, rename="camel"):
 
 def encode(keyset: Keyset) -> bytes:
     """Return the canonical payload of a key set."""
-    return canonical.encode(keyset)
+    return canonical_json(keyset)
 
 
 def signed_bytes(payload: bytes) -> bytes:
     """Return the bytes that a key set's signatures cover."""
-    return dsse.pae(KEYSET_PAYLOAD_TYPE, payload)
+    return pae(KEYSET_PAYLOAD_TYPE, payload)
 
 
 def wrap(payload: bytes, signatures: Sequence[tuple[str, bytes]]) -> SignedKeyset:
@@ -121,13 +122,13 @@ def _decode_keyset(payload: bytes) -> Keyset:
     try:
         keyset = msgspec.json.decode(payload, type=Keyset)
         for key in keyset.keys:
-            public_key = base64url.decode(key.public_key)
+            public_key = from_base64url(key.public_key)
             ed25519.check_public_key(public_key)
             if ed25519.thumbprint(public_key) != key.keyid:
                 raise ValueError("the key id does not match")
     except (ValueError, RecursionError):
         raise KeysetRefused("the payload is not a valid key set") from None
-    if not canonical.is_canonical(payload, keyset):
+    if not is_canonical(payload, keyset):
         raise KeysetRefused("the key set is not in canonical form")
     return keyset
 

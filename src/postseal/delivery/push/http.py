@@ -30,7 +30,7 @@ from postseal.errors import StartupError
 from postseal.logs import where
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
-from postseal.wire.dsse import ENVELOPE_MEDIA_TYPE
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0

@@ -4,22 +4,30 @@
 
 Each member must appear exactly once, without escapes, and base64 must be canonical. Two encodings of an envelope can
 therefore differ only in white space and member order.
+
+A payload is canonical JSON (RFC 8785) with ASCII member names, no floats, and integers within ±(2^53-1). For this
+subset, msgspec's output matches the RFC, including string escapes. Keys and proofs are unpadded base64url.
 """
 
+import base64
 import binascii
 import hashlib
+import re
+from typing import cast
 
 import msgspec
 
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
-from postseal.wire.schema import KEYID
 
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"
 MAX_ENVELOPE_BYTES = 8192  # the default body limit, which callers enforce before `unwrap`
 MAX_PAYLOAD_BYTES = 4096
+MAX_INTEGER = 2**53 - 1
+KEYID = re.compile("[A-Za-z0-9_-]{43}")
 
+_ENCODER = msgspec.json.Encoder(order="sorted")  # Unlike "deterministic", this also orders struct fields and tags.
 _JSON_WHITESPACE = b" \t\r\n"
 
 
@@ -92,11 +100,11 @@ def wrap(payload: bytes, keyid: str, signature: bytes) -> bytes:
 _FRAME_BYTES = len(wrap(b"", "", b""))
 
 
-def seal(payload: bytes, seed: bytes) -> Envelope:
+def sign_payload(payload: bytes, seed: bytes) -> Envelope:
     """Sign 1 to 4,096 payload bytes with the key of `seed`. ValueError for another length.
 
-    >>> sealed = seal(b"{}", bytes(range(32)))
-    >>> unwrap(wrap(sealed.payload, sealed.keyid, sealed.signature)) == sealed
+    >>> signed = sign_payload(b"{}", bytes(range(32)))
+    >>> unwrap(wrap(signed.payload, signed.keyid, signed.signature)) == signed
     True
     """
     if not 1 <= len(payload) <= MAX_PAYLOAD_BYTES:
@@ -134,3 +142,62 @@ def _from_base64(member: str, text: str) -> bytes:
 
 def _malformed(detail: str) -> Refused:
     return Refused(Reason.ENVELOPE_MALFORMED, detail)
+
+
+def canonical_json(value: object) -> bytes:
+    """Return the canonical JSON of `value`. Raises ValueError if the value is outside the subset.
+
+    A top-level Struct is not checked. The caller must validate it by decoding, before or afterwards.
+    """
+    try:
+        if not isinstance(value, msgspec.Struct):
+            _check_subset(value)
+        return _ENCODER.encode(value)
+    except (TypeError, RecursionError) as error:
+        raise ValueError("this value has no canonical JSON form") from error
+
+
+def is_canonical(raw: bytes, value: object) -> bool:
+    """Return whether `raw` is the canonical JSON of `value`."""
+    try:
+        return canonical_json(value) == raw
+    except ValueError:
+        return False
+
+
+def _check_subset(value: object) -> None:
+    match value:
+        case None | bool() | str():
+            return
+        case int():
+            if abs(value) > MAX_INTEGER:
+                raise ValueError("an integer is outside ±(2^53-1)")
+        case list():
+            for item in cast("list[object]", value):
+                _check_subset(item)
+        case dict():
+            for name, item in cast("dict[object, object]", value).items():
+                if not (isinstance(name, str) and name.isascii()):
+                    raise ValueError("a member name is not ASCII text")
+                _check_subset(item)
+        case float():
+            raise ValueError("a float has no canonical JSON form: send an integer, in a smaller unit")
+        case _:
+            raise ValueError(f"a {type(value).__name__} has no canonical JSON form")
+
+
+def to_base64url(raw: bytes) -> str:
+    """Encode bytes as unpadded base64url."""
+    return base64.urlsafe_b64encode(raw).rstrip(b"=").decode("ascii")
+
+
+def from_base64url(text: str) -> bytes:
+    """Decode canonical, unpadded base64url. Raises ValueError without quoting the text."""
+    try:
+        raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        raise ValueError("invalid unpadded base64url") from None
+    # Decoders ignore stray trailing bits.
+    if to_base64url(raw) != text:
+        raise ValueError("invalid unpadded base64url")
+    return raw

@@ -7,8 +7,11 @@ A valid payload is decoded once. An invalid payload is decoded again by each che
 gives the reason. If a member is repeated, both stages read the last value, and the payload is refused as not canonical.
 """
 
+import json
 import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from importlib import resources
 from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 
@@ -16,20 +19,35 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.errors import Reason, Refused, plain_rule
-from postseal.wire import canonical, schema
-from postseal.wire.dsse import MAX_PAYLOAD_BYTES
-from postseal.wire.schema import NO_KINDS, Kinds
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json, is_canonical
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
 
+# Use these patterns with `fullmatch`.
+ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, producers, devices and destinations
+IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{8,128}")
+
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
-Id = Annotated[str, Meta(pattern=rf"^{schema.ID.pattern}\Z")]
-IdempotencyKey = Annotated[str, Meta(pattern=rf"^{schema.IDEMPOTENCY_KEY.pattern}\Z")]
+Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z")]
 Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
-Sequence = Annotated[int, Meta(ge=1, le=canonical.MAX_INTEGER)]
+Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
 TimeMs = Annotated[int, Meta(ge=0, le=4_102_444_800_000)]  # up to the year 2100
 Revision = Annotated[int, Meta(ge=1, le=2**31 - 1)]
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """A custom kind. `fault` returns the path at which data violates `schema`, such as `$.data.progress`, or None."""
+
+    name: str
+    schema: dict[str, Any]
+    fault: Callable[[object], str | None]
+
+
+Kinds = Mapping[str, Kind]
+NO_KINDS: Final[Kinds] = {}
 
 
 class Closed(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
@@ -79,7 +97,7 @@ class Heartbeat(Closed, frozen=True, tag_field="kind", tag="heartbeat"):
     """A liveness report with the boot id, the uptime and the number of unsent events."""
 
     boot_id: UUID
-    uptime_ms: Annotated[int, Meta(ge=0, le=canonical.MAX_INTEGER)]
+    uptime_ms: Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
     queue_depth: Annotated[int, Meta(ge=0, le=10**7)]
 
 
@@ -187,7 +205,7 @@ def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
     try:
         event = _decode(payload, kinds)
-        if canonical.is_canonical(payload, event):
+        if is_canonical(payload, event):
             return Claims(payload, kinds, event)
     except (ValueError, RecursionError):
         pass
@@ -222,7 +240,7 @@ def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPa
 
 def encode_payload(payload: Payload | CustomPayload, kinds: Kinds = NO_KINDS) -> bytes:
     """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds 4,096 bytes."""
-    raw = canonical.encode(payload)
+    raw = canonical_json(payload)
     if len(raw) > MAX_PAYLOAD_BYTES:
         raise ValueError(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
     try:
@@ -246,7 +264,7 @@ def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
     except (ValueError, RecursionError) as error:
         raise _refusal(payload, _describe_error(error)) from None
     _require_schema(opened, kinds)
-    if not canonical.is_canonical(payload, opened):
+    if not is_canonical(payload, opened):
         raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form")
     return opened
 
@@ -304,3 +322,27 @@ def _error_path(error: Exception) -> str:
     """Return the path of a msgspec error, such as `$.data.progress`."""
     found = re.search(r" - at `(\$[A-Za-z.]+)`\Z", str(error))
     return found[1] if found else "the payload"
+
+
+def envelope_schema() -> bytes:
+    """Return the schema of the outer envelope as UTF-8 JSON."""
+    return read_schema("envelope.v1.schema.json")
+
+
+def payload_schema(kinds: Kinds = NO_KINDS) -> bytes:
+    """Return the payload schema as UTF-8 JSON. Each custom kind gets an `$id`, which keeps its references local."""
+    published = read_schema("payload.v1.schema.json")
+    if not kinds:
+        return published
+    schema = json.loads(published)
+    for name, kind in kinds.items():
+        identifier = f"urn:postseal:schema:kind:{name}"
+        resource = {keyword: value for keyword, value in kind.schema.items() if keyword != "$schema"}
+        schema["$defs"][name] = resource | {"$id": identifier}
+        schema["$defs"]["data"]["oneOf"].append({"$ref": identifier})
+    return json.dumps(schema, ensure_ascii=False, indent=2).encode()
+
+
+def read_schema(name: str) -> bytes:
+    """Return a schema file that ships with the package."""
+    return resources.files("postseal.wire").joinpath("schemas", name).read_bytes()
