@@ -25,8 +25,8 @@ from bench.rig import HERE
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
-from postseal.delivery.push import PushRequest, Scheme, Secret, Sender
-from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.http import HttpSender, PushRequest, Sender
+from postseal.delivery.push.secrets import Scheme, Secret
 from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, settle
 from postseal.process import collect_rarely
 from postseal.registry.signing_keys import folder_of, write_key

@@ -17,8 +17,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from postseal.delivery.push import PROBE
-from postseal.delivery.push.secrets import ID, SignatureInvalid, Verifier
+from postseal.delivery.push.secrets import ID, PROBE, SignatureInvalid, Verifier
 from postseal.errors import PostsealError, Reason, Refused
 from postseal.limits import Cache
 from postseal.wire import ed25519

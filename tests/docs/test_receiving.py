@@ -21,9 +21,8 @@ from programs import line_of, of_deployment, program, running, serving
 from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
-from postseal.delivery.push import PROBE, PushRequest, Scheme, Secret
-from postseal.delivery.push.http import HttpSender
-from postseal.delivery.push.secrets import for_receiver, make_secret, sign
+from postseal.delivery.push.http import HttpSender, PushRequest
+from postseal.delivery.push.secrets import PROBE, Scheme, Secret, for_receiver, make_secret, sign
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap

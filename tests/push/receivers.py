@@ -11,9 +11,8 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from postseal.delivery.push import PushRequest, Scheme, Secret
-from postseal.delivery.push.http import HttpSender
-from postseal.delivery.push.secrets import make_secret
+from postseal.delivery.push.http import HttpSender, PushRequest
+from postseal.delivery.push.secrets import Scheme, Secret, make_secret
 from postseal.rules.delivery import AttemptResult
 
 LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))

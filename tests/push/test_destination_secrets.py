@@ -7,8 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from postseal.delivery.push import Scheme, Secret
-from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, load_deployment_key, make_secret
+from postseal.delivery.push.secrets import (
+    DeploymentKey,
+    Scheme,
+    Secret,
+    SecretUnusable,
+    load_deployment_key,
+    make_secret,
+)
 from postseal.errors import StartupError
 
 KEY = DeploymentKey(bytes(range(32)))

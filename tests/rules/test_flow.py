@@ -1,12 +1,11 @@
-"""Per-destination flow control (rules.flow)."""
+"""Per-destination flow control (rules.delivery)."""
 
 from collections.abc import Container
 from random import Random
 
 import pytest
 
-from postseal.rules.delivery import AttemptResult, Code
-from postseal.rules.flow import LONGEST_PAUSE_S, Flow, Pause
+from postseal.rules.delivery import LONGEST_PAUSE_S, AttemptResult, Code, Flow, Pause
 
 THROTTLED = AttemptResult(Code.RATE_LIMITED, 5.0)
 REFUSED = AttemptResult(Code.CONNECT_FAILED)

@@ -11,8 +11,8 @@ from typing import Any
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.push import PushRequest, Scheme, Secret, Sender
-from postseal.delivery.push.secrets import DeploymentKey
+from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.push.secrets import DeploymentKey, Scheme, Secret
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import Targets, Worker, WorkerConfig
 from postseal.rules.delivery import AttemptResult

@@ -12,7 +12,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import schedule
-from postseal.delivery.push import PushRequest
+from postseal.delivery.push.http import PushRequest
 from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio

@@ -22,7 +22,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule, worker
-from postseal.delivery.push import PushRequest
+from postseal.delivery.push.http import PushRequest
 from postseal.delivery.worker import BatchReport, Counts, Worker
 from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code

@@ -10,7 +10,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import worker
-from postseal.delivery.push import PushRequest
+from postseal.delivery.push.http import PushRequest
 from postseal.delivery.worker import OutageDetector, Reports
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async

@@ -26,7 +26,7 @@ from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import schedule, worker
-from postseal.delivery.push import PushRequest
+from postseal.delivery.push.http import PushRequest
 from postseal.delivery.schedule import HasRoom, RoundRobin, Turn
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult, Code

@@ -28,8 +28,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import schedule, worker
 from postseal.delivery.destinations import resume
-from postseal.delivery.push import PushRequest
-from postseal.delivery.push.http import HttpSender
+from postseal.delivery.push.http import HttpSender, PushRequest
 from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import Counts, Target, Targets
 from postseal.errors import Unavailable

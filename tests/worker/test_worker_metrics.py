@@ -12,7 +12,7 @@ from worker_process import Setting, make_key, receiving
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.delivery.push import Sender
+from postseal.delivery.push.http import Sender
 from postseal.delivery.worker import Worker
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service, running_worker

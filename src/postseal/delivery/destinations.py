@@ -22,10 +22,17 @@ from postseal.database.pool import Connection
 from postseal.delivery import dead_letters, deliveries, pending
 from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
-from postseal.delivery.push import PROBE, PushRequest, Scheme
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
-from postseal.delivery.push.http import http_sender
-from postseal.delivery.push.secrets import DeploymentKey, SecretUnusable, for_receiver, load_deployment_key, make_secret
+from postseal.delivery.push.http import PushRequest, http_sender
+from postseal.delivery.push.secrets import (
+    PROBE,
+    DeploymentKey,
+    Scheme,
+    SecretUnusable,
+    for_receiver,
+    load_deployment_key,
+    make_secret,
+)
 from postseal.delivery.queue import bring_forward
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.registry import streams

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from postseal.database.pool import Connection, Database
 from postseal.database.transaction import SET_PLANS
-from postseal.rules.flow import Flow
+from postseal.rules.delivery import Flow
 
 STREAMS_PER_TURN = 100
 STREAMS_PER_PAGE = 1_000

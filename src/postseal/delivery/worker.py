@@ -25,8 +25,8 @@ from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destinations import read_fingerprint, read_targets
 from postseal.delivery.pending import expire, find_expired
-from postseal.delivery.push import PushRequest, Secret, Sender
-from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, SecretUnusable, load_deployment_key
+from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler, Turn
 from postseal.errors import StartupError, Unavailable

@@ -1,6 +1,9 @@
-"""Delivery states, failure codes and the retry decision (protocol section 7, "Retries")."""
+"""Delivery states, failure codes, the retry decision and flow control (protocol section 7, "Retries")."""
 
 from enum import StrEnum
+from http import HTTPStatus
+from math import inf
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -149,3 +152,175 @@ def decide(
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
     return Decision(Verdict.RETRY, attempted.code, max(requested_s, delay_s))
+
+
+FIRST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 30.0  # without `Retry-After`
+LONGEST_ASKED_S = 3600.0  # the cap on `Retry-After`
+KEPT_S = 2.0  # after this time, the database enforces a requested pause
+MIN_RATE = 1.0
+MIN_RATE_SHARE = 0.7  # one refusal keeps at least this fraction of the rate
+TOLERATED_SHARE = 0.15  # refusals without `Retry-After` tolerated per success
+MAX_TOLERATED = 4.0
+ISOLATED_REFUSAL_S = 2.0  # below the first backoff, so two refusals within this time concern different deliveries
+START_SHARE = 0.9  # the fraction of the accepted rate at which requests resume
+GROWTH_S = 30.0  # the time in which the rate about doubles; longer after a long pause
+QUICK_GROWTH_S = 1.0  # the same while no limit is confirmed
+GROWTH_PAUSES = 12.0
+SLOWEST_GROWTH_S = 300.0
+UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
+MEASURED_S = 10.0
+LONG_S = 600.0  # a pause after this long without pauses counts as a first pause
+AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
+
+
+class Pause(NamedTuple):
+    """A pause that the receiver requested. `is_first` means that there was no recent pause."""
+
+    seconds: float
+    is_first: bool
+
+
+class Flow:
+    """Adaptive rate control for one destination in one worker. Times are seconds of the caller's monotonic clock.
+
+    * Throttling (429, 503, 403 with `Retry-After`) pauses the destination. Requests then resume slightly below the last
+      accepted rate. The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
+    * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
+    * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
+
+    Pauses that a receiver requests are stored in the database, so all workers obey them and operators can end them.
+    Other pauses stay in memory, because their cause may be local to one machine.
+    """
+
+    def __init__(self, concurrency: int, now_s: float) -> None:
+        self.paused_until_s = self._local_until_s = -inf
+        self._concurrency = self._limit = concurrency
+        self._pauses = 0  # since the last success
+        self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
+        self._accepted = 0.0  # successes since `_since_s`
+        self._since_s = now_s
+        self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
+        self._rate: float | None = None
+        self._resumed_s = now_s
+        self._growth_s = QUICK_GROWTH_S
+        self._tolerance = 0.0  # refusals without `Retry-After` that may still be ignored
+        self._last_refusal_s = -inf
+        self._next_s = -inf  # the earliest start of the next request
+
+    def room(self, now_s: float, in_flight: int) -> int:
+        """Return how many more deliveries may be claimed now."""
+        if self.is_paused(now_s):
+            return 0
+        if now_s < self.paused_until_s:
+            return 1 - in_flight  # A claim finds something only if an operator ended the pause.
+        rate = self._rate_at(now_s)
+        left = self._limit - in_flight
+        if rate is None:
+            return left
+        ahead_s = now_s + AHEAD_S - max(now_s, self._next_s)
+        return min(left, 1 + int(ahead_s * rate)) if ahead_s > 0 else 0
+
+    def is_paused(self, now_s: float) -> bool:
+        """Return whether an in-memory pause is active."""
+        return now_s < self._local_until_s
+
+    def begin(self, now_s: float) -> float:
+        """Schedule one request and return the seconds to wait before sending it."""
+        rate = self._rate_at(now_s)
+        if rate is None:
+            return 0.0
+        at_s = max(now_s, self._next_s)
+        self._next_s = at_s + 1 / rate
+        return at_s - now_s
+
+    def record(self, attempted: AttemptResult, *, began_s: float, now_s: float) -> Pause | None:
+        """Record the result of a request. Returns the pause that the receiver requested, if any."""
+        if attempted.delivered:
+            self._accept(began_s, now_s)
+            return None
+        unreachable = attempted.ours or attempted.code in UNREACHABLE
+        is_refusal = attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE
+        if is_refusal:
+            is_ignored = attempted.retry_after_s is None and self._tolerate(attempted, now_s)
+        else:
+            is_ignored = not unreachable or began_s < self._succeeded_s
+        if is_ignored:
+            return None
+        requested_s = min(attempted.retry_after_s or 0.0, LONGEST_ASKED_S)
+        if began_s < self._paused_s:  # The request is older than the pause and says nothing about the speed after it.
+            self.paused_until_s = max(self.paused_until_s, now_s + requested_s)
+            self._local_until_s = max(self._local_until_s, now_s + min(requested_s, KEPT_S))
+            return Pause(requested_s, is_first=False) if attempted.throttled else None
+        pause_s = max(requested_s, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._pauses, 10)))
+        if is_refusal and not attempted.throttled:
+            pause_s = FIRST_PAUSE_S  # A bare 503 may concern some deliveries only, and the others must not wait long.
+        is_first = now_s - self._paused_s > LONG_S
+        self._pauses += 1
+        self._paused_s = now_s
+        self.paused_until_s = now_s + pause_s
+        self._local_until_s = now_s + (min(pause_s, KEPT_S) if attempted.throttled else pause_s)
+        if not is_refusal:
+            self._limit = 1
+            return None
+        self._refused_s = now_s
+        if self._accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
+            self._set_growth(pause_s, now_s)
+        return Pause(pause_s, is_first) if attempted.throttled else None
+
+    def _set_growth(self, pause_s: float, now_s: float) -> None:
+        """Decide whether a refusal confirms a limit. It does not if it is the first, or slowing down does not help."""
+        # A receiver that allows bursts also refuses below the measured rate. Only short pauses are worth that risk.
+        is_in_doubt = self._growth_at(now_s) < 1 and pause_s <= FIRST_PAUSE_S
+        if self._rate is None or is_in_doubt:
+            self._growth_s = QUICK_GROWTH_S
+        else:
+            self._growth_s = min(max(GROWTH_S, GROWTH_PAUSES * pause_s), SLOWEST_GROWTH_S)
+
+    def _tolerate(self, attempted: AttemptResult, now_s: float) -> bool:
+        """Count a refusal without `Retry-After`; returns whether refusals are too rare to slow the destination."""
+        is_isolated = now_s - self._last_refusal_s > ISOLATED_REFUSAL_S and not self._pauses
+        self._last_refusal_s = now_s
+        if self._tolerance >= 1:
+            self._tolerance -= 1
+            return True
+        return is_isolated and not attempted.throttled
+
+    def _growth_at(self, now_s: float) -> float:
+        return START_SHARE + ((now_s - self._resumed_s) / self._growth_s) ** 3
+
+    def _accept(self, began_s: float, now_s: float) -> None:
+        if began_s > self._paused_s:  # Also if an operator ended the pause.
+            self.paused_until_s = min(self.paused_until_s, now_s)
+        self._pauses = 0
+        self._succeeded_s = now_s
+        self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
+        self._limit = min(self._concurrency, 2 * self._limit)
+        passed_s = now_s - self._since_s
+        if passed_s > MEASURED_S:  # Earlier requests count as one second at their mean rate.
+            self._accepted /= passed_s
+            self._since_s = now_s - 1
+        self._accepted += 1
+
+    def _rate_at(self, now_s: float) -> float | None:
+        """Return the limit in requests per second, or None."""
+        if self._refused_s is not None and now_s >= self.paused_until_s:
+            self._set_rate(self._refused_s, now_s)
+        if self._rate is None:
+            return None
+        growth = self._growth_at(now_s)
+        if growth > UNLIMITED_GROWTH:
+            self._rate = None
+            return None
+        return self._rate * growth
+
+    def _set_rate(self, refused_s: float, now_s: float) -> None:
+        """Resume after a pause at the last accepted rate, or with a single probe request."""
+        if self._accepted >= 1:
+            measured = self._accepted / max(1.0, refused_s - self._since_s)
+            self._rate = max(MIN_RATE, MIN_RATE_SHARE * (self._rate or 0.0), measured)
+        else:
+            self._limit = 1
+        self._refused_s = None
+        self._accepted = 0.0
+        self._since_s = self._resumed_s = self._next_s = now_s

@@ -16,8 +16,7 @@ from postseal.delivery.destinations import deployment_key, deployment_key_file, 
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
 from postseal.delivery.pull import PullQueue
-from postseal.delivery.push import Sender
-from postseal.delivery.push.http import http_sender
+from postseal.delivery.push.http import Sender, http_sender
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler

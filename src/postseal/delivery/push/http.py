@@ -16,16 +16,18 @@ from functools import lru_cache
 from http import HTTPStatus
 from importlib.metadata import version
 from pathlib import Path
-from typing import Self
+from typing import Protocol, Self
 from urllib.parse import urlsplit
+from uuid import UUID
 
 import structlog
+from msgspec import Struct
 from structlog.typing import FilteringBoundLogger
 
-from postseal.delivery.push import PushRequest, addresses, connections
+from postseal.delivery.push import addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
-from postseal.delivery.push.secrets import sign
+from postseal.delivery.push.secrets import Secret, sign
 from postseal.errors import StartupError
 from postseal.logs import where
 from postseal.rules.delivery import AttemptResult, Code
@@ -51,6 +53,33 @@ _SETTINGS_BY_CODE = {
 }
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
+
+
+class PushRequest(Struct, frozen=True):
+    """One attempt of a delivery. `body` is sent unchanged and signed with each of `secrets`, newest first."""
+
+    delivery: UUID
+    tenant: str
+    project: str
+    destination: str
+    url: str
+    body: bytes
+    secrets: Sequence[Secret]
+    attempt: int
+
+    def __repr__(self) -> str:
+        return f"PushRequest({self.delivery}, attempt {self.attempt})"  # Keeps the URL, body and secrets out of logs.
+
+
+class Sender(Protocol):
+    """The transport for push deliveries."""
+
+    async def send(self, request: PushRequest) -> AttemptResult:
+        """Make one attempt in bounded time. A receiver's failure is returned, never raised.
+
+        The result is `ours` if a local fault prevented sending. Cancellation must release all resources.
+        """
+        ...
 
 
 class HttpSender:

@@ -11,13 +11,14 @@ import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from uuid import UUID
 
 from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
-from postseal.delivery.push import Scheme, Secret
 from postseal.errors import PostsealError, StartupError
 from postseal.private_files import NotPrivate, read_private, sync_folder, write_private
 from postseal.wire import ed25519
@@ -31,6 +32,23 @@ RESTORE_KEY = (
     "then `postseal destination rotate-secret` for each push destination."
 )
 _FORMAT_VERSION = b"\x01"
+PROBE = b'{"probe":true}'
+"""The body of a destination test. It is not a valid envelope."""
+
+
+class Scheme(StrEnum):
+    """A Standard Webhooks signature scheme."""
+
+    V1 = "v1"  # HMAC-SHA256 with a shared secret
+    V1A = "v1a"  # Ed25519; the receiver has only the public key
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A destination's request signing key: 24 to 64 random bytes for `v1`, an `ed25519.expand_seed` for `v1a`."""
+
+    scheme: Scheme
+    key: bytes = field(repr=False)
 
 
 class SignatureInvalid(Exception):
