@@ -240,7 +240,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
         database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
     device("send", "heartbeat", HEARTBEAT)
-    assert device("sync", "--patience", 0).why == (
+    assert device("sync", "--retry-for", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
         " Sync again. If this persists, check this machine's network.\n"
     )
@@ -259,7 +259,7 @@ def test_sync_distinguishes_recovered_from_lost_events_after_a_restore(
 ):
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))
     with redirect_stdout(StringIO()) as said, redirect_stderr(said):
-        COMMANDS["sync"](Namespace(home=machine.home, follow=False, patience=0, as_json=False))
+        COMMANDS["sync"](Namespace(home=machine.home, follow=False, retry_for=0, as_json=False))
     assert said.getvalue().startswith(told)
 
 

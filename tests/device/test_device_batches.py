@@ -68,7 +68,7 @@ def test_oversized_batch_is_split(plane: Plane, device: Device, said: bytes, lim
     """The split happens in the same sync, without backoff and with few failed attempts."""
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
     with through(device, plane, refusing(limit_bytes, said)) as sizes:
-        assert device.sync(patience_s=0).acknowledged == 100
+        assert device.sync(retry_for_s=0).acknowledged == 100
     in_vain = [size for size in sizes if size > limit_bytes]
     assert len(in_vain) <= 5 + len(sizes) // 8
     assert plane.cursor("sensor") == (100, 100)
@@ -84,16 +84,16 @@ def test_batches_shrink_and_stop_growing_on_a_slow_link(
 
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, crawl):
-        assert device.sync(patience_s=0).acknowledged == 40
+        assert device.sync(retry_for_s=0).acknowledged == 40
 
 
 def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device) -> None:
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, refusing(4_000, answer("413 X", PAGE))):
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 501)])
     with through(device, plane, lambda _body: None) as sizes:
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     assert max(sizes) > 30_000
 
 
@@ -104,7 +104,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device) -> None:
     small, large = (len(device.outbox.pending("apollo", 3)[index].envelope) for index in (0, 2))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
         with pytest.raises(Unreachable, match="event 3 of apollo: a proxy refuses"):
-            device.sync(patience_s=0)
+            device.sync(retry_for_s=0)
         assert plane.cursor("sensor") == (2, 29)
         [condition] = device.status().conditions
         assert condition.code == "request_too_large"
@@ -124,7 +124,7 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     device.send("heartbeat", beat(1), idempotency_key=LONG_KEY)
     device.send_all([Event("heartbeat", beat(number)) for number in range(2, 1_060)])
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None):
-        device.sync(patience_s=5)
+        device.sync(retry_for_s=5)
     assert plane.cursor("sensor") == (1_059, 1_059)
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
@@ -189,7 +189,7 @@ def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: 
         through(device, plane, lambda _: answer("200 OK", b'{"reason":"maintenance"}')),
         pytest.raises(Unreachable) as raised,
     ):
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     assert raised.value.code == "not_the_service"
 
 
@@ -202,7 +202,7 @@ def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, open
     device.send_all([Event("acme.note", {"text": "x" * 2000}, project=project) for project in stuck])
     small = device.send("heartbeat", beat(1), project="d")
     with through(device, plane, refusing(2000, answer("413 Too Large", PAGE))), pytest.raises(Unreachable):
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     assert list(plane.retained("sensor", "d")) == [small.sequence]
 
 

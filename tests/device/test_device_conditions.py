@@ -28,7 +28,7 @@ def test_unreachable_service_is_a_condition_until_it_responds(plane: Plane, devi
     """Sending and receiving have separate conditions."""
     device.send("heartbeat", beat(1))
     lead(device, "http://127.0.0.1:1")
-    for work in (lambda: device.sync(patience_s=0), lambda: device.receive(print)):
+    for work in (lambda: device.sync(retry_for_s=0), lambda: device.receive(print)):
         with pytest.raises(Unreachable):
             work()
     assert problems(device) == {"sending": "unreachable", "receiving": "unreachable"}
@@ -145,11 +145,11 @@ def test_hung_process_is_a_condition_but_a_busy_one_is_not(
         assert other.stdout is not None
         other.stdout.readline()
         with pytest.raises(Busy):
-            device.sync(patience_s=0)
+            device.sync(retry_for_s=0)
         assert problems(device) == {}
         monkeypatch.setattr(home_module, "STUCK_S", -2)
         with pytest.raises(Unreachable, match=f"process {other.pid} of this device"):
-            device.sync(patience_s=0)
+            device.sync(retry_for_s=0)
         assert problems(device) == {"sending": "stuck"}
         other.communicate()
     device.sync()

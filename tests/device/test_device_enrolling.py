@@ -130,7 +130,7 @@ def test_no_event_is_sent_under_both_names(
         with monkeypatch.context() as patched:
             patched.setattr(HttpClient, "send", lose)
             with pytest.raises(Unreachable):
-                old.sync(patience_s=0)
+                old.sync(retry_for_s=0)
         return ask(*arguments, **options)  # pyright: ignore[reportArgumentType]
 
     monkeypatch.setattr(enrolment, "_redeem", ask_late)

@@ -72,7 +72,7 @@ class History:
     def sync(self) -> None:
         """Sync as far as the network allows."""
         with suppress(Unreachable):
-            self.device().sync(patience_s=0)
+            self.device().sync(retry_for_s=0)
 
     def restart(self) -> None:
         """Restart one of the two instances."""
@@ -101,7 +101,7 @@ def key(number: int) -> str:
 
 def _quietly(sync: Callable[..., object]) -> None:
     with suppress(Unreachable):
-        sync(patience_s=0)
+        sync(retry_for_s=0)
 
 
 def live_through(plane: Plane, network: Lossy, home: Path, name: str, chance: random.Random) -> None:

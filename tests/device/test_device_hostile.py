@@ -73,7 +73,7 @@ def against(device: Device, impostor: Impostor) -> None:
             database.execute("UPDATE device SET url = ?", [f"http://127.0.0.1:{port}"])
         for _ in range(2):
             with suppress(DeviceError):
-                device.sync(patience_s=0)
+                device.sync(retry_for_s=0)
 
 
 @pytest.mark.parametrize(
@@ -160,14 +160,14 @@ def test_logs_errors_and_reprs_contain_no_secrets(
         told += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.pending("apollo", 1))]
         with device._store.transaction() as database:
             database.execute("UPDATE device SET credential = credential || 'x', url = 'http://127.0.0.1:1'")
-        for fail in (lambda: device.sync(patience_s=0), device.rotate_key, lambda: device.receive(print)):
+        for fail in (lambda: device.sync(retry_for_s=0), device.rotate_key, lambda: device.receive(print)):
             with pytest.raises(Unreachable) as caught:
                 fail()
             told.append(repr(caught.value))
         with device._store.transaction() as database:
             database.execute("UPDATE device SET url = ?", [plane.url])
         with pytest.raises(NotEnrolled) as refused_credential, device.connected():
-            device.sync(patience_s=0)
+            device.sync(retry_for_s=0)
         told.append(repr(refused_credential.value))
     everything = "\n".join([*told, caplog.text])
     assert "asks" not in everything
@@ -196,7 +196,7 @@ def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Devi
     with listening(saying(STRANGERS[stranger], answer("200 OK", LOGIN, "Date: Mon, 01 Jan 2040 00:00:00 GMT"))) as port:
         with device._store.transaction() as database:
             database.execute("UPDATE device SET url = ?, credential_renews_ms = 0", [f"http://127.0.0.1:{port}"])
-        for call in (lambda: device.sync(patience_s=0), lambda: device.receive(print), device.rotate_key):
+        for call in (lambda: device.sync(retry_for_s=0), lambda: device.receive(print), device.rotate_key):
             with pytest.raises(Unreachable) as caught:
                 call()
             assert caught.value.retry_after_s is None

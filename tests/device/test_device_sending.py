@@ -58,7 +58,7 @@ def test_retries_send_identical_bytes_until_acknowledged(device: Device, monkeyp
     send(device, 1, 2)
     for _ in range(3):
         with pytest.raises(Unreachable):
-            device.sync(patience_s=0)
+            device.sync(retry_for_s=0)
     assert device.sync().acknowledged == 2
     assert len(bodies) == 4
     assert len(set(bodies)) == 1
@@ -197,7 +197,7 @@ def test_blocked_stream_blocks_no_others(plane: Plane, tmp_path: Path, opened: O
     for project in ("apollo", "hermes", "zeus"):
         send(device, 1, 2, project=project)
     with pytest.raises(Unreachable, match="deferred"):
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     assert len(plane.retained("sensor", "zeus")) == 2
     device.sync()  # the sync filled apollo's gaps
     assert plane.cursor("sensor", "apollo") == (1102, 1102)
@@ -222,7 +222,7 @@ def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, dev
     device.sync()
     assert device.send("heartbeat", beat(1)).sequence == 11
     plane.raise_floor("sensor", 2000, force=True)
-    device.sync(patience_s=0)  # at once, and not number by number
+    device.sync(retry_for_s=0)  # at once, and not number by number
     assert list(plane.retained("sensor")) == [2001]
 
 

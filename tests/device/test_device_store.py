@@ -480,7 +480,7 @@ def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Open
         assert process.wait(timeout=60) == -signal.SIGKILL
         device = opened(home)
         device.send("heartbeat", beat(1))
-        assert device.sync(patience_s=0).acknowledged == 1
+        assert device.sync(retry_for_s=0).acknowledged == 1
         device.receive(lambda _event: None)
         device.rotate_key()
 

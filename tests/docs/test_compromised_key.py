@@ -104,7 +104,7 @@ def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Pat
     made = CliRunner().invoke(program(["key"]), ["key", "create", "acme", "--json"])
     old = json.loads(made.stdout)["keyid"]
     seal_one(deployment, destination, tmp_path)
-    before = keyset.meet(served_keyset(deployment, tmp_path), tenant="acme")
+    before = keyset.trust_on_first_use(served_keyset(deployment, tmp_path), tenant="acme")
     names = {"TENANT": "acme", "PROJECT": "apollo", "OLD": old, "SIGNING_KEYS": str(tmp_path / "signing")}
     printed = Operator(names).run("signing")
     with as_owner(deployment) as owner:
@@ -112,7 +112,7 @@ def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Pat
     assert states["revoked"] == old
     assert {file.stem for file in (tmp_path / "signing" / "acme").iterdir()} == {states["active"], states["next"]}
     served = served_keyset(deployment, tmp_path)
-    after = keyset.follow(served, tenant="acme", trusted=before.trusted(), version=before.version)
+    after = keyset.verify_update(served, tenant="acme", trusted=before.trusted(), version=before.version)
     assert after.trusted().keys() == {states["active"], states["next"]}
     assert "envelopes for apollo/orders that it signed are kept" in "".join(printed)
     assert "signing-key.revoke" in printed[-1]

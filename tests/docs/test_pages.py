@@ -144,7 +144,7 @@ def test_the_section_12_test_vector_is_consistent():
     open_payload(payload)
     sealed = sign_payload(payload, seed)
     assert wrap(sealed.payload, sealed.keyid, sealed.signature) == body
-    proof = identity.prove(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
+    proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
     expected = [
         public_key.hex(),
         ed25519.thumbprint(public_key),

@@ -21,7 +21,7 @@ from postseal.registry.signing_keys import Keysets, PemFolder, path_of, write_ke
 from postseal.settings import Settings
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import canonical_json
-from postseal.wire.keyset import KeysetRefused, follow
+from postseal.wire.keyset import KeysetRefused, verify_update
 
 pytestmark = pytest.mark.anyio
 
@@ -74,7 +74,7 @@ def keyid_of(seed: bytes) -> str:
 
 
 def believed(raw: bytes, *seeds: bytes, version: int = 0) -> keyset.Keyset:
-    return follow(raw, tenant="acme", trusted=trusting(*seeds), version=version)
+    return verify_update(raw, tenant="acme", trusted=trusting(*seeds), version=version)
 
 
 def forged(seed: bytes, payload: Any, kind: str = keyset.KEYSET_PAYLOAD_TYPE) -> bytes:
@@ -92,7 +92,7 @@ async def test_old_key_verifies_two_rotations(signing: Signing, first: bytes) ->
     raw = await signing.served()
     after = believed(raw, first, version=between.version)
     assert before.version < between.version < after.version
-    assert follow(raw, tenant="acme", trusted=between.trusted(), version=between.version) == after
+    assert verify_update(raw, tenant="acme", trusted=between.trusted(), version=between.version) == after
     assert after.trusted() == trusting(first, second, third)
     assert [(key.keyid, key.state) for key in after.keys] == [
         (keyid_of(first), "retiring"),

@@ -14,7 +14,7 @@ from postseal.registry.devices import (
 )
 from postseal.registry.enrolment import enrol
 from postseal.wire import ed25519
-from postseal.wire.identity import prove
+from postseal.wire.identity import sign_proof
 
 pytestmark = pytest.mark.anyio
 
@@ -37,7 +37,7 @@ async def enrol_in(admin: Database, seed: bytes, *projects: str, adds_key: bool 
             admin,
             code=invitation.code,
             public_key=public_key,
-            proof=prove(seed, code=invitation.code, device="device-01", keyid=keyid, tenant="acme"),
+            proof=sign_proof(seed, code=invitation.code, device="device-01", keyid=keyid, tenant="acme"),
             credential_lifetime_s=60,
             max_pending=17,
         )

@@ -23,13 +23,13 @@ def test_proof_bytes():
 
 
 def test_a_proof_is_valid_only_for_its_own_claim():
-    proof = identity.prove(SEED, **CLAIM)
-    assert identity.proves(PUBLIC, proof, **CLAIM)
+    proof = identity.sign_proof(SEED, **CLAIM)
+    assert identity.verify_proof(PUBLIC, proof, **CLAIM)
     for name in CLAIM:
-        assert not identity.proves(PUBLIC, proof, **{**CLAIM, name: "other"})
-    assert not identity.proves(ed25519.public_key(bytes(32)), proof, **CLAIM)
-    assert not identity.proves(PUBLIC, bytes(64), **CLAIM)
-    assert not identity.proves(PUBLIC, proof[:-1], **CLAIM)
+        assert not identity.verify_proof(PUBLIC, proof, **{**CLAIM, name: "other"})
+    assert not identity.verify_proof(ed25519.public_key(bytes(32)), proof, **CLAIM)
+    assert not identity.verify_proof(PUBLIC, bytes(64), **CLAIM)
+    assert not identity.verify_proof(PUBLIC, proof[:-1], **CLAIM)
 
 
 def test_a_key_of_mixed_order_proves_nothing():
@@ -46,11 +46,11 @@ def test_a_key_of_mixed_order_proves_nothing():
             break
     proof = point + ((nonce + factor * private) % order).to_bytes(32, "little")
     assert ed25519.verify(mixed, message, proof)
-    assert not identity.proves(mixed, proof, **CLAIM)
+    assert not identity.verify_proof(mixed, proof, **CLAIM)
 
 
 def test_members_cannot_be_shifted_into_one_another():
     """Quotes in a code do not let it pose as another member."""
-    proof = identity.prove(SEED, **CLAIM)
+    proof = identity.sign_proof(SEED, **CLAIM)
     posing = {**CLAIM, "code": 'c0de","device":"device-01', "device": ""}
-    assert not identity.proves(PUBLIC, proof, **posing)
+    assert not identity.verify_proof(PUBLIC, proof, **posing)

@@ -40,10 +40,10 @@ def test_request_signing_follows_rfc_9421():
 def test_a_signature_is_bound_to_method_path_body_and_key():
     signature = identity.parse_signature(headers(f';keyid="{KEYID}"'))
     assert signature.keyid == KEYID
-    assert signature.holds(PUBLIC, **REQUEST)
+    assert signature.verify(PUBLIC, **REQUEST)
     for change in ({"method": "PUT"}, {"path": "/v1/deliveries/settle"}, {"body": b'{"number":2}'}):
-        assert not signature.holds(PUBLIC, **REQUEST | change)
-    assert not signature.holds(ed25519.public_key(bytes(32)), **REQUEST)
+        assert not signature.verify(PUBLIC, **REQUEST | change)
+    assert not signature.verify(ed25519.public_key(bytes(32)), **REQUEST)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_a_signature_is_bound_to_method_path_body_and_key():
 )
 def test_extra_signature_parameters_are_accepted(parameters: str):
     """A timestamp parameter is not checked against the clock."""
-    assert identity.parse_signature(headers(parameters, label="postseal")).holds(PUBLIC, **REQUEST)
+    assert identity.parse_signature(headers(parameters, label="postseal")).verify(PUBLIC, **REQUEST)
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ def test_the_enrolment_recipe_creates_a_valid_proof(tmp_path: Path):
     ed25519.check_public_key(public)
     keyid = ed25519.thumbprint(public)
     claim = {"code": "c0de", "device": "device-01", "keyid": keyid, "tenant": "acme"}
-    assert identity.proves(public, unpadded(sent["proof"]), **claim)
+    assert identity.verify_proof(public, unpadded(sent["proof"]), **claim)
     assert (tmp_path / "key.pem").stat().st_mode & 0o077 == 0
 
 

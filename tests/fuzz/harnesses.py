@@ -225,7 +225,7 @@ def enrol(raw: bytes) -> None:
     if public is None or proof is None:
         return
     assert (len(public), len(proof)) == (ed25519.PUBLIC_KEY_BYTES, ed25519.SIGNATURE_BYTES)
-    assert not identity.proves(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
+    assert not identity.verify_proof(public, proof, code=wanted.code, device="d", keyid="k", tenant="t")
 
 
 HARNESSES: dict[str, Callable[[bytes], None]] = {

@@ -33,7 +33,7 @@ from postseal.registry.tenants import NewProject, NewTenant, create_project, cre
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import prove
+from postseal.wire.identity import sign_proof
 
 pytestmark = pytest.mark.anyio
 
@@ -63,7 +63,7 @@ class Applicant:
 
     def proof(self, code: str) -> bytes:
         """Sign the code and the device's identifiers."""
-        return prove(self.seed, code=code, device=self.device, keyid=self.keyid, tenant=self.tenant)
+        return sign_proof(self.seed, code=code, device=self.device, keyid=self.keyid, tenant=self.tenant)
 
     async def send(self, code: str, **changes: Any) -> Enrolled:
         """Enrol, with `changes` as overrides."""

@@ -13,7 +13,7 @@ from wire import Answer, get, post, request
 from fleet import Device, as_owner, enrol, issue
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.wire import ed25519
-from postseal.wire.identity import prove
+from postseal.wire.identity import sign_proof
 
 ADMIN = "/v1/admin"
 
@@ -129,7 +129,7 @@ def test_invited_device_can_enrol_and_write(site: Site, operator: str, tenant: s
     code = answer.document["code"]
     seed = ed25519.generate()
     public_key = ed25519.public_key(seed)
-    proof = prove(seed, code=code, device="fresh", keyid=ed25519.thumbprint(public_key), tenant=tenant)
+    proof = sign_proof(seed, code=code, device="fresh", keyid=ed25519.thumbprint(public_key), tenant=tenant)
     body = {"code": code, "publicKey": base64url(public_key), "proof": base64url(proof)}
     raw = request("POST", "/v1/enrolments", json.dumps(body).encode(), content_type="application/json")
     assert site.ask(raw).status == 200

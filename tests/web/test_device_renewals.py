@@ -17,7 +17,7 @@ from postseal.http.device import RATE
 from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import PlainCredential, generate_credential, prove
+from postseal.wire.identity import PlainCredential, generate_credential, sign_proof
 
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 OVERLAP_H = 2
@@ -60,7 +60,7 @@ def further(
         "keyid": ed25519.thumbprint(public_key),
         "tenant": device.tenant,
     } | (names or {})
-    return {"publicKey": base64url(public_key), "proof": base64url(prove(seed, **signed))}
+    return {"publicKey": base64url(public_key), "proof": base64url(sign_proof(seed, **signed))}
 
 
 def send(site: Site, device: Device, sequence: int, seed: bytes, credential: str | None = None) -> str:

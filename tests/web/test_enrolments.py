@@ -16,7 +16,7 @@ from postseal.database.access import Access
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import prove
+from postseal.wire.identity import sign_proof
 
 BURST = 8
 
@@ -49,7 +49,7 @@ def base64url(raw: bytes) -> str:
 def wanted(code: str, device: str, seed: bytes) -> dict[str, Any]:
     """Build a valid enrolment body."""
     public_key = ed25519.public_key(seed)
-    proof = prove(seed, code=code, device=device, keyid=ed25519.thumbprint(public_key), tenant="acme")
+    proof = sign_proof(seed, code=code, device=device, keyid=ed25519.thumbprint(public_key), tenant="acme")
     return {"code": code, "publicKey": base64url(public_key), "proof": base64url(proof)}
 
 

@@ -16,7 +16,7 @@ from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import Enrolled, enrol
 from postseal.registry.operation import Operator
 from postseal.wire import ed25519
-from postseal.wire.identity import prove
+from postseal.wire.identity import sign_proof
 
 Account = Annotated[str | None, Option(metavar="ACCOUNT", help="The account of a new device; by default its own id.")]
 AddKey = Annotated[bool, Option("--add-key", help="Add a key or projects to an existing device.")]
@@ -47,7 +47,7 @@ def enroll(
             operator = Operator(database, session.settings, session.account, tenant)
             invitation = await invite_device(operator, NewInvitation(device, project, account, add_key))
             keyid = ed25519.thumbprint(public_key)
-            proof = prove(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
+            proof = sign_proof(seed, code=invitation.code, device=device, keyid=keyid, tenant=tenant)
             return await enrol(
                 database,
                 code=invitation.code,

@@ -94,7 +94,7 @@ def parser() -> ArgumentParser:
 
     option = add("sync")
     option("--follow", action="store_true", help="Keep sending until interrupted.")
-    option("--patience", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
+    option("--retry-for", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
     option = add("receive")
     option("--exec", metavar="PROGRAM", help="Pass each event to a program on stdin. Exit code 65 rejects the event.")
@@ -130,7 +130,7 @@ def _init(args: Namespace) -> None:
     else:
         args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
     with Device(args.home) as device, suppress(Unreachable):
-        device.sync(patience_s=0)
+        device.sync(retry_for_s=0)
     _status(args)
 
 
@@ -175,7 +175,7 @@ def _sync(args: Namespace) -> None:
             _follow(device, None)
             return
         try:
-            report = device.sync(patience_s=args.patience)
+            report = device.sync(retry_for_s=args.retry_for)
         except Unreachable as error:
             pending = sum(stream.pending for stream in device.outbox.streams())
             advice = error.advice.replace(RETRIES, "Sync again. If this persists,")

@@ -104,9 +104,9 @@ class Device:
         self._wakeup.set()
         return sent
 
-    def sync(self, *, patience_s: float = 30.0) -> SyncReport:
-        """Send all pending events. Raises Unreachable after `patience_s` seconds without progress, and NotEnrolled."""
-        return self._syncer.sync(patience_s=patience_s, stop=threading.Event())
+    def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
+        """Send all pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
+        return self._syncer.sync(retry_for_s=retry_for_s, stop=threading.Event())
 
     def receive(self, handler: Handler, *, wait_s: int = 0) -> ReceiveReport:
         """Claim deliveries and call `handler` for each. Wait up to `wait_s` seconds (at most 30) for the first.
@@ -228,7 +228,7 @@ class _Background:
 
     def send(self, syncer: Syncer) -> bool:
         try:
-            syncer.sync(patience_s=0.0, stop=self._aborting)
+            syncer.sync(retry_for_s=0.0, stop=self._aborting)
         except Unreachable:
             if not syncer.batcher.is_partial:
                 raise

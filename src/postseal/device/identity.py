@@ -21,7 +21,7 @@ from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled,
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
-from postseal.wire.identity import generate_credential, parse_credential, prove
+from postseal.wire.identity import generate_credential, parse_credential, sign_proof
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
@@ -55,7 +55,7 @@ class SigningKey:
 
     def registration(self, tenant: str, device: str, code: str) -> dict[str, str]:
         """Return the public key and the proof of possession, as members of a request."""
-        proof = prove(self.seed, code=code, device=device, keyid=self.keyid, tenant=tenant)
+        proof = sign_proof(self.seed, code=code, device=device, keyid=self.keyid, tenant=tenant)
         return {"publicKey": to_base64url(self.public_key), "proof": to_base64url(proof)}
 
 

@@ -24,7 +24,7 @@ from postseal.device.identity import NO_DEVICE, KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
-from postseal.rules.sending import RefusalAction, fate
+from postseal.rules.sending import RefusalAction, choose_action
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, wrap
 from postseal.wire.payload import IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, open_payload
 
@@ -366,7 +366,9 @@ class _Writer:
             return None
         payload, is_filler, is_overtaken = row
         is_current = event.keyid == self._keyid
-        action = fate(refused.reason, key_is_current=is_current, overtaken=bool(is_overtaken), fills=bool(is_filler))
+        action = choose_action(
+            refused.reason, key_is_current=is_current, is_overtaken=bool(is_overtaken), is_filler=bool(is_filler)
+        )
         if action in (RefusalAction.BLOCK, RefusalAction.SIGN_AGAIN, RefusalAction.RENUMBER) and self.is_damaged(
             event.number
         ):

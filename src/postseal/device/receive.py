@@ -104,8 +104,8 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
         return None
     response.read(keyset.SignedKeyset)
     if not trusted:
-        return keyset.meet(response.body, tenant=tenant)
-    return keyset.follow(response.body, tenant=tenant, trusted=trusted, version=version)
+        return keyset.trust_on_first_use(response.body, tenant=tenant)
+    return keyset.verify_update(response.body, tenant=tenant, trusted=trusted, version=version)
 
 
 class Receiver:

@@ -257,14 +257,14 @@ class Syncer:
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
         self.batcher = Batcher(outbox)
 
-    def sync(self, *, patience_s: float, stop: threading.Event) -> SyncReport:
-        """Send until nothing more can be sent or `stop` is set. Give up after `patience_s` without progress."""
+    def sync(self, *, retry_for_s: float, stop: threading.Event) -> SyncReport:
+        """Send until nothing more can be sent or `stop` is set. Give up after `retry_for_s` without progress."""
         report, conditions = SyncReport(), self._home.conditions
         self.batcher.is_partial = False  # The sync may fail before its first round.
         try:
             with conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
-                    self._send_with_retries(report, patience_s, stop)
+                    self._send_with_retries(report, retry_for_s, stop)
         except (OutboxFull, HomeUnusable):
             with suppress(DeviceError):  # The disk is the problem to report.
                 self._send_unrecorded(stop)
@@ -289,8 +289,8 @@ class Syncer:
                     self._outbox.resume_at(stream.project, remote.highest + 1)
                     self._home.conditions.clear(f"project {stream.project}")
 
-    def _send_with_retries(self, report: SyncReport, patience_s: float, stop: threading.Event) -> None:
-        backoff, deadline_s = Backoff(), time.monotonic() + patience_s
+    def _send_with_retries(self, report: SyncReport, retry_for_s: float, stop: threading.Event) -> None:
+        backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
         while not stop.is_set():
             settled = report.settled
             try:
@@ -298,7 +298,7 @@ class Syncer:
                 break
             except Unreachable as error:
                 if report.settled > settled:
-                    backoff, deadline_s = Backoff(), time.monotonic() + patience_s
+                    backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
                 pause_s = backoff.pause_s(error.retry_after_s)
                 if time.monotonic() + pause_s > deadline_s:
                     raise
@@ -373,23 +373,23 @@ class Syncer:
         contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
         if Reason.BELOW_REPLAY_FLOOR in reasons:
             self._outbox.resume_at(project, highest + 1)
-        fates = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
-        _count(fates, report)
-        if None in fates and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
+        actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
+        _count(actions, report)
+        if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
             del self._reconciled_s[project]  # The service has lost events. Find out which.
             return _Step.DEFER
         if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._reject_paused(project, report):
             return _Step.RETRY
-        if RefusalAction.BLOCK in fates:
-            reason = reasons[fates.index(RefusalAction.BLOCK)]
+        if RefusalAction.BLOCK in actions:
+            reason = reasons[actions.index(RefusalAction.BLOCK)]
             if reason is Reason.KEY_UNKNOWN and self._renewer.reregister_key():
                 return _Step.RETRY
             self._outbox.block(project, reason)
             return _Step.DONE
-        if RefusalAction.WAIT in fates:
+        if RefusalAction.WAIT in actions:
             del self._reconciled_s[project]  # An earlier event may be missing.
             return _Step.DEFER
-        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(fates) else _Step.RETRY
+        return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
     def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
         """Return the verdicts and the service's time, or None if a smaller batch should be tried."""
@@ -423,13 +423,13 @@ class Syncer:
     def _reject_paused(self, project: str, report: SyncReport) -> bool:
         """Give up on events that never reach the service, because their gap now stops all later events."""
         refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
-        fates = self._outbox.settle([(event, refused) for event in self.batcher.paused_events(project)], 0)
-        _count(fates, report)
-        return RefusalAction.REJECT in fates
+        actions = self._outbox.settle([(event, refused) for event in self.batcher.paused_events(project)], 0)
+        _count(actions, report)
+        return RefusalAction.REJECT in actions
 
 
-def _count(fates: list[RefusalAction | None], report: SyncReport) -> None:
-    report.acknowledged += fates.count(None) + fates.count(RefusalAction.ARRIVED)
-    if rejected := fates.count(RefusalAction.REJECT):
+def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:
+    report.acknowledged += actions.count(None) + actions.count(RefusalAction.ARRIVED)
+    if rejected := actions.count(RefusalAction.REJECT):
         report.rejected += rejected
         condition_log.warning("%s", rejected_condition(rejected))

@@ -251,7 +251,7 @@ async def verify(
     if found is None:
         raise Refused(Reason.KEY_UNKNOWN, "this device has no such key")
     public_key, state = found
-    if not signature.holds(public_key, method=method, path=path, body=body):
+    if not signature.verify(public_key, method=method, path=path, body=body):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match this request")
     reasons = {"verify-only": Reason.KEY_RETIRED, "revoked": Reason.KEY_REVOKED, "removed": Reason.KEY_UNKNOWN}
     if state in reasons:

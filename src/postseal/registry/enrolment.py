@@ -17,7 +17,7 @@ from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.identity import generate_credential, proves
+from postseal.wire.identity import generate_credential, verify_proof
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ async def enrol(
             _refuse()
         invitation = Invitation(*row)
         tenant, device, projects = invitation.tenant, invitation.device, invitation.projects
-        if not proves(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
+        if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
             _refuse()
         is_repeat = invitation.keyid is not None
         if is_repeat:
@@ -194,7 +194,7 @@ async def add_key(
     Raises Refused `enrolment_refused`, `conflict` if the device has too many keys, and Unavailable.
     """
     tenant, device, keyid = caller.tenant, caller.device or "", ed25519.thumbprint(public_key)
-    if not proves(public_key, proof, code=signer, device=device, keyid=keyid, tenant=tenant):
+    if not verify_proof(public_key, proof, code=signer, device=device, keyid=keyid, tenant=tenant):
         _refuse("the proof of the new key is invalid")
 
     async def work(connection: Connection) -> RenewedKey:

@@ -20,25 +20,25 @@ class RefusalAction(Enum):
     BLOCK = auto()  # Stop the stream until an operator fixes the device, its key or the stream.
 
 
-def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) -> RefusalAction:
+def choose_action(reason: Reason, *, key_is_current: bool, is_overtaken: bool, is_filler: bool) -> RefusalAction:
     """Choose the action for an event that was refused with `reason`.
 
     `key_is_current`: the event is signed with the device's current key.
-    `overtaken`: the device may have used this sequence before it was restored or skipped ahead.
-    `fills`: the event is a heartbeat that only fills a gap.
+    `is_overtaken`: the device may have used this sequence before it was restored or skipped ahead.
+    `is_filler`: the event is a heartbeat that only fills a gap.
     """
     if reason.retryable:
         return RefusalAction.WAIT
     match reason:
         case Reason.KEY_UNKNOWN | Reason.KEY_REVOKED | Reason.KEY_RETIRED:
             return RefusalAction.BLOCK if key_is_current else RefusalAction.SIGN_AGAIN
-        case Reason.SEQUENCE_CONFLICT | Reason.BELOW_REPLAY_FLOOR if fills:
+        case Reason.SEQUENCE_CONFLICT | Reason.BELOW_REPLAY_FLOOR if is_filler:
             return RefusalAction.DROP
         case Reason.SEQUENCE_CONFLICT:
-            return RefusalAction.RENUMBER if overtaken else RefusalAction.BLOCK
+            return RefusalAction.RENUMBER if is_overtaken else RefusalAction.BLOCK
         case Reason.BELOW_REPLAY_FLOOR:
             return RefusalAction.RENUMBER
-        case Reason.EVENT_CONFLICT if not fills:
+        case Reason.EVENT_CONFLICT if not is_filler:
             return RefusalAction.ARRIVED  # Renumbering changes neither the id nor the data of an event.
         case (
             Reason.BODY_TOO_LARGE
@@ -50,6 +50,6 @@ def fate(reason: Reason, *, key_is_current: bool, overtaken: bool, fills: bool) 
             | Reason.IDEMPOTENCY_CONFLICT
         ):
             # If even a heartbeat is invalid, the service will accept no event.
-            return RefusalAction.BLOCK if fills else RefusalAction.REJECT
+            return RefusalAction.BLOCK if is_filler else RefusalAction.REJECT
         case _:
             return RefusalAction.BLOCK

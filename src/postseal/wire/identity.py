@@ -56,12 +56,12 @@ def proof_bytes(*, code: str, device: str, keyid: str, tenant: str) -> bytes:
     return pae(ENROLMENT_PAYLOAD_TYPE, payload)
 
 
-def prove(seed: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bytes:
+def sign_proof(seed: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bytes:
     """Return the 64-byte proof for enrolling `keyid`. `seed` is that key, or a current key that vouches for it."""
     return ed25519.sign(seed, proof_bytes(code=code, device=device, keyid=keyid, tenant=tenant))
 
 
-def proves(public_key: bytes, proof: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bool:
+def verify_proof(public_key: bytes, proof: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bool:
     """Return whether `public_key` is valid and `proof` is its signature over these four values."""
     try:
         ed25519.check_public_key(public_key)
@@ -91,7 +91,7 @@ class RequestSignature:
     _parameters: str
     _signature: bytes = field(repr=False)
 
-    def holds(self, public_key: bytes, *, method: str, path: str, body: bytes) -> bool:
+    def verify(self, public_key: bytes, *, method: str, path: str, body: bytes) -> bool:
         """Return whether `public_key` signed this request."""
         message = _signature_base(method, path, self._digest_field, self._parameters)
         return self._digest_field == _digest(body) and ed25519.verify(public_key, message, self._signature)

@@ -81,7 +81,7 @@ def wrap(payload: bytes, signatures: Sequence[tuple[str, bytes]]) -> SignedKeyse
     )
 
 
-def follow(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: int) -> Keyset:
+def verify_update(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: int) -> Keyset:
     """Verify an update, whose keys then replace the `trusted` keys.
 
     Raises KeysetRefused if no trusted key signed the set, or it is for another tenant or older than `version`.
@@ -98,10 +98,10 @@ def follow(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: in
     return keyset
 
 
-def meet(raw: bytes, *, tenant: str) -> Keyset:
+def trust_on_first_use(raw: bytes, *, tenant: str) -> Keyset:
     """Trust a self-signed key set on first use. This is only as secure as the transport. Raises KeysetRefused."""
     payload, _ = _unwrap(raw)
-    return follow(raw, tenant=tenant, trusted=_decode_keyset(payload).trusted(), version=0)
+    return verify_update(raw, tenant=tenant, trusted=_decode_keyset(payload).trusted(), version=0)
 
 
 def _unwrap(raw: bytes) -> tuple[bytes, list[tuple[str, bytes]]]:
