@@ -1,7 +1,7 @@
 """`make bench-parts`: where one envelope's time goes, part by part, each alone on one core.
 
 Each step of `receive()` is timed over the same signed envelopes, the best of several runs, in microseconds an envelope.
-Then groups of several sizes are committed over a real lane on a fresh embedded database: the CPU of this process, and
+Then groups of several sizes are committed on a fresh embedded database: the CPU of this process, and
 the time until the commit is certain, by envelope.
 """
 
@@ -9,6 +9,7 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import aclosing
 from typing import TypeVar
 
 import uvloop
@@ -19,8 +20,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
 from postseal.errors import Outcome, Receipt, Verdict
 from postseal.http import responses
-from postseal.ingest.commit import Arrival, CommitConnection, GroupDecision
-from postseal.ingest.store import LockedStream, LookupNames, OpenGroup
+from postseal.ingest.commit import CommitConnection, decide_entry
+from postseal.ingest.store import Arrival, Group, LockedStream
 from postseal.metrics import Metrics
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.rules.keys import KeyState
@@ -56,18 +57,12 @@ def steps(device: Device) -> dict[str, float]:
         Receipt(Outcome.ACCEPTED, each.identity, 1, 1, 1, new_correlation_id()) for each in opened
     ]
     arrivals = [arrival(device, body, StreamKey("bench", 1)) for body in bodies]
-    group = OpenGroup(
-        {StreamKey("bench", 1): LockedStream(Cursor(0, 0, 0, 0), retired=False, retention_s=None)},
-        {("bench", arrivals[0].names.keyid): KeyState.ACTIVE},
-        {},
-        {},
-    )
     return {
         "unwrap (JSON, base64, PAE, hash)": each_us(unwrap, bodies),
         "payload (JSON, closed members, canonical form)": each_us(check_claims, [each.payload for each in opened]),
         "verify (Ed25519)": each_us(lambda each: ed25519.verify(public_key, each.signed_bytes, each.signature), opened),
         "correlation id": each_us(lambda _: new_correlation_id(), bodies),
-        "judge": each_us(lambda several: judged(several, group), [arrivals[:256]] * 4) / 256,
+        "decide": each_us(decide_group, [arrivals[:256]] * 4) / 256,
         "answer": each_us(responses.from_batch, [receipts[:100]] * 10) / 100,
     }
 
@@ -79,10 +74,11 @@ def check_claims(payload: bytes) -> None:
     claims.identities()
 
 
-def judged(arrivals: list[Arrival], group: OpenGroup) -> GroupDecision:
-    """One group's verdicts."""
-    salts = os.urandom(16 * len(arrivals))
-    return GroupDecision(arrivals, group, window=WINDOW, default_retention_s=RETENTION_S, salts=salts)
+def decide_group(arrivals: list[Arrival]) -> list[Verdict | None]:
+    """Decide one group on an empty stream."""
+    stream = LockedStream(Cursor(), retired=False, retention_s=RETENTION_S)
+    group = Group({arrivals[0].stream: stream}, {("bench", arrivals[0].keyid): KeyState.ACTIVE})
+    return [decide_entry(group, each, WINDOW) for each in arrivals]
 
 
 def each_us(work: Callable[[T], object], items: Iterable[T]) -> float:
@@ -100,16 +96,18 @@ def each_us(work: Callable[[T], object], items: Iterable[T]) -> float:
 async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
     """For each size of a group: CPU of this process and time until the commit is certain, by envelope."""
 
-    async def connect_lane() -> Connection:
+    async def connect_ingest() -> Connection:
         return await connect(access.of(Part.INGEST), prepare=True)
 
     key = await stream_of(access, device)
     figures: dict[int, dict[str, float]] = {}
     sequence = 0
     metrics = Metrics()
-    async with CommitConnection(
-        connect_lane, window=WINDOW, default_retention_s=RETENTION_S, metrics=metrics, on_commit=lambda _: None
-    ) as lane:
+    async with aclosing(
+        CommitConnection(
+            connect_ingest, window=WINDOW, default_retention_s=RETENTION_S, metrics=metrics, on_commit=lambda _: None
+        )
+    ) as connection:
         for size, count in GROUPS.items():
             ready: list[list[Arrival]] = []
             for _ in range(count):
@@ -117,10 +115,10 @@ async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
                     [arrival(device, sealed(device, sequence + n, TASK_STATUS), key) for n in range(1, size + 1)]
                 )
                 sequence += size
-            await lane.commit(ready[0])
+            await connection.commit(ready[0])
             cpu_s, wall_s = time.process_time(), time.perf_counter()
             for group in ready[1:]:
-                await lane.commit(group)
+                await connection.commit(group)
             envelopes = size * (count - 1)
             figures[size] = {
                 "cpu_us": round((time.process_time() - cpu_s) / envelopes * 1e6, 1),
@@ -149,7 +147,10 @@ def arrival(device: Device, body: bytes, key: StreamKey) -> Arrival:
     return Arrival(
         VerifiedIdentity("bench", "bench", device.name, Role.DEVICE, "bench", frozenset({"main"})),
         "main",
-        LookupNames(key, envelope.keyid, names.event_id.bytes, hashed),
+        key,
+        envelope.keyid,
+        names.event_id.bytes,
+        hashed,
         names.sequence,
         envelope.identity,
         envelope.payload,

@@ -50,7 +50,7 @@ class Program:
         with ThreadPoolExecutor(COMMANDS_AT_ONCE) as pool:
             return list(pool.map(run, commands))
 
-    def trail(self, tenant: str) -> dict[str, dict[str, Any]]:
+    def audit_log(self, tenant: str) -> dict[str, dict[str, Any]]:
         """Return the tenant's audit events by their unique correlation ids."""
         rows = self.rows.setdefault(tenant, [])
         while True:

@@ -121,6 +121,6 @@ def audited_undecodable(device: Device, reason: str, body: bytes) -> Any:
     return audited(device, reason, None, undecodable_identity(body), undecodable=True)
 
 
-def told(row: dict[str, Any]) -> dict[str, Any]:
+def audit_fields(row: dict[str, Any]) -> dict[str, Any]:
     """An audit event in the shape of `audited`."""
     return {name: value for name, value in row.items() if name not in {"id", "atMs", "correlationId"}}

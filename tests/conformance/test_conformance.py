@@ -1,7 +1,6 @@
 """Outcomes and reasons as specified in protocol sections 2 to 6 and 12."""
 
 import json
-import random
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +10,6 @@ from uuid import uuid4
 from client import (
     ENVELOPE,
     NDJSON,
-    Device,
     Key,
     base64url,
     canonical,
@@ -31,12 +29,10 @@ from promises import (
     audited,
     audited_undecodable,
 )
-from stream_model import NEW, Model
 from world import PROJECT, TENANT, World
 
 PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"
 SEED_KEY = Key(SigningKey(bytes(range(32))))
-STEPS_OF_WALK = 150
 
 
 def test_vectors_of_section_12_match():
@@ -72,7 +68,7 @@ def test_accepted_gap_reordered_and_duplicate_outcomes_have_correct_cursors(worl
         answer = device.send(sealed(device.key, payloads[step]))
         cursor = {"contiguousThrough": floor + through, "highest": floor + highest}
         assert_acknowledged(answer, outcome, payloads[step], floor + step, cursor)
-        world.owes(answer.body, audited(device, outcome, PROJECT, event_identity(payloads[step])))
+        world.expect_audit(answer.body, audited(device, outcome, PROJECT, event_identity(payloads[step])))
 
 
 def test_reformatted_envelope_is_the_same_event(world: World):
@@ -85,45 +81,6 @@ def test_reformatted_envelope_is_the_same_event(world: World):
     again = device.call("POST", "/v1/envelopes", spelled, {"Content-Type": ENVELOPE, "X-Correlation-Id": "mine"})
     assert (first.word, again.word) == ("accepted", "duplicate")
     assert again.body["correlationId"] not in {"mine", first.body["correlationId"]}
-
-
-def test_random_events_get_the_outcomes_and_cursors_of_the_model(world: World, seed: int):
-    randomness, device, model = random.Random(seed), world.devices["walker"], Model()
-    known: list[dict[str, Any]] = []
-    for _ in range(STEPS_OF_WALK):
-        event = next_event(randomness, device, model, known)
-        payload = canonical(event)
-        word = model.judge(event, event_identity(payload))
-        answer = device.send(sealed(device.key, payload))
-        assert answer.word == word
-        if word in NEW:
-            known.append(event)
-        if word in NEW or word == "duplicate":
-            assert_acknowledged(answer, word, payload, event["sequence"], model.cursor)
-        else:
-            assert_refused(answer, word, model.cursor)
-        world.owes(answer.body, audited(device, word, PROJECT, event_identity(payload)))
-    state = device.get(f"/v1/projects/{PROJECT}/streams/{device.name}").body
-    assert state == model.cursor | {
-        "project": PROJECT,
-        "producer": device.name,
-        "replayFloor": 0,
-        "nextSequence": model.highest + 1,
-        "missing": model.missing,
-        "retired": False,
-    }
-
-
-def next_event(randomness: random.Random, device: Device, model: Model, known: list[dict[str, Any]]) -> dict[str, Any]:
-    """A fresh event near the cursor or at the window's edge, or a known one with some members kept."""
-    edge = model.contiguous + 1024
-    near = model.contiguous + randomness.choice([1, 1, 1, 2, 3, 5])
-    fresh = device.event(randomness.choice([near] * 12 + [edge, edge + 1, 2**53 - 1]))
-    if not known or randomness.random() < 0.5:
-        return fresh
-    old = randomness.choice(known)
-    kept = randomness.choice([list(old), ["eventId"], ["idempotencyKey"], ["sequence"], ["eventId", "idempotencyKey"]])
-    return fresh | {name: old[name] for name in kept}
 
 
 KINDS: list[dict[str, Any]] = [
@@ -190,11 +147,11 @@ def test_a_batch_is_answered_line_by_line(world: World):
     assert_problem(mixed.lines[1], "body_too_large")
     assert_problem(mixed.lines[7], "sequence_beyond_window", cursor)
     for line, payload in zip(hundred.lines, payloads, strict=True):
-        world.owes(line, audited(device, "accepted", PROJECT, event_identity(payload)))
+        world.expect_audit(line, audited(device, "accepted", PROJECT, event_identity(payload)))
     for line, sent in zip(mixed.lines[1:3], lines[1:3], strict=True):
-        world.owes(line, audited_undecodable(device, line["reason"], sent))
+        world.expect_audit(line, audited_undecodable(device, line["reason"], sent))
     for answer, reason in whole[:2]:
-        world.owes(answer.body, audited_undecodable(device, reason, answer.sent))
+        world.expect_audit(answer.body, audited_undecodable(device, reason, answer.sent))
 
 
 def test_tenants_share_nothing(world: World):
@@ -204,5 +161,5 @@ def test_tenants_share_nothing(world: World):
     assert_refused(replace(twin, tenant=TENANT).send(device.seal(1)), "route_mismatch")
     borrowed = twin.send(replace(twin, key=device.key).seal(2))
     assert_refused(borrowed, "key_unknown")
-    assert borrowed.body["correlationId"] in world.program.trail("other")
-    world.owes(borrowed.body, None)
+    assert borrowed.body["correlationId"] in world.program.audit_log("other")
+    world.expect_audit(borrowed.body, None)

@@ -19,11 +19,11 @@ def test_each_fault_has_its_reason_and_its_audit_event(world: World):
     outer_form = provoked(device, OUTER_FORM)
     before, behind = provoked(device, BEFORE_THE_ROUTE), provoked(device, BEHIND_THE_ROUTE)
     for fault, answer in outer_form:
-        world.owes(answer.body, audited_undecodable(device, fault.reason, answer.sent))
+        world.expect_audit(answer.body, audited_undecodable(device, fault.reason, answer.sent))
     for project, answers in ((None, before), (PROJECT, behind)):
         for fault, answer in answers:
             identity = event_identity(base64.b64decode(json.loads(answer.sent)["payload"]))
-            world.owes(answer.body, audited(device, fault.reason, project, identity))
+            world.expect_audit(answer.body, audited(device, fault.reason, project, identity))
 
 
 def provoked(device: Device, faults: list[Fault]) -> list[tuple[Fault, Answer]]:
@@ -57,7 +57,7 @@ def test_the_adapter_refuses_size_media_type_and_encoding(world: World):
     ]
     for reason, answer in answers:
         assert_refused(answer, reason)
-        world.owes(answer.body, audited(device, reason, None, ANY_IDENTITY, undecodable=True))
+        world.expect_audit(answer.body, audited(device, reason, None, ANY_IDENTITY, undecodable=True))
 
 
 def chunked(device: Device, body: bytes) -> Answer:
@@ -84,4 +84,4 @@ def test_consumers_and_operators_cannot_send(world: World):
     for account, answer in answers.items():
         assert_refused(answer, "role_forbidden")
         event = audited_undecodable(device, "role_forbidden", body) | {"account": account, "device": None}
-        world.owes(answer.body, event)
+        world.expect_audit(answer.body, event)

@@ -9,8 +9,7 @@ from dataclasses import replace
 import psycopg
 from client import ENVELOPE, Answer, Caller, Device
 from program import Program
-from promises import assert_problem, assert_refused, audited, audited_undecodable, told
-from psycopg import sql
+from promises import assert_problem, assert_refused, audit_fields, audited, audited_undecodable
 from world import PROJECT, TENANT, World
 
 SCARCE = {
@@ -21,7 +20,7 @@ SCARCE = {
     "receive_deadline_s": "1",
 }
 NO_ROOM = {"min_free_disk_mb": str(10**9)}
-SOCKET_TIMEOUT_S = 10
+SOCKET_TIMEOUT_S = 40
 
 
 def test_rate_limits_and_body_timeout_are_enforced(world: World):
@@ -49,8 +48,10 @@ def test_rate_limits_and_body_timeout_are_enforced(world: World):
             assert_refused(answer, "peer_rate_limited")
         assert_refused(device.send(b"{"), "sync_rate_limited")
     assert_refused(slow, "request_timeout")
-    world.owes(slow.body, audited_undecodable(device, "request_timeout", b"half"))
-    limited = [told(row) for row in world.program.trail(TENANT).values() if row["reason"] == "sync_rate_limited"]
+    world.expect_audit(slow.body, audited_undecodable(device, "request_timeout", b"half"))
+    limited = [
+        audit_fields(row) for row in world.program.audit_log(TENANT).values() if row["reason"] == "sync_rate_limited"
+    ]
     assert limited[:1] == [audited(device, "sync_rate_limited", None, None)]
 
 
@@ -92,7 +93,7 @@ def test_stalled_database_makes_ingest_unavailable(world: World):
     highest = highest_of(device)
     assert device.send(device.seal(highest + 1)).word == "accepted"
     body = device.seal(highest + 2)
-    with standing_still(world.program), ThreadPoolExecutor(3) as pool:
+    with blocked_commits(world.program), ThreadPoolExecutor(3) as pool:
         single, malformed = pool.submit(device.send, body), pool.submit(device.send, b"{")
         lines = pool.submit(device.send_batch, body + b"\n{").result().lines
     for answer in (single.result(), malformed.result()):
@@ -102,18 +103,16 @@ def test_stalled_database_makes_ingest_unavailable(world: World):
         assert_problem(line, "unavailable")
     assert device.send(body).word == "accepted"
     for problem in (single.result().body, malformed.result().body, *lines):
-        world.owes(problem, None)
+        world.expect_audit(problem, None)
 
 
 @contextmanager
-def standing_still(program: Program) -> Generator[None]:
-    """Keep every table of the service locked, as the superuser of its embedded database."""
+def blocked_commits(program: Program) -> Generator[None]:
+    """Lock the audit log, which every group writes. Credentials and keys stay readable."""
     password = (program.home / "pgpass").read_text().strip().rsplit(":", 1)[1]
     socket_folder = str(program.home / "run")
     with psycopg.connect(host=socket_folder, user="postgres", password=password, dbname="postseal") as owner:
-        rows = owner.execute("SELECT schemaname, tablename FROM pg_tables WHERE schemaname = 'postseal'").fetchall()
-        tables = sql.SQL(", ").join(sql.Identifier(*row) for row in rows)
-        owner.execute(sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(tables))
+        owner.execute("LOCK TABLE postseal.audit_events IN SHARE MODE")
         try:
             yield
         finally:

@@ -176,7 +176,7 @@ def assert_duplicates_come_first(world: World, stage: Staged) -> None:
     assert (answer.status, answer.word) == (200, "duplicate")
     assert answer.body["contiguousThrough"] == FLOOR
     identity = event_identity(canonical(stage.events[1]))
-    world.owes(answer.body, audited(stage.device, "duplicate", PROJECT, identity))
+    world.expect_audit(answer.body, audited(stage.device, "duplicate", PROJECT, identity))
     assert_refused(replace(draft, signature=bytes(64)).send(), "signature_invalid")
     assert_refused(
         Draft(stage, stage.device.event(4, eventId=str(uuid4())), stage.device.credential).send(),

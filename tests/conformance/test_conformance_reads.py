@@ -46,8 +46,8 @@ def test_a_consumer_reads_in_order_and_verifies_for_itself(world: World):
     path = f"/v1/projects/{PROJECT}/streams/{device.name}"
     payloads = sent(device, 1, 2, 3, 6, 7)
     state = {"project": PROJECT, "producer": device.name, "nextSequence": 8, "highest": 7, "retired": False}
-    hole = [{"from": 4, "to": 5}]
-    assert consumer.get(path).body == state | {"contiguousThrough": 3, "replayFloor": 0, "missing": hole}
+    gap = [{"from": 4, "to": 5}]
+    assert consumer.get(path).body == state | {"contiguousThrough": 3, "replayFloor": 0, "missing": gap}
     first = consumer.get(f"{path}/envelopes?limit=2").body
     assert (first["next"], first["contiguousThrough"]) == (2, 3)
     assert_verified(first["items"], {number: payloads[number] for number in (1, 2)}, published(consumer, device.name))
@@ -112,7 +112,7 @@ def test_retired_and_revoked_keys_add_no_events_but_old_events_still_verify(worl
     assert first.send(sealed(first.key, payloads[3])).word == "duplicate"
     assert first.send(sealed(first.key, new)).word == "accepted"
     for reason, answer in refused.items():
-        world.owes(answer.body, audited(first, reason, PROJECT, event_identity(new)))
+        world.expect_audit(answer.body, audited(first, reason, PROJECT, event_identity(new)))
     keys = world.consumer.get(f"/v1/projects/{PROJECT}/producers/{first.name}/keys").body["items"]
     assert [(key["keyid"], key["publicKey"], key["state"]) for key in keys] == [
         (device.key.keyid, base64url(device.key.public), state)
@@ -195,7 +195,9 @@ def test_enrolment_is_bound_to_one_key_and_is_repeatable(world: World):
     assert device.send(device.seal(1)).word == "accepted"
     device = replace(device, credential=again.body["credential"])
     assert device.send(device.seal(2)).word == "accepted"
-    acts = [row for row in world.program.trail(TENANT).values() if row["device"] == name and row["outcome"] == "done"]
+    acts = [
+        row for row in world.program.audit_log(TENANT).values() if row["device"] == name and row["outcome"] == "done"
+    ]
     assert [(row["action"], row["detail"]["again"]) for row in acts] == [
         ("device.enrol", False),
         ("device.enrol", True),

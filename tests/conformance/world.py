@@ -28,7 +28,7 @@ class World:
     ledger: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """By the correlation id of an answer, the audit event that it ought to have; None if it ought to have none."""
 
-    def owes(self, answer: dict[str, Any], event: dict[str, Any] | None) -> None:
+    def expect_audit(self, answer: dict[str, Any], event: dict[str, Any] | None) -> None:
         """Record the audit event expected for a response."""
         assert answer["correlationId"] not in self.ledger
         self.ledger[answer["correlationId"]] = event

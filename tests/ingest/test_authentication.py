@@ -21,6 +21,8 @@ from postseal.service.compose import running_service
 from postseal.service.status import Readiness
 from postseal.settings import Settings
 
+pytestmark = pytest.mark.anyio
+
 
 class Outage:
     """A verifier whose database is unavailable."""
@@ -30,29 +32,17 @@ class Outage:
         raise Unavailable(f"no answer for a credential of {len(credential)} characters")
 
 
-class Strict:
-    """A verifier that rejects every credential."""
-
-    async def verify(self, credential: str) -> VerifiedIdentity | None:
-        """Reject the credential."""
-        _ = credential
-
-
-def test_database_outage_uses_no_permits():
+async def test_database_outage_uses_no_permits():
     """Otherwise callers would get 429 after the outage."""
     authenticator = Authenticator(Outage(), Rate(per_s=0.001, burst=3), lambda: 0.0)
-
-    async def ask() -> None:
-        for _ in range(10):
-            with pytest.raises(Unavailable):
-                await authenticator.identify("192.0.2.1", "some credential")
-
-    asyncio.run(ask())
+    for _ in range(10):
+        with pytest.raises(Unavailable):
+            await authenticator.identify("192.0.2.1", "some credential")
 
 
 def test_wrong_credentials_use_up_the_peers_permits():
     """A peer that shows wrong credentials is limited, and only that peer."""
-    authenticator = Authenticator(Strict(), Rate(per_s=0.001, burst=3), lambda: 0.0)
+    authenticator = Authenticator(Once(), Rate(per_s=0.001, burst=3), lambda: 0.0)
 
     async def ask(peer: str) -> Reason:
         with pytest.raises(Refused) as refused:
@@ -76,24 +66,21 @@ def test_service_with_a_nearly_full_disk_is_not_ready(access: Access):
         asyncio.run(ask(accepting=False))
 
 
-def test_a_kind_of_request_that_always_fails_is_noticed(access: Access):
+async def test_a_kind_of_request_that_always_fails_is_noticed(access: Access):
     """The probe's own transactions succeed throughout. One successful request clears the failure."""
 
     async def work(connection: Connection, *, fails: bool) -> None:
         await connection.execute("EXECUTE nothing" if fails else "SELECT 1")
 
-    async def story() -> None:
-        async with running_service(Settings(), access) as service:
-            clock = itertools.count()
-            readiness = Readiness([service.delivery], service.committer, lambda: True, lambda: next(clock))
-            for _ in range(FAILURES_IN_A_ROW):
-                await readiness.require()
-                with pytest.raises(psycopg.errors.InvalidSqlStatementName):
-                    await service.delivery.transact(lambda c, fails=True: work(c, fails=fails), tenant="acme")
-            with pytest.raises(Unavailable, match="POSTSEAL_PREPARED_STATEMENTS=false"):
-                await readiness.require()
-
-    asyncio.run(story())
+    async with running_service(Settings(), access) as service:
+        clock = itertools.count()
+        readiness = Readiness([service.delivery], service.committer, lambda: True, lambda: next(clock))
+        for _ in range(FAILURES_IN_A_ROW):
+            await readiness.require()
+            with pytest.raises(psycopg.errors.InvalidSqlStatementName):
+                await service.delivery.transact(lambda c, fails=True: work(c, fails=fails), tenant="acme")
+        with pytest.raises(Unavailable, match="POSTSEAL_PREPARED_STATEMENTS=false"):
+            await readiness.require()
 
 
 class Once:
@@ -108,31 +95,27 @@ class Once:
         return VerifiedIdentity("acme", "ops", "d1", Role.DEVICE, "id", frozenset({"apollo"}))
 
 
-def test_flood_from_a_shared_address_blocks_no_known_device():
+async def test_flood_from_a_shared_address_blocks_no_known_device():
     """A previously valid credential needs no permit until it is revoked."""
     now_s, verifier = [0.0], Once()
     authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: now_s[0])
-
-    async def story() -> None:
-        await authenticator.identify("192.0.2.1", "good")
-        for _ in range(5):
-            with pytest.raises(Refused):
-                await authenticator.identify("192.0.2.1", "guess")
-        now_s[0] += CACHE_TTL_S + 1
-        assert (await authenticator.identify("192.0.2.1", "good")).device == "d1"
-        verifier.revoked = True
-        now_s[0] += CACHE_TTL_S + 1
-        reasons = []
-        for _ in range(2):
-            with pytest.raises(Refused) as refused:
-                await authenticator.identify("192.0.2.1", "good")
-            reasons.append(refused.value.reason)
-        assert reasons == [Reason.UNAUTHENTICATED, Reason.PEER_RATE_LIMITED]
-
-    asyncio.run(story())
+    await authenticator.identify("192.0.2.1", "good")
+    for _ in range(5):
+        with pytest.raises(Refused):
+            await authenticator.identify("192.0.2.1", "guess")
+    now_s[0] += CACHE_TTL_S + 1
+    assert (await authenticator.identify("192.0.2.1", "good")).device == "d1"
+    verifier.revoked = True
+    now_s[0] += CACHE_TTL_S + 1
+    reasons = []
+    for _ in range(2):
+        with pytest.raises(Refused) as refused:
+            await authenticator.identify("192.0.2.1", "good")
+        reasons.append(refused.value.reason)
+    assert reasons == [Reason.UNAUTHENTICATED, Reason.PEER_RATE_LIMITED]
 
 
-def test_flood_from_a_shared_address_only_delays_unknown_devices():
+async def test_flood_from_a_shared_address_only_delays_unknown_devices():
     """No credential is cached after a start, so the device waits for a permit."""
     authenticator = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)
 
@@ -142,11 +125,8 @@ def test_flood_from_a_shared_address_only_delays_unknown_devices():
                 await authenticator.identify("192.0.2.1", f"guess {uuid4()}")
             assert refused.value.reason is Reason.UNAUTHENTICATED
 
-    async def story() -> None:
-        _, identity = await asyncio.gather(flood(), authenticator.identify("192.0.2.1", "good"))
-        assert identity.device == "d1"
-
-    asyncio.run(story())
+    _, identity = await asyncio.gather(flood(), authenticator.identify("192.0.2.1", "good"))
+    assert identity.device == "d1"
 
 
 class OneAtATime:
@@ -165,16 +145,12 @@ class OneAtATime:
         return VerifiedIdentity("acme", "ops", None, Role.OPERATOR, credential, frozenset({"apollo"}))
 
 
-def test_many_requests_of_one_operator_use_one_connection():
+async def test_many_requests_of_one_operator_use_one_connection():
     """Requests share only a verification that began after they arrived, so revocation is immediate."""
     verifier = OneAtATime()
     authenticator = Authenticator(verifier, Rate(per_s=0.001, burst=3), lambda: 0.0)
-
-    async def story() -> None:
-        await authenticator.identify("192.0.2.1", "operator")
-        await asyncio.gather(*(authenticator.identify("192.0.2.1", "operator") for _ in range(20)))
-
-    asyncio.run(story())
+    await authenticator.identify("192.0.2.1", "operator")
+    await asyncio.gather(*(authenticator.identify("192.0.2.1", "operator") for _ in range(20)))
     assert verifier.asked == 3
 
 
@@ -193,53 +169,45 @@ class Slow:
         return VerifiedIdentity("acme", "ops", None, self.role, credential, frozenset({"apollo"})) if known else None
 
 
-async def turns() -> None:
+async def run_pending() -> None:
     """Let other tasks run until they block."""
     for _ in range(10):
         await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("role", [Role.CONSUMER, Role.OPERATOR])
-def test_concurrent_requests_with_one_credential_fail_together_in_an_outage(role: Role):
+async def test_concurrent_requests_with_one_credential_fail_together_in_an_outage(role: Role):
     now_s, verifier = [0.0], Slow(role)
     authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: now_s[0])
-
-    async def story() -> None:
-        first = asyncio.create_task(authenticator.identify("192.0.2.1", "known"))
-        await turns()
-        verifier.answers.pop().set_result(True)
-        await first
-        now_s[0] += CACHE_TTL_S + 1
-        waiting = [asyncio.create_task(authenticator.identify("192.0.2.1", "known")) for _ in range(10)]
-        await turns()
-        [answer] = verifier.answers
-        answer.set_exception(Unavailable("the database is away"))
-        done = await asyncio.gather(*waiting, return_exceptions=True)
-        assert [type(each) for each in done] == [Unavailable] * 10
-
-    asyncio.run(story())
+    first = asyncio.create_task(authenticator.identify("192.0.2.1", "known"))
+    await run_pending()
+    verifier.answers.pop().set_result(True)
+    await first
+    now_s[0] += CACHE_TTL_S + 1
+    waiting = [asyncio.create_task(authenticator.identify("192.0.2.1", "known")) for _ in range(10)]
+    await run_pending()
+    [answer] = verifier.answers
+    answer.set_exception(Unavailable("the database is away"))
+    done = await asyncio.gather(*waiting, return_exceptions=True)
+    assert [type(each) for each in done] == [Unavailable] * 10
 
 
-def test_revoked_operator_cannot_reuse_an_earlier_verification():
+async def test_revoked_operator_cannot_reuse_an_earlier_verification():
     verifier = Slow(Role.OPERATOR)
     authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
-
-    async def story() -> None:
-        before = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
-        await turns()
-        after = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
-        await turns()
-        verifier.answers[0].set_result(True)
-        await before
-        await turns()
-        verifier.answers[1].set_result(False)
-        with pytest.raises(Refused):
-            await after
-
-    asyncio.run(story())
+    before = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
+    await run_pending()
+    after = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
+    await run_pending()
+    verifier.answers[0].set_result(True)
+    await before
+    await run_pending()
+    verifier.answers[1].set_result(False)
+    with pytest.raises(Refused):
+        await after
 
 
-def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypatch: pytest.MonkeyPatch):
+async def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypatch: pytest.MonkeyPatch):
     ran: list[str] = []
 
     async def work() -> None:
@@ -252,14 +220,11 @@ def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypatch: py
     async def others() -> None:
         ran.append("others")
 
-    async def story() -> None:
-        await asyncio.gather(work(), others())
-
-    asyncio.run(story())
+    await asyncio.gather(work(), others())
     assert ran == ["work", "others", "work"]
 
 
-def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest.MonkeyPatch):
+async def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest.MonkeyPatch):
     """In one pass of the loop one of them runs, so that another tenant's request does not wait for all."""
     monkeypatch.setattr(limits, "MAX_HOLD_S", 0.0)
     ran: list[str] = []
@@ -271,31 +236,24 @@ def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest
             ran.append(tenant)
             turn.end_step()
 
-    async def story() -> None:
-        await asyncio.gather(*(work("busy") for _ in range(20)), work("other"))
-
-    asyncio.run(story())
+    await asyncio.gather(*(work("busy") for _ in range(20)), work("other"))
     assert ran.count("busy") == 40
     assert [at for at, tenant in enumerate(ran) if tenant == "other"][-1] < 6
 
 
-def test_a_full_data_volume_is_noticed(access: Access, device: Device):
+async def test_a_full_data_volume_is_noticed(access: Access, device: Device):
     """The write-ahead log has room, so the probe's own commits succeed."""
-
-    async def story() -> None:
-        async with running_service(Settings(), access) as service:
-            inbound = device.inbound(device.envelope(1))
-            with trigger(access, "audit_events", raising("53100")):
-                for _ in range(FAILURES_IN_A_ROW):
-                    await service.inbox.receive(inbound)
-                    with pytest.raises(Unavailable):
-                        await service.admin.transact(
-                            lambda c: record_event(c, tenant="acme", account="a", action="test", detail={}), tenant=None
-                        )
-                with pytest.raises(Unavailable, match="DiskFull"):
-                    await service.committer.probe()
-                assert "DiskFull" in str(service.admin.failing())
-            await service.inbox.receive(inbound)
-            await service.committer.probe()
-
-    asyncio.run(story())
+    async with running_service(Settings(), access) as service:
+        inbound = device.inbound(device.envelope(1))
+        with trigger(access, "audit_events", raising("53100")):
+            for _ in range(FAILURES_IN_A_ROW):
+                await service.inbox.receive(inbound)
+                with pytest.raises(Unavailable):
+                    await service.admin.transact(
+                        lambda c: record_event(c, tenant="acme", account="a", action="test", detail={}), tenant=None
+                    )
+            with pytest.raises(Unavailable, match="DiskFull"):
+                await service.committer.probe()
+            assert "DiskFull" in str(service.admin.failing())
+        await service.inbox.receive(inbound)
+        await service.committer.probe()

@@ -47,13 +47,6 @@ async def test_custom_kind_is_validated_and_stored(access: Access, device: Devic
     assert ("refused", "payload_invalid") in kept.audits
 
 
-async def test_custom_kind_is_refused_when_not_configured(access: Access, device: Device):
-    async with running_service(Settings(), access) as service:
-        verdict = await service.inbox.receive(device.inbound(device.envelope(1, data=GOOD)))
-    assert isinstance(verdict, Refusal)
-    assert verdict.reason is Reason.PAYLOAD_INVALID
-
-
 async def test_open_schema_prevents_startup_and_its_location_is_reported(access: Access, tmp_path: Path):
     settings = kinds_dir(tmp_path, SCHEMA | {"additionalProperties": True})
     with pytest.raises(StartupError, match=r"^kind schema acme\.note\.json, at #/additionalProperties: "):

@@ -1,4 +1,4 @@
-"""A key that changes after signature verification is judged by its state under the stream lock."""
+"""A key that changes after signature verification is checked again under the stream lock."""
 
 import asyncio
 

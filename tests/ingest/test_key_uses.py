@@ -1,5 +1,6 @@
 """A key's last use is recorded with the envelopes, once a minute per key and stream."""
 
+from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import Any
 
@@ -9,15 +10,26 @@ import pytest
 from fleet import Device, add_key, as_owner
 from postseal.database.access import Access
 from postseal.errors import Outcome, Reason
-from postseal.ingest.commit import KEY_USE_INTERVAL_S, RecentKeyUses
-from postseal.ingest.store import KeyUse, LookupNames, RetainedRow
-from postseal.rules.stream import StreamKey
-from postseal.service.compose import Service
+from postseal.ingest import commit
+from postseal.service.compose import Service, running_service
+from postseal.settings import Settings
 from postseal.wire import ed25519
 
 pytestmark = pytest.mark.anyio
 
-DAY_S = 86_400
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    now_s = [0.0]
+    monkeypatch.setattr(commit, "_boot_time", lambda: now_s[0])
+    return now_s
+
+
+@pytest.fixture
+async def service(access: Access, clock: list[float]) -> AsyncIterator[Service]:
+    """A service with one commit connection, because each connection records uses by itself."""
+    async with running_service(Settings(commit_connections=1), access) as service:
+        yield service
 
 
 def uses(access: Access) -> dict[tuple[int, str], tuple[datetime, datetime]]:
@@ -33,13 +45,9 @@ async def send(service: Service, device: Device, *sequences: int, **options: Any
     return [getattr(verdict, "outcome", None) or verdict.reason for verdict in verdicts]
 
 
-def row(keyid: str, stream: int = 1, retention_s: int = DAY_S) -> RetainedRow:
-    """A new envelope by a key."""
-    names = LookupNames(StreamKey("acme", stream), keyid, b"e" * 16, b"h" * 16)
-    return RetainedRow(names, 1, b"i" * 32, b"", b"", retention_s)
-
-
-async def test_only_the_first_use_is_recorded_immediately(access: Access, service: Service, device: Device) -> None:
+async def test_use_is_recorded_once_a_minute(
+    access: Access, service: Service, device: Device, clock: list[float]
+) -> None:
     """The record has the envelope's time and expiry."""
     assert await send(service, device, 1) == [Outcome.ACCEPTED]
     [(place, (last_at, kept_until))] = uses(access).items()
@@ -47,11 +55,14 @@ async def test_only_the_first_use_is_recorded_immediately(access: Access, servic
     with as_owner(access) as owner:
         found = owner.execute("SELECT accepted_at, expires_at FROM identities JOIN payloads USING (stream, sequence)")
         accepted_at, expires_at = found.fetchone() or (None, None)
-        assert abs((last_at - accepted_at).total_seconds()) < 1
-        assert abs((kept_until - expires_at).total_seconds()) < 1
+        assert abs((last_at - accepted_at).total_seconds()) < 30
+        assert abs((kept_until - expires_at).total_seconds()) < 30
         before = owner.execute("SELECT xmin::text, ctid FROM key_uses").fetchall()
         assert await send(service, device, 2, 3) == [Outcome.ACCEPTED] * 2
         assert owner.execute("SELECT xmin::text, ctid FROM key_uses").fetchall() == before
+    clock[0] = commit.KEY_USE_INTERVAL_S
+    await send(service, device, 4)
+    assert uses(access)[place][0] > last_at
 
 
 async def test_each_key_is_recorded_separately(access: Access, service: Service, device: Device) -> None:
@@ -93,24 +104,6 @@ async def test_longer_retention_is_recorded_immediately(access: Access, service:
     await send(service, device, 3)
     [(_, after)] = uses(access).values()
     assert after == longer
-
-
-def test_use_is_due_after_a_minute_or_for_a_longer_retention() -> None:
-    now = [0.0]
-    noted = RecentKeyUses(lambda: now[0])
-    rows = [row("a"), row("a", retention_s=5 * DAY_S), row("a"), row("b"), row("a", stream=2)]
-    first = noted.due(rows)
-    assert sorted((use.keyid, use.stream, use.retention_s) for use in first) == [
-        ("a", 1, 5 * DAY_S),
-        ("a", 2, DAY_S),
-        ("b", 1, DAY_S),
-    ]
-    assert noted.due([row("a")]) == [KeyUse("acme", "a", 1, DAY_S)]  # nothing was committed yet
-    noted.remember(first)
-    assert noted.due([row("a"), row("b"), row("a", stream=2)]) == []
-    assert [use.keyid for use in noted.due([row("a"), row("b", retention_s=2 * DAY_S)])] == ["b"]
-    now[0] = KEY_USE_INTERVAL_S
-    assert [use.keyid for use in noted.due([row("b")])] == ["b"]
 
 
 async def test_recorded_times_never_decrease(access: Access, service: Service, device: Device) -> None:

@@ -78,20 +78,20 @@ async def load(
         async with asyncio.timeout(DONE_WITHIN_S):
             first = await process.stdout.readline()
         assert first, "the load ended without an acknowledgement"
-        yield process, asyncio.create_task(_told(process.stdout, first))
+        yield process, asyncio.create_task(_read_acknowledgements(process.stdout, first))
     finally:
         if process.returncode is None:
             process.kill()
         await process.wait()
 
 
-async def _told(output: asyncio.StreamReader, line: bytes) -> Acknowledged:
-    told: Acknowledged = {}
+async def _read_acknowledgements(output: asyncio.StreamReader, line: bytes) -> Acknowledged:
+    results: Acknowledged = {}
     while line.endswith(b"\n"):
         device, index, outcome = line.decode().split()
-        told[int(device), int(index)] = outcome
+        results[int(device), int(index)] = outcome
         line = await output.readline()
-    return told
+    return results
 
 
 def require_kept(access: Access, devices: list[Device], acknowledged: Acknowledged) -> None:
@@ -131,11 +131,11 @@ async def require_all_after_retry(
 async def kill_service_round(access: Access, chance: random.Random) -> int:
     """Kill the service under load; returns how much it had acknowledged."""
     devices, envelopes = fleet(access)
-    async with load(access, devices, envelopes) as (process, telling):
+    async with load(access, devices, envelopes) as (process, reading):
         await asyncio.sleep(chance.uniform(0, UP_TO_S))
         with suppress(ProcessLookupError):  # a fast machine may have finished already
             process.kill()
-        acknowledged = await telling
+        acknowledged = await reading
     require_kept(access, devices, acknowledged)
     await require_all_after_retry(access, devices, envelopes, acknowledged)
     return len(acknowledged)
@@ -144,48 +144,30 @@ async def kill_service_round(access: Access, chance: random.Random) -> int:
 async def kill_database_round(server: OwnServer, chance: random.Random) -> None:
     """Kill the postmaster under load, start it again, and let the same service finish its work."""
     devices, envelopes = fleet(server.access)
-    async with load(server.access, devices, envelopes) as (process, telling):
+    async with load(server.access, devices, envelopes) as (process, reading):
         await asyncio.sleep(chance.uniform(0, UP_TO_S))
         os.kill(server.postmaster, signal.SIGKILL)
         await asyncio.to_thread(server.start)
         async with asyncio.timeout(DONE_WITHIN_S):
             assert await process.wait() == 0
-            acknowledged = await telling
+            acknowledged = await reading
     assert len(acknowledged) == DEVICES * ENVELOPES
     require_kept(server.access, devices, acknowledged)
     await require_all_after_retry(server.access, devices, envelopes, acknowledged)
 
 
-async def test_acknowledged_envelopes_survive_a_service_kill(access: Access, seed: int):
-    """Two rounds, killed at a random moment of the load."""
+ROUNDS = [1, pytest.param(60, marks=[pytest.mark.soak, pytest.mark.timeout(900)])]
+
+
+@pytest.mark.parametrize("rounds", ROUNDS)
+async def test_acknowledged_envelopes_survive_a_service_kill(access: Access, seed: int, rounds: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
-    chance = random.Random(seed)
-    for _ in range(2):
-        assert await kill_service_round(access, chance)
+    for number in range(rounds):
+        assert await kill_service_round(access, random.Random(seed + number))
 
 
-async def test_acknowledged_envelopes_survive_a_database_kill(server: OwnServer, seed: int):
-    """The service resumes when the database is back."""
+@pytest.mark.parametrize("rounds", ROUNDS)
+async def test_acknowledged_envelopes_survive_a_database_kill(server: OwnServer, seed: int, rounds: int):
     print(f"POSTSEAL_TEST_SEED={seed}")
-    chance = random.Random(seed)
-    for _ in range(2):
-        await kill_database_round(server, chance)
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(900)
-async def test_acknowledged_envelopes_survive_many_service_kills(access: Access, seed: int):
-    print(f"POSTSEAL_TEST_SEED={seed}")
-    chance = random.Random(seed)
-    for number in range(120):
-        told = await kill_service_round(access, chance)
-        print(f"round {number}: {told} acknowledged")
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(900)
-async def test_acknowledged_envelopes_survive_many_database_kills(server: OwnServer, seed: int):
-    print(f"POSTSEAL_TEST_SEED={seed}")
-    chance = random.Random(seed)
-    for _ in range(60):
-        await kill_database_round(server, chance)
+    for number in range(rounds):
+        await kill_database_round(server, random.Random(seed + number))

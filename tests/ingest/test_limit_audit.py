@@ -8,7 +8,8 @@ from fleet import Device, as_owner
 from postseal.correlation import text
 from postseal.database.access import Access
 from postseal.errors import Reason, Refusal
-from postseal.ingest.commit import AuditOnly, Committer
+from postseal.ingest.commit import Committer
+from postseal.ingest.store import AuditOnly
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -29,14 +30,14 @@ async def test_refusal_counts_are_committed_at_shutdown(access: Access, device: 
             limited.append(refused.value)
     with as_owner(access) as owner:
         rows = owner.execute(
-            "SELECT occurrences, correlation_id FROM audit_events WHERE reason = 'sync_rate_limited' ORDER BY id"
+            "SELECT occurrences, correlation_id FROM audit_events WHERE reason = 'sync_rate_limited' ORDER BY 1"
         ).fetchall()
     assert [count for count, _ in rows] == [1, 7]
     assert str(rows[0][1]) == text(limited[0].correlation_id)
 
 
 def count_audited(access: Access, reason: Reason) -> int:
-    """How many refusals the trail has for a reason."""
+    """How many refusals the audit log has for a reason."""
     with as_owner(access) as owner:
         return sum(
             n for (n,) in owner.execute("SELECT occurrences FROM audit_events WHERE reason = %s", [reason.value])

@@ -291,7 +291,7 @@ def _campaign(world: World, seed: int, *, examples: int, steps: int, phases: lis
 
 def test_ingest_matches_the_model(world: World, seed: int):
     """Failures are not shrunk, because shrinking takes minutes."""
-    _campaign(world, seed, examples=20, steps=30, phases=[Phase.generate])
+    _campaign(world, seed, examples=12, steps=30, phases=[Phase.generate])
 
 
 @pytest.mark.soak

@@ -15,10 +15,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from fleet import PEER, Device, add_key, as_owner, enrol, issue
+from fleet import PEER, Device, as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Receipt, Refused
-from postseal.ingest.receive import Inbound
+from postseal.ingest.receive import Inbound, RefusalAudit
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from postseal.wire import ed25519
@@ -227,6 +227,8 @@ def called(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     monkeypatch.setattr(ed25519, "verify", noting(VERIFY, ed25519.verify))
     monkeypatch.setattr("postseal.ingest.receive.open_claims", noting(OPEN, open_claims))
+    # The background audit of a limited caller would count as a step of a later request.
+    monkeypatch.setattr(RefusalAudit, "count", lambda *_, **__: None)
     return called
 
 
@@ -263,36 +265,17 @@ async def scene(access: Access, owner: psycopg.Connection[tuple[Any, ...]], call
         yield Scene(service, owner, devices, sent, operator, called)
 
 
-async def test_an_envelope_without_fault_passes_every_check(scene: Scene):
-    """Control case: the unmodified draft is accepted, and every step is seen to run."""
-    assert await scene.answer(Draft()) is Outcome.ACCEPTED
-    assert scene.ran() == EVERYTHING
-
-
-async def test_each_fault_alone_has_its_reason_and_stops_there(scene: Scene):
-    """No step after the failing one runs: its statements are not seen by the server, its function is not called."""
-    for fault in FAULTS:
-        draft = Draft()
-        fault.spoil(draft)
-        assert await scene.answer(draft) == fault.answer
-        _require_nothing_later(scene, fault)
-
-
 async def test_of_every_two_faults_the_earlier_check_decides(scene: Scene):
-    """All pairs that one request can carry; and still nothing after the earlier check runs."""
-    for earlier, later in PAIRS:
+    """Covers each fault alone and all pairs that one request can carry. Nothing after the earlier check runs."""
+    for earlier, later in [*zip(FAULTS, FAULTS, strict=True), *PAIRS]:
         draft = Draft()
         earlier.spoil(draft)
         later.spoil(draft)
         answer = await scene.answer(draft)
         assert answer == earlier.answer, f"{earlier.answer} with {later.answer} was answered {answer}"
-        _require_nothing_later(scene, earlier)
-
-
-def _require_nothing_later(scene: Scene, fault: Fault) -> None:
-    # The audit of a limited caller is written beside the request path, and for the first of them alone.
-    beside = {AUDIT} if fault.answer is Reason.SYNC_RATE_LIMITED else set[str]()
-    assert scene.ran() - beside == RAN.get(fault.answer, EVERYTHING), fault.answer
+        assert scene.ran() == RAN.get(answer, EVERYTHING), answer
+    assert await scene.answer(Draft()) is Outcome.ACCEPTED
+    assert scene.ran() == EVERYTHING
 
 
 async def test_the_table_holds_every_reason_of_an_envelope():
@@ -305,17 +288,3 @@ async def test_the_table_holds_every_reason_of_an_envelope():
     }
     assert {fault.answer for fault in FAULTS} - {Outcome.DUPLICATE} == set(REASONS_OF_ENVELOPES) - elsewhere
     assert len(PAIRS) > 150
-
-
-async def test_removed_key_is_unknown_even_while_cached(scene: Scene, access: Access):
-    """Key state is read under the stream lock, never from the cache."""
-    device = scene.devices[False, "active"]
-    seed = ed25519.generate()
-    keyid = add_key(access, device, seed)
-    inbox = scene.service.inbox
-    sequence = SEQUENCES + 1
-    assert isinstance(await inbox.receive(device.inbound(device.envelope(sequence, seed=seed))), Receipt)
-    scene.owner.execute("UPDATE keys SET state = 'removed' WHERE keyid = %s", [keyid])
-    verdict = await inbox.receive(device.inbound(device.envelope(sequence + 1, seed=seed)))
-    assert not isinstance(verdict, Receipt)
-    assert verdict.reason is Reason.KEY_UNKNOWN

@@ -24,25 +24,25 @@ DEADLINE_S = 0.5
 """Of an exchange during the outage; before and after it they have their usual time."""
 CONNECT_TIMEOUT_S = 2
 """The least that libpq knows."""
-BOUND_S = 4.0
-"""A little more than a connection attempt and a deadline together."""
-BACK_WITHIN_S = 8.0
+BOUND_S = 20.0
+BACK_WITHIN_S = 40.0
+"""Less than the back-off below."""
 OUTAGE_S = 2.5
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the timeouts for tests."""
-    monkeypatch.setattr(pool, "POOL_WAIT_S", POOL_WAIT_S)
     # An outage of minutes: the pool's own back-off has grown to this by then.
     monkeypatch.setattr(AttemptWithBackoff, "INITIAL_DELAY", 60.0)
     monkeypatch.setitem(pool.KEEPALIVE, "connect_timeout", str(CONNECT_TIMEOUT_S))
 
 
 @contextmanager
-def impatient() -> Generator[None]:
+def short_deadlines() -> Generator[None]:
     """Exchanges are given up after DEADLINE_S until the block ends."""
     with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(pool, "POOL_WAIT_S", POOL_WAIT_S)
         patched.setattr(pool, "DATABASE_DEADLINE_S", DEADLINE_S)
         patched.setattr(commit, "DATABASE_DEADLINE_S", DEADLINE_S)
         yield
@@ -69,10 +69,10 @@ async def answer(service: Service, device: Device, body: bytes) -> Outcome | Rea
 async def require_back(service: Service, device: Device, body: bytes) -> Outcome | Reason:
     """Retry for a bounded time until the result is not `unavailable`."""
     give_up = time.monotonic() + BACK_WITHIN_S
-    while (told := await answer(service, device, body)) is Reason.UNAVAILABLE:
+    while (results := await answer(service, device, body)) is Reason.UNAVAILABLE:
         assert time.monotonic() < give_up, "the service did not come back"
         await asyncio.sleep(0.05)
-    return told
+    return results
 
 
 async def test_service_recovers_after_a_database_restart(server: OwnServer):
@@ -83,7 +83,7 @@ async def test_service_recovers_after_a_database_restart(server: OwnServer):
         await asyncio.to_thread(server.stop)
         missed = {known.name: known.envelope(2), stranger.name: stranger.envelope(1)}
         until_s = time.monotonic() + OUTAGE_S
-        with impatient():
+        with short_deadlines():
             while time.monotonic() < until_s:
                 for device in (known, stranger):
                     assert await answer(service, device, missed[device.name]) is Reason.UNAVAILABLE
@@ -101,12 +101,12 @@ async def test_service_recovers_after_a_database_freeze(server: OwnServer):
     async with running_service(Settings(), server.access) as service:
         assert await answer(service, known, known.envelope(1)) is Outcome.ACCEPTED
         missed = {known.name: known.envelope(2), stranger.name: stranger.envelope(1)}
-        with server.frozen(), impatient():
+        with server.frozen(), short_deadlines():
             for device in (known, stranger, known):
                 assert await answer(service, device, missed[device.name]) is Reason.UNAVAILABLE
         for device in (known, stranger):
             # A request in flight during the freeze may have committed afterwards.
-            told = await require_back(service, device, missed[device.name])
-            assert told in (Outcome.ACCEPTED, Outcome.DUPLICATE)
+            results = await require_back(service, device, missed[device.name])
+            assert results in (Outcome.ACCEPTED, Outcome.DUPLICATE)
     assert stored(server.access, known).cursor == (0, 2, 2)
     assert stored(server.access, stranger).cursor == (0, 1, 1)

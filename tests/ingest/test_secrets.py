@@ -23,8 +23,9 @@ from postseal.database.access import Access
 from postseal.database.migrate import read_passwords
 from postseal.errors import REASONS_OF_ENVELOPES, Outcome, Reason, Refused, Verdict
 from postseal.ingest import store
-from postseal.ingest.commit import Committer, Entry
+from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbound
+from postseal.ingest.store import Entry
 from postseal.service.compose import Service
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap, wrap
@@ -40,7 +41,7 @@ POISON = 77
 
 
 @pytest.fixture
-def talkative(capfd: pytest.CaptureFixture[str]) -> Iterator[pytest.CaptureFixture[str]]:
+def debug_log(capfd: pytest.CaptureFixture[str]) -> Iterator[pytest.CaptureFixture[str]]:
     """Send all logging, including that of libraries, to the captured stderr."""
     root = logging.getLogger()
     before, level, configured = root.handlers[:], root.level, structlog.get_config()
@@ -63,9 +64,9 @@ class Witnessed:
             self.seen.append(repr(entries))
             return await commit(committer, entries)
 
-        async def noting_close(*args: Any, **rows: Any) -> None:
-            self.seen.append(repr(rows))
-            await close(*args, **rows)
+        async def noting_close(*args: Any) -> None:
+            self.seen.append(repr(args[2:]))
+            await close(*args)
 
         monkeypatch.setattr(Committer, "commit", noting_commit)
         monkeypatch.setattr("postseal.ingest.commit.commit_group", noting_close)
@@ -88,22 +89,22 @@ async def test_no_secret_is_ever_shown(
     access: Access,
     service: Service,
     device: Device,
-    talkative: pytest.CaptureFixture[str],
+    debug_log: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ):
     """After every outcome and every reason that an envelope can meet, and a write that fails with its row."""
     witnessed = Witnessed(monkeypatch)
     stranger, operator = generate_credential(), issue(access, "acme", None, ["apollo"], role="operator")
-    told = await _everything(access, service, device, witnessed, stranger, operator)
+    results = await _everything(access, service, device, witnessed, stranger, operator)
     of_the_adapter = {Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT, Reason.UNSUPPORTED_MEDIA_TYPE}
     expected = set(REASONS_OF_ENVELOPES) - of_the_adapter
-    assert told == expected | set(Outcome)
+    assert results == expected | set(Outcome)
 
     with as_owner(access) as owner:
         audit = owner.execute("SELECT audit_events::text FROM audit_events").fetchall()
     shown = {
         "audit": "\n".join(row for (row,) in audit),
-        "log": talkative.readouterr().err,
+        "log": debug_log.readouterr().err,
         "repr or error": "\n".join([*witnessed.seen, repr(service), repr(device), repr(stranger)]),
         "server log": _server_log(access),
     }
@@ -121,13 +122,13 @@ async def _everything(
     stranger: PlainCredential,
     operator: PlainCredential,
 ) -> set[str]:
-    told: set[str] = set()
-    token, told_before = device.token.reveal(), dict[str, Any](data=_data(), idempotencyKey=CANARY_KEY)
+    results: set[str] = set()
+    token, canaries = device.token.reveal(), dict[str, Any](data=_data(), idempotencyKey=CANARY_KEY)
 
     async def send(body: bytes, credential: str = token) -> None:
-        told.add(await witnessed.send(service, credential, body))
+        results.add(await witnessed.send(service, credential, body))
 
-    first = device.payload(1, **told_before)
+    first = device.payload(1, **canaries)
     envelope = device.envelope(1, **first)
     for body in (envelope, envelope, device.envelope(3), device.envelope(2), device.envelope(9)):
         await send(body)
@@ -159,9 +160,9 @@ async def _everything(
         (service.inbox.limiter, "acme/owner-1/device-01", token),
         (service.authenticator._peers, PEER, stranger.reveal()),
     ):
-        limiter.charge(key, 2 * limiter.rate.burst)
+        limiter.charge(key, 1000 * limiter.rate.burst)
         await send(envelope, credential)
-    return told
+    return results
 
 
 def _data() -> dict[str, Any]:

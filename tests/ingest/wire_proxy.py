@@ -23,22 +23,22 @@ AUDITED = b"INSERT INTO audit_events"
 """Marks the chunk that closes a group; look-ups of keys and credentials commit too."""
 
 
-class Deed(StrEnum):
+class Fault(StrEnum):
     """The fault to inject into the next COMMIT."""
 
     NOTHING = "nothing"
     CUT_BEFORE = "the connection is cut before the COMMIT reaches the server"
     CUT_AFTER = "the connection is cut after the server has committed, before its answer"
-    TURN = "the COMMIT becomes a ROLLBACK, as a failed transaction makes it"
+    ROLL_BACK = "the COMMIT becomes a ROLLBACK, as a failed transaction makes it"
     SWALLOW = "the COMMIT never arrives, and nothing is cut"
     KEEP_ANSWER = "the server's answer is kept back, and nothing is cut"
 
 
 @dataclass
 class WireProxy:
-    """Injects the fault in `deed` once, and reports it in `done`."""
+    """Injects the fault in `fault` once, and reports it in `done`."""
 
-    deed: Deed = Deed.NOTHING
+    fault: Fault = Fault.NOTHING
     done: int = 0
 
     async def serve(self, client: asyncio.StreamReader, to_client: asyncio.StreamWriter, socket: str) -> None:
@@ -61,8 +61,8 @@ class _Line:
     proxy: WireProxy
     to_client: asyncio.StreamWriter
     to_server: asyncio.StreamWriter
-    closing: Deed = Deed.NOTHING
-    """The deed that is being done on this connection."""
+    closing: Fault = Fault.NOTHING
+    """The fault that is being done on this connection."""
     is_group: bool = False
 
     async def upwards(self, client: asyncio.StreamReader) -> None:
@@ -70,23 +70,23 @@ class _Line:
         while chunk := await client.read(CHUNK_BYTES):
             self.is_group = self.is_group or AUDITED in chunk
             if COMMIT in chunk:
-                if self.is_group and self.proxy.deed is not Deed.NOTHING:
-                    self.closing, self.proxy.deed = self.proxy.deed, Deed.NOTHING
+                if self.is_group and self.proxy.fault is not Fault.NOTHING:
+                    self.closing, self.proxy.fault = self.proxy.fault, Fault.NOTHING
                     self.proxy.done += 1
                 self.is_group = False
                 chunk = self._spoiled(chunk)
             self.to_server.write(chunk)
             await self.to_server.drain()
-            if self.closing is Deed.CUT_BEFORE:
+            if self.closing is Fault.CUT_BEFORE:
                 return
 
     def _spoiled(self, chunk: bytes) -> bytes:
         before, commit, after = chunk.partition(COMMIT)
         match self.closing:
-            case Deed.CUT_BEFORE | Deed.SWALLOW:
+            case Fault.CUT_BEFORE | Fault.SWALLOW:
                 return before
-            case Deed.TURN:
-                self.closing = Deed.NOTHING
+            case Fault.ROLL_BACK:
+                self.closing = Fault.NOTHING
                 return before + ROLLBACK + after
             case _:
                 return before + commit + after
@@ -94,8 +94,8 @@ class _Line:
     async def downwards(self, server: asyncio.StreamReader) -> None:
         """From the server to the client."""
         while chunk := await server.read(CHUNK_BYTES):
-            if self.closing in (Deed.CUT_AFTER, Deed.KEEP_ANSWER):
-                if COMMITTED in chunk and self.closing is Deed.CUT_AFTER:
+            if self.closing in (Fault.CUT_AFTER, Fault.KEEP_ANSWER):
+                if COMMITTED in chunk and self.closing is Fault.CUT_AFTER:
                     return
                 continue
             self.to_client.write(chunk)

@@ -4,14 +4,15 @@ import asyncio
 from typing import Any
 
 import pytest
-from acts import do, scalar, trail
+from acts import scalar, trail
 
 from fleet import Device, as_owner, enrol, payload_of
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.errors import AdminError, Outcome, Reason
-from postseal.ingest.read import list_keys
+from postseal.ingest.read import read_keys
 from postseal.registry import keys
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import (
     DeviceName,
     retire_device,
@@ -247,10 +248,11 @@ async def test_a_removed_key_is_a_tombstone(database: Database, access: Access, 
             await act(operator(database), KeyName(device.keyid))
     with pytest.raises(AdminError, match="the key is removed already"):
         await keys.remove_key(operator(database), KeyName(device.keyid))
-    tombstone, _ = await do(database, list_keys, tenant="acme", device="d1")
+    consumer = VerifiedIdentity("acme", "ops", None, Role.CONSUMER, "id", frozenset({"apollo"}))
+    tombstone, _ = await read_keys(database, consumer, "apollo", "d1")
     assert (tombstone.keyid, tombstone.public_key, tombstone.state) == (
         device.keyid,
-        ed25519.public_key(device.seed),
+        to_base64url(ed25519.public_key(device.seed)),
         "removed",
     )
 

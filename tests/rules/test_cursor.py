@@ -41,7 +41,7 @@ def test_a_cursor_agrees_with_a_set(steps: list[tuple[str, int]]):
             assert cursor.retains(sequence) == (sequence in retained)
         missing = [n for first, last in cursor.gaps() for n in range(first, last + 1)]
         assert missing == [n for n in range(contiguous + 1, highest) if n not in retained]
-        assert cursor.hole_count == len(cursor.gaps())
+        assert cursor.gap_count == len(cursor.gaps())
         assert cursor.gaps(2) == cursor.gaps()[:2]
 
 

@@ -1,65 +1,56 @@
-"""`judge`: the rules of protocol section 5 and their precedence."""
+"""`decide`: the rules of protocol section 5 and their precedence."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import combinations
 
 import pytest
-from msgspec import structs
 
 from postseal.errors import Outcome, Reason
 from postseal.rules.keys import KeyState
-from postseal.rules.stream import Cursor, Matches, StreamDecision, judge
+from postseal.rules.stream import Cursor, decide
 
 WINDOW = 8
 EVENT, OTHER_EVENT = b"e" * 16, b"o" * 16
 IDENTITY, OTHER_IDENTITY = b"i" * 32, b"x" * 32
-NOTHING_RETAINED = Matches(None, None)
-
-
 STANDING = Cursor(floor=2, contiguous=4, highest=7, above=0b100)
 
 
 @dataclass(frozen=True)
 class Case:
-    """Input to `judge`. The default is sequence 5 on a stream with floor 2 that has 3, 4 and 7."""
+    """Input to `decide`. The default is sequence 5 on a stream with floor 2 that has 3, 4 and 7."""
 
     cursor: Cursor = STANDING
     sequence: int = 5
-    matches: Matches = NOTHING_RETAINED
+    stored_identity: bytes | None = None
+    stored_event: bytes | None = None
     retired: bool = False
     key: KeyState = KeyState.ACTIVE
 
-    def judged(self) -> StreamDecision:
-        """Return the result of `judge`."""
-        return judge(
+    def decide(self) -> Outcome | Reason:
+        """Return the result of `decide`."""
+        return decide(
             self.cursor,
             event_id=EVENT,
             event_identity=IDENTITY,
             sequence=self.sequence,
-            matches=self.matches,
+            identity_of_event=self.stored_identity,
+            event_of_idempotency_key=self.stored_event,
             retired=self.retired,
             key=self.key,
             window=WINDOW,
         )
 
 
-def _with_event(case: Case, identity: bytes) -> Case:
-    return replace(case, matches=structs.replace(case.matches, identity_of_event=identity))
-
-
 # Listed in rule order. The pairs below omit faults that share a rule or an input.
 FAULTS: dict[Outcome | Reason, tuple[str, Callable[[Case], Case]]] = {
     Reason.KEY_UNKNOWN: ("key", lambda case: replace(case, key=KeyState.REMOVED)),
-    Outcome.DUPLICATE: ("event", lambda case: _with_event(case, IDENTITY)),
+    Outcome.DUPLICATE: ("event", lambda case: replace(case, stored_identity=IDENTITY)),
     Reason.STREAM_RETIRED: ("retired", lambda case: replace(case, retired=True)),
     Reason.KEY_REVOKED: ("key", lambda case: replace(case, key=KeyState.REVOKED)),
     Reason.KEY_RETIRED: ("key", lambda case: replace(case, key=KeyState.VERIFY_ONLY)),
-    Reason.EVENT_CONFLICT: ("event", lambda case: _with_event(case, OTHER_IDENTITY)),
-    Reason.IDEMPOTENCY_CONFLICT: (
-        "idempotency",
-        lambda case: replace(case, matches=structs.replace(case.matches, event_of_idempotency_key=OTHER_EVENT)),
-    ),
+    Reason.EVENT_CONFLICT: ("event", lambda case: replace(case, stored_identity=OTHER_IDENTITY)),
+    Reason.IDEMPOTENCY_CONFLICT: ("idempotency", lambda case: replace(case, stored_event=OTHER_EVENT)),
     Reason.BELOW_REPLAY_FLOOR: ("sequence", lambda case: replace(case, sequence=2)),
     Reason.SEQUENCE_CONFLICT: ("sequence", lambda case: replace(case, sequence=7)),
     Reason.SEQUENCE_BEYOND_WINDOW: ("sequence", lambda case: replace(case, sequence=4 + WINDOW + 1)),
@@ -68,22 +59,16 @@ PAIRS = [(earlier, later) for earlier, later in combinations(FAULTS, 2) if FAULT
 
 
 @pytest.mark.parametrize("answer", FAULTS)
-def test_each_rule_returns_its_result_without_moving_the_cursor(answer: Outcome | Reason):
+def test_each_rule_returns_its_result(answer: Outcome | Reason):
     case = FAULTS[answer][1](Case())
-    assert case.judged() == StreamDecision(answer, case.cursor)
-    assert not case.judged().is_new
+    assert case.decide() == answer
 
 
 @pytest.mark.parametrize(("earlier", "later"), PAIRS)
 def test_the_earlier_rule_wins(earlier: Outcome | Reason, later: Outcome | Reason):
     """For every two rules that can both hold, the earlier one answers, in whichever order they came about."""
     for first, second in ((earlier, later), (later, earlier)):
-        assert FAULTS[second][1](FAULTS[first][1](Case())).judged().answer == earlier
-
-
-def test_all_pairs_that_can_occur_together_are_in_the_table():
-    """Ten rules make 45 pairs; only those on one input cannot hold at once: 3 of keys, 3 of sequences, 1 of events."""
-    assert len(PAIRS) == 45 - 3 - 3 - 1
+        assert FAULTS[second][1](FAULTS[first][1](Case())).decide() == earlier
 
 
 @pytest.mark.parametrize("key", list(KeyState))
@@ -91,15 +76,15 @@ def test_all_pairs_that_can_occur_together_are_in_the_table():
 @pytest.mark.parametrize("sequence", [1, 2, 4, 5, 7, 12, 13, 2**53 - 1])
 def test_a_duplicate_is_reported_regardless_of_stream_key_and_floor_state(key: KeyState, retired: bool, sequence: int):
     """A device can always recover a lost acknowledgement, unless its key was removed."""
-    case = _with_event(Case(key=key, retired=retired, sequence=sequence), IDENTITY)
+    case = replace(Case(key=key, retired=retired, sequence=sequence), stored_identity=IDENTITY)
     expected = Reason.KEY_UNKNOWN if key is KeyState.REMOVED else Outcome.DUPLICATE
-    assert case.judged().answer == expected
+    assert case.decide() == expected
 
 
 def test_the_idempotency_key_of_the_same_event_is_no_conflict():
     """Only a different event conflicts. Rule 4 handles the same event with a different identity."""
-    case = Case(matches=Matches(None, EVENT))
-    assert case.judged().answer is Outcome.REORDERED
+    case = Case(stored_event=EVENT)
+    assert case.decide() is Outcome.REORDERED
 
 
 @pytest.mark.parametrize(
@@ -117,6 +102,5 @@ def test_the_idempotency_key_of_the_same_event_is_no_conflict():
 )
 def test_a_new_event_advances_the_cursor(cursor: Cursor, sequence: int, outcome: Outcome, after: Cursor):
     """Accepted, gap and reordered as protocol section 5 defines them; the window's last sequence is still inside."""
-    judged = Case(cursor, sequence).judged()
-    assert judged == StreamDecision(outcome, after)
-    assert judged.is_new
+    assert Case(cursor, sequence).decide() is outcome
+    assert cursor.retaining(sequence) == after

@@ -17,8 +17,8 @@ from postseal.database.access import Access
 from postseal.database.transaction import Connection
 from postseal.errors import StartupError
 from postseal.http.server import address_of, bind, serve
-from postseal.ingest import notify
-from postseal.ingest.notify import read_contiguous
+from postseal.ingest import read
+from postseal.ingest.read import read_contiguous
 from postseal.rules.stream import StreamKey
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -79,7 +79,7 @@ def test_shutdown_completes_commits_and_long_polls(access: Access, monkeypatch: 
         looked.set()
         return reached
 
-    monkeypatch.setattr(notify, "read_contiguous", look)
+    monkeypatch.setattr(read, "read_contiguous", look)
 
     def ask(site: Site, raw: bytes) -> None:
         answer = site.ask(raw)

@@ -13,8 +13,7 @@ from postseal.cli.command import ProjectName, Session, TenantName, command, requ
 from postseal.cli.output import print_json, text
 from postseal.database.pool import Database, Part
 from postseal.errors import Unavailable
-from postseal.ingest.notify import listen
-from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, read_page, read_stream, read_streams
+from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, listen, read_page, read_stream, read_streams
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.streams import Stream
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import Meta, Struct, field
 from starlette.types import Receive, Scope, Send
 
 from postseal.correlation import new_correlation_id
@@ -28,14 +28,14 @@ from postseal.http.routing import (
     summary_of,
 )
 from postseal.ingest import read
-from postseal.ingest.read import EnvelopeRow, KeyRow, Page, read_keys, read_page, read_stream, read_streams
+from postseal.ingest.read import EnvelopeRow, Page, ProducerKey, read_keys, read_page, read_stream, read_streams
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound, Inbox
 from postseal.limits import EventLoopTurn, peer_key
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
-from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_INTEGER, to_base64url, wrap
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_INTEGER, wrap
 from postseal.wire.payload import ID
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA)
@@ -246,17 +246,6 @@ class EnvelopePage(Struct, frozen=True, rename="camel"):
     next: int
 
 
-class ProducerKey(Struct, frozen=True, rename="camel"):
-    """A public key in base64url. A retiring key has `acceptUntilMs`."""
-
-    keyid: str
-    public_key: str
-    state: str
-    registered_at_ms: int
-    changed_at_ms: int
-    accept_until_ms: int | UnsetType = UNSET
-
-
 class ProducerKeyList(Struct, frozen=True):
     """All keys of a producer, including removed ones, oldest first."""
 
@@ -316,18 +305,7 @@ class StreamEndpoints:
     async def list_keys(self, request: ApiRequest[Nothing, Nothing]) -> ProducerKeyList:
         """List the public keys that verify a producer's envelopes."""
         keys = await read_keys(self._database, request.caller, request.path["project"], request.path["producer"])
-        return ProducerKeyList([_describe_key(key) for key in keys])
-
-
-def _describe_key(key: KeyRow) -> ProducerKey:
-    return ProducerKey(
-        key.keyid,
-        to_base64url(key.public_key),
-        key.state,
-        milliseconds(key.registered_at),
-        milliseconds(key.changed_at),
-        UNSET if key.accept_until is None else milliseconds(key.accept_until),
-    )
+        return ProducerKeyList(keys)
 
 
 def _describe_item(item: EnvelopeRow | read.ClosedRange) -> Struct:

@@ -1,21 +1,19 @@
 """Group commit: checks 5 and 6 for the envelopes of many requests in one transaction.
 
 `Committer` queues entries by tenant and forms groups. `CommitConnection` runs the transaction of a group.
-`GroupDecision` computes its verdicts and rows. No caller gets a verdict before the commit is confirmed.
+`decide_entry` computes the verdicts and rows. No caller gets a verdict before the commit is confirmed.
 """
 
 import asyncio
-import os
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Self
 
 import psycopg
 import structlog
-from msgspec import Struct
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
@@ -32,13 +30,12 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
-from postseal.ingest.store import AuditRow, KeyUse, LookupNames, OpenGroup, RetainedRow, commit_group, open_group
+from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, commit_group, open_group
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
-from postseal.registry.authentication import VerifiedIdentity
 from postseal.rules.keys import KeyState
-from postseal.rules.stream import Cursor, Matches, StreamKey, judge
+from postseal.rules.stream import Cursor, StreamKey, decide
 
 GROUP_ENTRIES = 256
 """A group of this size takes no further submission. This bounds how long its streams are locked."""
@@ -54,44 +51,10 @@ LOCKED_WAIT_S = 2.0
 LOCKED_RETRY_S = 0.05
 SKIP_LOCKED_FOR_S = 10.0
 KEY_USE_INTERVAL_S = 60.0
+"""A key's use is recorded this often per stream, or when retention grows. `rules.keys.MAX_USE_LAG` allows for it."""
 KEY_USE_CACHE_ENTRIES = 50_000
-SALT_BYTES = 16
-ENVELOPE = "envelope"  # the audit action
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
-
-
-class Arrival(Struct, frozen=True, gc=False):
-    """An envelope that passed checks 1 to 4."""
-
-    caller: VerifiedIdentity
-    project: str
-    names: LookupNames
-    sequence: int
-    event_identity: bytes
-    payload: bytes
-    signature: bytes
-    correlation_id: bytes
-
-    def __repr__(self) -> str:
-        return f"Arrival({self.event_identity.hex()})"  # Keep the payload and signature out of logs.
-
-
-class AuditOnly(Struct, frozen=True, gc=False):
-    """A refusal from before check 5. Only its audit event is committed."""
-
-    caller: VerifiedIdentity
-    reason: Reason
-    correlation_id: bytes
-    project: str | None = None
-    event_identity: bytes | None = None
-    undecodable: bool = False
-    occurrences: int = 1
-    detail: str = ""
-    action: str = ENVELOPE
-
-
-Entry = Arrival | AuditOnly
 
 
 @dataclass(slots=True)
@@ -163,7 +126,7 @@ class Committer:
     async def _submit(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         tenant = entries[0].caller.tenant if entries else ""  # Probes have their own queue.
         queue = self._queues.get(tenant) or _TenantQueue()
-        share = QUEUE_ENTRIES // len(self._queues.keys() | {tenant})
+        share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))
         if self._is_stopping or (queue.entries and queue.entries + len(entries) > share):
             raise Unavailable("the tenant's commit queue is full, or the service is stopping")
         submission = _Submission(entries, asyncio.get_running_loop().create_future())
@@ -175,7 +138,7 @@ class Committer:
         return await submission.verdicts  # Cancellation cancels only the future. The submission stays queued.
 
     async def _run(self) -> None:
-        async with self._new_connection() as connection:
+        async with aclosing(self._new_connection()) as connection:
             while group := await self._gather():
                 try:
                     verdicts = await connection.commit([entry for each in group for entry in each.entries])
@@ -236,7 +199,7 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
 class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
-    `on_commit` receives the changed cursors after each confirmed commit. Leaving the context closes the connection.
+    `on_commit` receives the changed cursors after each confirmed commit.
     """
 
     def __init__(
@@ -253,16 +216,16 @@ class CommitConnection:
         self._default_retention_s = default_retention_s
         self._metrics = metrics
         self._on_commit = on_commit
-        self._key_uses = RecentKeyUses()
+        self._key_uses = Cache[tuple[StreamKey, str], int](
+            entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=_boot_time
+        )
         self._failures = Failures()
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
         self._connection: Connection | None = None
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
+    async def aclose(self) -> None:
+        """Close the connection."""
         if self._connection is not None:
             await self._connection.close()
 
@@ -314,41 +277,35 @@ class CommitConnection:
         try:
             with self._metrics.commit_seconds.time():
                 work = self._lock_decide_write(self._connection, entries)
-                decision, uses = await within_deadline(self._connection, work, DATABASE_DEADLINE_S)
+                group, verdicts = await within_deadline(self._connection, work, DATABASE_DEADLINE_S)
         except BaseException:
             await self._disconnect()  # This releases the locks.
             raise
         self._metrics.commits[CommitResult.CERTAIN].inc()
         if entries:
             self._failures.count = 0
-        self._key_uses.remember(uses)
         try:
-            self._on_commit(decision.cursors)
+            self._on_commit(group.cursors)
         except Exception as error:  # noqa: BLE001 - a committed group must be acknowledged
             _log.error("notify_failed", error=type(error).__name__, at=where(error))
-        return decision.verdicts
+        return verdicts
 
     async def _lock_decide_write(
         self, connection: Connection, entries: Sequence[Entry]
-    ) -> tuple["GroupDecision", list[KeyUse]]:
+    ) -> tuple[Group, list[Verdict | None]]:
         with CommitWitness(connection) as witness:
             async with beginning(connection):
-                names = [entry.names for entry in entries if isinstance(entry, Arrival)]
-                group = await open_group(connection, names, skip_locked=self._skips_locked)
-            salts = os.urandom(SALT_BYTES * len(entries))
-            decision = GroupDecision(
-                entries, group, window=self._window, default_retention_s=self._default_retention_s, salts=salts
-            )
-            uses = self._key_uses.due(decision.retained)
-            await commit_group(
-                connection,
-                witness,
-                retained=decision.retained,
-                audits=decision.audits,
-                cursors=decision.cursors,
-                uses=uses,
-            )
-        return decision, uses
+                arrivals = [entry for entry in entries if isinstance(entry, Arrival)]
+                group = await open_group(
+                    connection, arrivals, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
+                )
+            verdicts = [decide_entry(group, entry, self._window) for entry in entries]
+            uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.retained}
+            due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
+            await commit_group(connection, witness, group, due)
+        for use, kept_s in due.items():
+            self._key_uses.remember(use, kept_s)
+        return group, verdicts
 
     async def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -381,116 +338,45 @@ def _is_retryable(error: Exception) -> bool:
     return isinstance(error, NotBegun) or (isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] == "40")
 
 
-class GroupDecision:
-    """The verdicts of a group and the rows to commit for them. Pure: `salts` has SALT_BYTES for each entry.
+def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
+    """Add an entry's rows to the group and return its verdict, or None if another transaction has locked its stream.
 
     Each envelope sees the effects of the earlier ones, as if it had its own transaction.
     """
-
-    def __init__(
-        self, entries: Sequence[Entry], group: OpenGroup, *, window: int, default_retention_s: int, salts: bytes
-    ) -> None:
-        self._group = group
-        self._window = window
-        self._default_retention_s = default_retention_s
-        self._salts = salts
-        self._identity_of_event = dict(group.identity_of_event)
-        self._event_of_hash = dict(group.event_of_idempotency_hash)
-        self.retained: list[RetainedRow] = []
-        self.audits: list[AuditRow] = []
-        self.cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
-        self.verdicts = [self._decide(each) if isinstance(each, Arrival) else self._refuse(each) for each in entries]
-
-    def _decide(self, arrival: Arrival) -> Verdict | None:
-        names, key = arrival.names, arrival.names.stream
-        identity, sequence = arrival.event_identity, arrival.sequence
-        stream = self._group.streams.get(key)
-        if stream is None:  # locked by another transaction
-            return None
-        cursor = self.cursors.get(key, stream.cursor)
-        decision = judge(
-            cursor,
-            event_id=names.event_id,
-            event_identity=identity,
-            sequence=sequence,
-            matches=Matches(
-                self._identity_of_event.get((key, names.event_id)),
-                self._event_of_hash.get((key, names.idempotency_hash)),
-            ),
-            retired=stream.retired,
-            key=self._group.keys.get((key.tenant, names.keyid), KeyState.REMOVED),
-            window=self._window,
-        )
-        if decision.is_new:
-            self.cursors[key] = cursor = decision.cursor
-            self._identity_of_event[key, names.event_id] = identity
-            self._event_of_hash[key, names.idempotency_hash] = names.event_id
-            retention_s = self._default_retention_s if stream.retention_s is None else stream.retention_s
-            self.retained.append(
-                RetainedRow(names, sequence, identity, arrival.payload, arrival.signature, retention_s)
-            )
-
-        answer = decision.answer
-        if isinstance(answer, Outcome):
-            self._audit(arrival, answer.value, None)
-            return Receipt(answer, identity, sequence, cursor.contiguous, cursor.highest, arrival.correlation_id)
-        self._audit(arrival, "refused", answer.value)
-        refusal = Refusal(answer, arrival.correlation_id, event_identity=identity)
-        if answer is Reason.KEY_UNKNOWN:  # This refusal is not about the stream, so it has no cursor.
+    if isinstance(entry, AuditOnly):
+        group.audits.append((entry, "refused", entry.reason))
+        return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
+    key, identity = entry.stream, entry.event_identity
+    stream = group.streams.get(key)
+    if stream is None:
+        return None
+    cursor = group.cursors.get(key, stream.cursor)
+    result = decide(
+        cursor,
+        event_id=entry.event_id,
+        event_identity=identity,
+        sequence=entry.sequence,
+        identity_of_event=group.identity_of_event.get((key, entry.event_id)),
+        event_of_idempotency_key=group.event_of_idempotency_hash.get((key, entry.idempotency_hash)),
+        retired=stream.retired,
+        key=group.keys.get((key.tenant, entry.keyid), KeyState.REMOVED),
+        window=window,
+    )
+    if isinstance(result, Reason):
+        group.audits.append((entry, "refused", result))
+        refusal = Refusal(result, entry.correlation_id, event_identity=identity)
+        if result is Reason.KEY_UNKNOWN:  # This refusal is not about the stream, so it has no cursor.
             return refusal
         return replace(refusal, contiguous=cursor.contiguous, highest=cursor.highest)
-
-    def _refuse(self, entry: AuditOnly) -> Refusal:
-        self._audit(entry, "refused", entry.reason.value)
-        return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
-
-    def _audit(self, entry: Entry, outcome: str, reason: str | None) -> None:
-        caller, offset = entry.caller, SALT_BYTES * len(self.audits)
-        is_arrival = isinstance(entry, Arrival)
-        self.audits.append(
-            AuditRow(
-                caller.tenant,
-                entry.project,
-                caller.account,
-                caller.device,
-                outcome,
-                reason,
-                entry.event_identity,
-                False if is_arrival else entry.undecodable,
-                1 if is_arrival else entry.occurrences,
-                entry.correlation_id,
-                self._salts[offset : offset + SALT_BYTES],
-                ENVELOPE if is_arrival else entry.action,
-            )
-        )
+    if result is not Outcome.DUPLICATE:
+        group.cursors[key] = cursor = cursor.retaining(entry.sequence)
+        group.identity_of_event[key, entry.event_id] = identity
+        group.event_of_idempotency_hash[key, entry.idempotency_hash] = entry.event_id
+        group.retained.append(entry)
+    group.audits.append((entry, result, None))
+    return Receipt(result, identity, entry.sequence, cursor.contiguous, cursor.highest, entry.correlation_id)
 
 
 def _boot_time() -> float:
     """Monotonic seconds that include suspend where possible, because recorded key uses age during suspend too."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-class RecentKeyUses:
-    """Limits writes to `key_uses` to one a minute per key and stream. `rules.keys.MAX_USE_LAG` allows for the lag."""
-
-    def __init__(self, clock: Callable[[], float] = _boot_time) -> None:
-        self._retention_s: Cache[tuple[StreamKey, str], int] = Cache(
-            entries=KEY_USE_CACHE_ENTRIES, ttl_s=KEY_USE_INTERVAL_S, clock=clock
-        )
-
-    def due(self, retained: Sequence[RetainedRow]) -> list[KeyUse]:
-        """Return the uses that were not recorded recently, or only with a shorter retention."""
-        longest: dict[tuple[StreamKey, str], int] = {}
-        for row in retained:
-            use = (row.names.stream, row.names.keyid)
-            longest[use] = max(row.retention_s, longest.get(use, 0))
-        return [
-            KeyUse(stream.tenant, keyid, stream.stream, retention_s)
-            for (stream, keyid), retention_s in longest.items()
-            if (self._retention_s.peek((stream, keyid)) or 0) < retention_s
-        ]
-
-    def remember(self, uses: Sequence[KeyUse]) -> None:
-        """Remember uses whose commit is confirmed."""
-        for use in uses:
-            self._retention_s.remember((StreamKey(use.tenant, use.stream), use.keyid), use.retention_s)

@@ -1,24 +1,49 @@
-"""Reading streams, envelopes and public keys.
+"""Reading streams, envelopes and public keys, and waiting for new envelopes.
 
 A device can read its own streams, and a consumer all streams of its projects. Everything else is `not_found`.
 Functions that take a caller raise Refused (`role_forbidden`, `not_found`) and Unavailable.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+import asyncio
+import hmac
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import LiteralString
+from typing import LiteralString, Self
 
-from postseal.database.pool import Connection, Database
-from postseal.errors import Reason, Refused
+import psycopg
+import structlog
+from msgspec import UNSET, UnsetType
+from psycopg import sql
+from structlog.typing import FilteringBoundLogger
+
+from postseal.database.pool import Database
+from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
+from postseal.errors import Reason, Refused, Unavailable
+from postseal.logs import where
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity, require_role
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
+from postseal.registry.operation import Result, milliseconds
 from postseal.registry.streams import Stream
-from postseal.rules.stream import StreamKey
+from postseal.rules.stream import Cursor, StreamKey
+from postseal.wire.envelope import to_base64url
 
 PAGE_PAYLOAD_BYTES = 256 * 1024
 """A page ends with the envelope that brings its payloads to this size."""
+POLL_S = 1.0  # the longest interval between polls
+MIN_POLL_S = 0.05
+NOTIFY_EVERY_S = 0.05
+NO_LISTENER_PAUSE_S = 1.0
+RECONNECT_S = 1.0
+LISTENER = "postseal hints"  # the application name of listening sessions
+MAX_HINT_BYTES = 7999  # PostgreSQL's limit for a NOTIFY payload
+
+_log: FilteringBoundLogger = structlog.get_logger("postseal.notify")
 
 
 async def read_streams(
@@ -144,16 +169,15 @@ def _end(item: EnvelopeRow | ClosedRange) -> int:
     return item.last if isinstance(item, ClosedRange) else item.sequence
 
 
-@dataclass(frozen=True, slots=True)
-class KeyRow:
-    """A producer's public key. The state "removed" marks a tombstone."""
+class ProducerKey(Result):
+    """A public key in base64url. A retiring key has `acceptUntilMs`."""
 
     keyid: str
-    public_key: bytes
+    public_key: str
     state: str
-    accept_until: datetime | None
-    registered_at: datetime
-    changed_at: datetime
+    registered_at_ms: int
+    changed_at_ms: int
+    accept_until_ms: int | UnsetType = UNSET
 
 
 LIST_KEYS: LiteralString = """
@@ -163,20 +187,25 @@ ORDER BY k.registered_at, k.keyid
 """.replace("{state}", STATE_NOW).replace("{accept_until}", ACCEPT_UNTIL_NOW)
 
 
-async def list_keys(connection: Connection, *, tenant: str, device: str) -> list[KeyRow]:
-    """All keys that a device ever had, oldest first."""
-    cursor = await connection.execute(LIST_KEYS, {"tenant": tenant, "device": device})
-    return [KeyRow(*row) for row in await cursor.fetchall()]
-
-
-async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[KeyRow]:
+async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[ProducerKey]:
     """Return the public keys that verify a producer's envelopes, including tombstones, oldest first."""
     require_role(caller, Role.CONSUMER)
     _require_project(caller, project)
 
-    async def work(connection: Connection) -> list[KeyRow]:
+    async def work(connection: Connection) -> list[ProducerKey]:
         await _find(connection, caller, project, producer)
-        return await list_keys(connection, tenant=caller.tenant, device=producer)
+        cursor = await connection.execute(LIST_KEYS, {"tenant": caller.tenant, "device": producer})
+        return [
+            ProducerKey(
+                keyid,
+                to_base64url(public_key),
+                state,
+                milliseconds(registered_at),
+                milliseconds(changed_at),
+                milliseconds(accept_until) if accept_until else UNSET,
+            )
+            for keyid, public_key, state, accept_until, registered_at, changed_at in await cursor.fetchall()
+        ]
 
     return await database.transact(work, tenant=caller.tenant)
 
@@ -195,3 +224,232 @@ def _require_project(caller: VerifiedIdentity, project: str) -> None:
 
 def _not_found() -> Refused:
     return Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
+
+
+@dataclass(eq=False, slots=True)
+class LongPoll:
+    """A reader that waits for a sequence above `after`."""
+
+    stream: StreamKey
+    after: int
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def wait(self, wait_s: float) -> bool:
+        """Return True when the stream has passed `after` or the service stops, and False after `wait_s` seconds."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self.woken.wait()
+        is_woken = self.woken.is_set()
+        self.woken.clear()
+        return is_woken
+
+
+class LongPolls:
+    """The long polls of one process. One tenant can use half of the limit. Enter it to start.
+
+    A process learns of new envelopes from its own commits, from other processes through NOTIFY, and by polling the
+    database. A notification is only a hint: it may be lost at any time, and then polling finds the envelopes.
+    """
+
+    def __init__(self, database: Database, hints: Database, *, limit: int) -> None:
+        self._hints = hints
+        self._database = database
+        self._limit = limit
+        self._tenant_limit = max(1, limit // 2)
+        self._counts: Counter[str] = Counter()
+        self._by_stream: dict[int, set[LongPoll]] = {}
+        self._first_reader = asyncio.Event()
+        self.ended = False
+        self._to_poll: set[int] = set()
+        self._poll_requested = asyncio.Event()
+        self._unsent: dict[StreamKey, Cursor] = {}
+        self._has_unsent = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        self._tasks = [asyncio.create_task(loop()) for loop in (self._run, self._send, self._listen)]
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        self.end()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+
+    @contextmanager
+    def register(self, stream: StreamKey, after: int) -> Generator[LongPoll | None]:
+        """Register a reader until the block ends. Yields None if a limit is reached or the service is stopping."""
+        if self.ended or self._counts[stream.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
+            yield None
+            return
+        reader = LongPoll(stream, after)
+        readers = self._by_stream.setdefault(stream.stream, set())
+        readers.add(reader)
+        self._counts[stream.tenant] += 1
+        self._first_reader.set()
+        self._poll_soon({stream.stream})  # Envelopes may have arrived since the reader's query.
+        try:
+            yield reader
+        finally:
+            self._counts[stream.tenant] -= 1
+            readers.remove(reader)
+            if not readers:
+                del self._by_stream[stream.stream]
+
+    def _wake(self, stream: int, contiguous: int) -> None:
+        """Wake the stream's readers that are behind `contiguous`."""
+        for reader in self._by_stream.get(stream, ()):
+            if reader.after < contiguous:
+                reader.woken.set()
+
+    def end(self) -> None:
+        """Wake all readers and accept no new ones."""
+        self.ended = True
+        for readers in self._by_stream.values():
+            for reader in readers:
+                reader.woken.set()
+
+    def _poll_soon(self, streams: Iterable[int]) -> None:
+        """Query these streams without waiting for the next regular poll."""
+        self._to_poll.update(streams)
+        self._poll_requested.set()
+
+    async def _run(self) -> None:
+        due_s = time.monotonic()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(due_s - time.monotonic()):
+                    await self._poll_requested.wait()
+            now_s = time.monotonic()
+            if now_s >= due_s:
+                self._poll_soon(self._by_stream)
+                due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter between processes
+            self._poll_requested.clear()
+            await self._poll()
+            await asyncio.sleep(MIN_POLL_S)
+
+    async def _poll(self) -> None:
+        numbers, self._to_poll = self._to_poll, set()
+        streams = [next(iter(self._by_stream[number])).stream for number in numbers if number in self._by_stream]
+        if not streams:
+            return
+        try:
+            found = await self._database.transact(lambda connection: read_contiguous(connection, streams), tenant=None)
+        except Exception as error:  # noqa: BLE001 - polling must continue
+            _log.warning("stream_poll_failed", error=type(error).__name__, at=where(error))
+            return
+        for number, contiguous in found.items():
+            self._wake(number, contiguous)
+
+    def on_commit(self, cursors: Mapping[StreamKey, Cursor]) -> None:
+        """Announce committed cursors: to local readers now, to other processes with the next notification."""
+        if not cursors:
+            return
+        for key, cursor in cursors.items():
+            self._wake(key.stream, cursor.contiguous)
+        self._unsent.update(cursors)
+        self._has_unsent.set()
+
+    async def _send(self) -> None:
+        while True:
+            await self._has_unsent.wait()
+            self._has_unsent.clear()
+            cursors, self._unsent = self._unsent, {}
+            hint = encode_hint({key.stream: cursor.contiguous for key, cursor in cursors.items()})
+            try:
+                has_listener = await send_hint(self._hints, hint)
+            except Exception as error:  # noqa: BLE001 - later hints must still be sent
+                _log.warning("notify_failed", error=type(error).__name__, at=where(error))
+                has_listener = False
+            await asyncio.sleep(NOTIFY_EVERY_S if has_listener else NO_LISTENER_PAUSE_S)
+
+    async def _listen(self) -> None:
+        await self._first_reader.wait()
+        await listen(self._hints, self._on_hint)
+
+    def _on_hint(self, hint: str) -> None:
+        try:
+            positions = decode_hint(hint)
+        except ValueError:
+            positions = {}  # NOTIFY needs no privilege, so the payload may be anything.
+        for stream, contiguous in positions.items():
+            self._wake(stream, contiguous)
+        if not positions:
+            self._poll_soon(self._by_stream)
+
+
+READ_CONTIGUOUS: LiteralString = """
+SELECT s.stream, s.contiguous
+FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
+JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
+"""
+
+
+async def read_contiguous(connection: Connection, streams: Sequence[StreamKey]) -> dict[int, int]:
+    """The contiguous cursor of each stream, by its number."""
+    tenants, numbers = [stream.tenant for stream in streams], [stream.stream for stream in streams]
+    cursor = await connection.execute(READ_CONTIGUOUS, {"tenants": tenants, "streams": numbers})
+    return dict(await cursor.fetchall())
+
+
+def encode_hint(positions: Mapping[int, int]) -> str:
+    """Return `stream:contiguous,...`. If that is too long, return the empty hint, which means "any stream"."""
+    hint = ",".join(f"{stream}:{contiguous}" for stream, contiguous in positions.items())
+    return hint if len(hint) <= MAX_HINT_BYTES else ""
+
+
+def decode_hint(hint: str) -> dict[int, int]:
+    """Parse the result of `encode_hint`. Raises ValueError."""
+    pairs = (pair.split(":") for pair in hint.split(",") if hint)
+    return {int(stream): int(contiguous) for stream, contiguous in pairs}
+
+
+def channel_of(password: str) -> str:
+    """Derive a secret channel name from the role's password: any login may LISTEN, and hints cover all tenants."""
+    return f"postseal_{hmac.new(password.encode(), b'hints', 'sha256').hexdigest()[:32]}"
+
+
+# Transactions with a NOTIFY commit one at a time, so a hint has its own transaction, which does not wait for the disk.
+# Only listeners of our own role count, because any login can choose our application name.
+NOTIFY: LiteralString = """
+SELECT set_config('synchronous_commit', 'off', true),
+       CASE WHEN EXISTS (
+           SELECT FROM pg_stat_activity
+           WHERE application_name = %(listener)s AND usename = current_user AND datname = current_database()
+       ) THEN pg_notify(%(channel)s, %(hint)s)::text END
+"""
+
+
+async def send_hint(database: Database, hint: str) -> bool:
+    """Send a hint of at most MAX_HINT_BYTES. Returns whether any session is listening."""
+
+    async def send(connection: Connection) -> bool:
+        parameters = {"listener": LISTENER, "channel": channel_of(connection.info.password), "hint": hint}
+        row = await (await connection.execute(NOTIFY, parameters)).fetchone()
+        return row is not None and row[1] is not None
+
+    return await database.transact(send, tenant=None)
+
+
+async def listen(database: Database, on_hint: Callable[[str], None]) -> None:
+    """Receive hints until cancelled, reconnecting as needed. Returns at once behind a connection pooler."""
+    while database.keeps_sessions:
+        try:
+            connection = await database.connect_unpooled()
+            try:
+                if connection.prepare_threshold is None:
+                    return
+                await within_deadline(connection, _subscribe(connection), DATABASE_DEADLINE_S)
+                on_hint("")  # Hints may have been missed.
+                async for notification in connection.notifies():
+                    on_hint(notification.payload)
+            finally:
+                await abort(connection)
+        except (psycopg.Error, OSError, Unavailable) as error:
+            _log.info("listen_failed", error=type(error).__name__)
+        await asyncio.sleep(RECONNECT_S)
+
+
+async def _subscribe(connection: Connection) -> None:
+    await connection.execute("SELECT set_config('application_name', %s, false)", [LISTENER])
+    await connection.execute(sql.SQL("LISTEN {}").format(sql.Identifier(channel_of(connection.info.password))))

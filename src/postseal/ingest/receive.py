@@ -25,8 +25,8 @@ from structlog.typing import FilteringBoundLogger
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
-from postseal.ingest.commit import ENVELOPE, Arrival, AuditOnly, Committer, Entry
-from postseal.ingest.store import LookupNames
+from postseal.ingest.commit import Committer
+from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry
 from postseal.limits import Cache, EventLoopTurn, Lookups, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
@@ -147,10 +147,6 @@ class Inbox:
         entry = _undecodable(inbound.caller, inbound.body, Refused(reason, detail))
         return await self._committer.audit(entry)
 
-    async def close(self) -> None:
-        """Commit the pending audit events. Call this after the last request."""
-        await self.refusals.close()
-
     def require_room(self) -> None:
         """Raise Unavailable while the database's disk is almost full."""
         # This precedes all other checks, because even a refusal writes an audit event.
@@ -180,22 +176,15 @@ class Inbox:
             open_claims(claims)  # 4
         except Refused as refused:
             return AuditOnly(
-                caller,
-                refused.reason,
-                new_correlation_id(),
-                project=project,
-                event_identity=envelope.identity,
-                detail=refused.detail,
+                caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail
             )
         return Arrival(
             caller=caller,
             project=project,
-            names=LookupNames(
-                signer.stream,
-                envelope.keyid,
-                names.event_id.bytes,
-                hashlib.sha256(names.idempotency_key.encode()).digest()[:16],
-            ),
+            stream=signer.stream,
+            keyid=envelope.keyid,
+            event_id=names.event_id.bytes,
+            idempotency_hash=hashlib.sha256(names.idempotency_key.encode()).digest()[:16],
             sequence=names.sequence,
             event_identity=envelope.identity,
             payload=envelope.payload,
@@ -246,14 +235,8 @@ def split_lines(body: bytes) -> list[bytes]:
 
 
 def _undecodable(caller: VerifiedIdentity, body: bytes, refused: Refused) -> AuditOnly:
-    return AuditOnly(
-        caller,
-        refused.reason,
-        new_correlation_id(),
-        event_identity=undecodable_identity(body),
-        undecodable=True,
-        detail=refused.detail,
-    )
+    identity, correlation_id = undecodable_identity(body), new_correlation_id()
+    return AuditOnly(caller, refused.reason, correlation_id, None, identity, undecodable=True, detail=refused.detail)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ taken after the locks are held. The transaction allows only index scans and nest
 index probes regardless of statistics. A test checks the plans.
 """
 
+import os
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import LiteralString
+from typing import ClassVar, LiteralString
 
 from msgspec import Struct
 
@@ -21,77 +21,76 @@ from postseal.database.transaction import (
     CommitWitness,
     Connection,
 )
+from postseal.errors import Reason
+from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 
+SALT_BYTES = 16
+ENVELOPE = "envelope"  # the audit action
 
-class LookupNames(Struct, frozen=True, gc=False):
-    """The identifiers of an envelope. `idempotency_hash` is the first 16 bytes of the idempotency key's SHA-256."""
 
+class Arrival(Struct, frozen=True, gc=False):
+    """An envelope that passed checks 1 to 4."""
+
+    caller: VerifiedIdentity
+    project: str
     stream: StreamKey
     keyid: str
     event_id: bytes
-    idempotency_hash: bytes
-
-
-class LockedStream(Struct, frozen=True, gc=False):
-    """A stream under this transaction's lock. `retention_s` is None where neither project nor tenant sets one."""
-
-    cursor: Cursor
-    retired: bool
-    retention_s: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class OpenGroup:
-    """A group's streams, keys and matching identities, as read under the stream locks."""
-
-    streams: dict[StreamKey, LockedStream]
-    keys: dict[tuple[str, str], KeyState]
-    """By tenant and keyid. A missing key was removed."""
-    identity_of_event: dict[tuple[StreamKey, bytes], bytes]
-    event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes]
-
-
-class RetainedRow(Struct, frozen=True, gc=False):
-    """A new envelope as it is written to `identities` and `payloads`."""
-
-    names: LookupNames
+    idempotency_hash: bytes  # the first 16 bytes of the idempotency key's SHA-256
     sequence: int
     event_identity: bytes
     payload: bytes
     signature: bytes
-    retention_s: int
+    correlation_id: bytes
+    undecodable: ClassVar[bool] = False
+    occurrences: ClassVar[int] = 1
+    action: ClassVar[str] = ENVELOPE
 
     def __repr__(self) -> str:
-        return f"RetainedRow({self.event_identity.hex()})"  # Keep the payload and signature out of logs.
+        return f"Arrival({self.event_identity.hex()})"  # Keep the payload and signature out of logs.
 
 
-class KeyUse(Struct, frozen=True, gc=False):
-    """A key that signed new envelopes of a stream, with the longest retention among them."""
+class AuditOnly(Struct, frozen=True, gc=False):
+    """A refusal from before check 5. Only its audit event is committed."""
 
-    tenant: str
-    keyid: str
-    stream: int
+    caller: VerifiedIdentity
+    reason: Reason
+    correlation_id: bytes
+    project: str | None = None
+    event_identity: bytes | None = None
+    undecodable: bool = False
+    occurrences: int = 1
+    detail: str = ""
+    action: str = ENVELOPE
+
+
+Entry = Arrival | AuditOnly
+KeyUses = dict[tuple[StreamKey, str], int]
+"""The retention in seconds of new payloads, by stream and keyid."""
+
+
+class LockedStream(Struct, frozen=True, gc=False):
+    """A stream under this transaction's lock."""
+
+    cursor: Cursor
+    retired: bool
     retention_s: int
 
 
-class AuditRow(Struct, frozen=True, gc=False):
-    """An audit event. The database adds the time, the transaction id and the event number."""
+class Group(Struct, frozen=True):
+    """The rows that a group has read under its stream locks, and the rows that it will write."""
 
-    tenant: str
-    project: str | None
-    account: str
-    device: str | None
-    outcome: str
-    reason: str | None
-    event_identity: bytes | None
-    undecodable: bool
-    occurrences: int
-    correlation_id: bytes
-    salt: bytes
-    action: str
+    streams: dict[StreamKey, LockedStream] = {}
+    keys: dict[tuple[str, str], KeyState] = {}  # by tenant and keyid; a missing key was removed
+    identity_of_event: dict[tuple[StreamKey, bytes], bytes] = {}
+    event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes] = {}
+
+    retained: list[Arrival] = []
+    audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
+    cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
 
 
 LOCK_STREAMS: LiteralString = """
@@ -147,18 +146,20 @@ _READ_KEYS = Statement(READ_KEYS)
 _LOOK_UP = Statement(LOOK_UP)
 
 
-async def open_group(connection: Connection, names: Sequence[LookupNames], *, skip_locked: bool) -> OpenGroup:
-    """Begin a transaction, lock the streams of `names`, and read their keys and matching identities.
+async def open_group(
+    connection: Connection, arrivals: Sequence[Arrival], *, default_retention_s: int, skip_locked: bool
+) -> Group:
+    """Begin a transaction, lock the streams of `arrivals`, and read their keys and matching identities.
 
     With `skip_locked`, streams that another transaction has locked are missing from the result, and other locks have
     the usual timeout.
     """
-    group = OpenGroup({}, {}, {}, {})
-    if not names:
+    group = Group()
+    if not arrivals:
         await exchange(connection, BEGINNING)
         return group
-    streams = list({name.stream for name in names})
-    keys = list({(name.stream.tenant, name.keyid) for name in names})
+    streams = list({each.stream for each in arrivals})
+    keys = list({(each.stream.tenant, each.keyid) for each in arrivals})
     begin, lock_streams = (BEGINNING, _LOCK_FREE_STREAMS) if skip_locked else (GROUP_BEGINNING, _LOCK_STREAMS)
     lock = lock_streams(
         tenants=arrays.texts([key.tenant for key in streams]),
@@ -169,15 +170,16 @@ async def open_group(connection: Connection, names: Sequence[LookupNames], *, sk
         keyids=arrays.texts([keyid for _, keyid in keys]),
     )
     look_up = _LOOK_UP(
-        tenants=arrays.texts([name.stream.tenant for name in names]),
-        streams=arrays.int8s([name.stream.stream for name in names]),
-        event_ids=arrays.uuids([name.event_id for name in names]),
-        hashes=arrays.uuids([name.idempotency_hash for name in names]),
+        tenants=arrays.texts([each.stream.tenant for each in arrivals]),
+        streams=arrays.int8s([each.stream.stream for each in arrivals]),
+        event_ids=arrays.uuids([each.event_id for each in arrivals]),
+        hashes=arrays.uuids([each.idempotency_hash for each in arrivals]),
     )
     *_, locked, states, found = await exchange(connection, [*begin, lock, read, look_up])
     for tenant, stream, floor, contiguous, highest, above, retired, retention_s in locked.rows:
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
-        group.streams[StreamKey(tenant, stream)] = LockedStream(cursor, retired, retention_s)
+        kept_s = default_retention_s if retention_s is None else retention_s
+        group.streams[StreamKey(tenant, stream)] = LockedStream(cursor, retired, kept_s)
     for tenant, keyid, state in states.rows:
         group.keys[tenant, keyid] = KeyState(state)
     for by_event_id, tenant, stream, name, value in found.rows:
@@ -234,38 +236,33 @@ _RECORD_KEY_USES = Statement(RECORD_KEY_USES)
 _WRITE = Statement(WRITE)
 
 
-async def commit_group(
-    connection: Connection,
-    witness: CommitWitness,
-    *,
-    retained: Sequence[RetainedRow],
-    audits: Sequence[AuditRow],
-    cursors: dict[StreamKey, Cursor],
-    uses: Sequence[KeyUse],
-) -> None:
+async def commit_group(connection: Connection, witness: CommitWitness, group: Group, uses: KeyUses) -> None:
     """Write the rows and commit. Raises Unavailable or psycopg.Error unless the commit is confirmed."""
+    retained, cursors = group.retained, group.cursors
+    audits = [entry for entry, _, _ in group.audits]
+    salts = os.urandom(SALT_BYTES * len(audits))
     write = _WRITE(
-        tenant=arrays.texts([row.names.stream.tenant for row in retained]),
-        stream=arrays.int8s([row.names.stream.stream for row in retained]),
+        tenant=arrays.texts([row.stream.tenant for row in retained]),
+        stream=arrays.int8s([row.stream.stream for row in retained]),
         sequence=arrays.int8s([row.sequence for row in retained]),
-        event_id=arrays.uuids([row.names.event_id for row in retained]),
-        idempotency_hash=arrays.uuids([row.names.idempotency_hash for row in retained]),
+        event_id=arrays.uuids([row.event_id for row in retained]),
+        idempotency_hash=arrays.uuids([row.idempotency_hash for row in retained]),
         event_identity=arrays.byteas([row.event_identity for row in retained]),
-        keyid=arrays.texts([row.names.keyid for row in retained]),
+        keyid=arrays.texts([row.keyid for row in retained]),
         payload=arrays.byteas([row.payload for row in retained]),
         signature=arrays.byteas([row.signature for row in retained]),
-        retention_s=arrays.int8s([row.retention_s for row in retained]),
-        a_tenant=arrays.texts([row.tenant for row in audits]),
+        retention_s=arrays.int8s([group.streams[row.stream].retention_s for row in retained]),
+        a_tenant=arrays.texts([row.caller.tenant for row in audits]),
         a_project=arrays.texts([row.project for row in audits]),
-        a_account=arrays.texts([row.account for row in audits]),
-        a_device=arrays.texts([row.device for row in audits]),
-        a_outcome=arrays.texts([row.outcome for row in audits]),
-        a_reason=arrays.texts([row.reason for row in audits]),
+        a_account=arrays.texts([row.caller.account for row in audits]),
+        a_device=arrays.texts([row.caller.device for row in audits]),
+        a_outcome=arrays.texts([outcome for _, outcome, _ in group.audits]),
+        a_reason=arrays.texts([reason for _, _, reason in group.audits]),
         a_event_identity=arrays.byteas([row.event_identity for row in audits]),
         a_undecodable=arrays.bools([row.undecodable for row in audits]),
         a_occurrences=arrays.int8s([row.occurrences for row in audits]),
         a_correlation_id=arrays.uuids([row.correlation_id for row in audits]),
-        a_salt=arrays.byteas([row.salt for row in audits]),
+        a_salt=arrays.byteas([salts[at : at + SALT_BYTES] for at in range(0, len(salts), SALT_BYTES)]),
         a_action=arrays.texts([row.action for row in audits]),
         s_tenant=arrays.texts([key.tenant for key in cursors]),
         s_stream=arrays.int8s([key.stream for key in cursors]),
@@ -277,10 +274,10 @@ async def commit_group(
     if uses:
         calls.append(
             _RECORD_KEY_USES(
-                tenant=arrays.texts([use.tenant for use in uses]),
-                keyid=arrays.texts([use.keyid for use in uses]),
-                stream=arrays.int8s([use.stream for use in uses]),
-                retention_s=arrays.int8s([use.retention_s for use in uses]),
+                tenant=arrays.texts([key.tenant for key, _ in uses]),
+                keyid=arrays.texts([keyid for _, keyid in uses]),
+                stream=arrays.int8s([key.stream for key, _ in uses]),
+                retention_s=arrays.int8s(list(uses.values())),
             )
         )
     *_, committed = await exchange(connection, [*calls, COMMIT])

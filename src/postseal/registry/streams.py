@@ -85,7 +85,7 @@ class Stream:
             cursor.highest + 1,
             [Range(first, last) for first, last in cursor.gaps(max_ranges)],
             self.retired,
-            cursor.hole_count if max_ranges is not None and cursor.hole_count > max_ranges else UNSET,
+            cursor.gap_count if max_ranges is not None and cursor.gap_count > max_ranges else UNSET,
         )
 
 

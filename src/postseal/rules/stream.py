@@ -44,7 +44,7 @@ class Cursor(Struct, frozen=True, gc=False):
         return _advance(floor, self.contiguous + passed, max(self.highest, floor), self.above >> passed)
 
     @property
-    def hole_count(self) -> int:
+    def gap_count(self) -> int:
         """The number of gaps. Each run of set bits follows one gap."""
         return (self.above & ~(self.above << 1)).bit_count()
 
@@ -53,7 +53,7 @@ class Cursor(Struct, frozen=True, gc=False):
         ranges: list[tuple[int, int]] = []
         first, bits = self.contiguous + 1, self.above
         while bits and len(ranges) != most:
-            missing = _trailing_zeros(bits)
+            missing = _trailing_ones(~bits)
             ranges.append((first, first + missing - 1))
             bits >>= missing
             present = _trailing_ones(bits)
@@ -72,61 +72,42 @@ def bitmap_from_bytes(above: bytes) -> int:
     return int.from_bytes(above, "little")
 
 
-class Matches(Struct, frozen=True, gc=False):
-    """Retained events that share an identifier with the envelope."""
-
-    identity_of_event: bytes | None  # the event identity stored under its event id
-    event_of_idempotency_key: bytes | None  # the event id stored under its idempotency key
-
-
-class StreamDecision(Struct, frozen=True):
-    """The outcome for one envelope and the resulting cursor. Only a new envelope changes the cursor."""
-
-    answer: Outcome | Reason
-    cursor: Cursor
-
-    @property
-    def is_new(self) -> bool:
-        """Whether the envelope must be stored."""
-        return isinstance(self.answer, Outcome) and self.answer is not Outcome.DUPLICATE
-
-
-def judge(
+def decide(  # noqa: C901 - one branch for each rule of the protocol
     cursor: Cursor,
     *,
     event_id: bytes,
     event_identity: bytes,
     sequence: int,
-    matches: Matches,
+    identity_of_event: bytes | None,
+    event_of_idempotency_key: bytes | None,
     retired: bool,
     key: KeyState,
     window: int,
-) -> StreamDecision:
-    """Decide the outcome of a verified envelope under its stream's lock. The protocol fixes the order of checks."""
+) -> Outcome | Reason:
+    """Decide the outcome of a verified envelope under its stream's lock. The protocol fixes the order of checks.
+
+    `identity_of_event` and `event_of_idempotency_key` are what the stream has stored under the envelope's identifiers.
+    """
     if key is KeyState.REMOVED:  # removed since the signature was verified
-        return StreamDecision(Reason.KEY_UNKNOWN, cursor)
-    if matches.identity_of_event == event_identity:
-        return StreamDecision(Outcome.DUPLICATE, cursor)
+        return Reason.KEY_UNKNOWN
+    if identity_of_event == event_identity:
+        return Outcome.DUPLICATE
     if retired:
-        return StreamDecision(Reason.STREAM_RETIRED, cursor)
+        return Reason.STREAM_RETIRED
     if key is KeyState.REVOKED:
-        return StreamDecision(Reason.KEY_REVOKED, cursor)
+        return Reason.KEY_REVOKED
     if key is KeyState.VERIFY_ONLY:
-        return StreamDecision(Reason.KEY_RETIRED, cursor)
-    if matches.identity_of_event is not None:
-        return StreamDecision(Reason.EVENT_CONFLICT, cursor)
-    if matches.event_of_idempotency_key not in (None, event_id):
-        return StreamDecision(Reason.IDEMPOTENCY_CONFLICT, cursor)
+        return Reason.KEY_RETIRED
+    if identity_of_event is not None:
+        return Reason.EVENT_CONFLICT
+    if event_of_idempotency_key not in (None, event_id):
+        return Reason.IDEMPOTENCY_CONFLICT
     if sequence <= cursor.floor:
-        return StreamDecision(Reason.BELOW_REPLAY_FLOOR, cursor)
+        return Reason.BELOW_REPLAY_FLOOR
     if cursor.retains(sequence):
-        return StreamDecision(Reason.SEQUENCE_CONFLICT, cursor)
+        return Reason.SEQUENCE_CONFLICT
     if sequence > cursor.contiguous + window:
-        return StreamDecision(Reason.SEQUENCE_BEYOND_WINDOW, cursor)
-    return StreamDecision(_outcome_of_new(cursor, sequence), cursor.retaining(sequence))
-
-
-def _outcome_of_new(cursor: Cursor, sequence: int) -> Outcome:
+        return Reason.SEQUENCE_BEYOND_WINDOW
     if sequence < cursor.highest:
         return Outcome.REORDERED
     if sequence == cursor.contiguous + 1:
@@ -142,7 +123,3 @@ def _advance(floor: int, contiguous: int, highest: int, above: int) -> Cursor:
 
 def _trailing_ones(bits: int) -> int:
     return (~bits & (bits + 1)).bit_length() - 1
-
-
-def _trailing_zeros(bits: int) -> int:
-    return (bits & -bits).bit_length() - 1

@@ -24,7 +24,7 @@ from postseal.delivery.sweep import SWEEP_CONNECTIONS
 from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
 from postseal.errors import Unavailable
 from postseal.ingest.commit import CommitConnection, Committer
-from postseal.ingest.notify import LongPolls, Notifier
+from postseal.ingest.read import LongPolls
 from postseal.ingest.receive import Inbox
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
@@ -83,10 +83,9 @@ async def running_service(
     pools = _pools(settings, access)
     ingest, delivery = pools[Pool.INGEST], pools[Pool.DELIVERY]
     outbox, pulling = _outbound(settings, delivery, signing_keys, on_enqueue)
-    waiting = LongPolls(pools[Pool.READS], limit=settings.max_waiting_reads)
     notify_pool = _pool(settings, access, Part.INGEST, 1)
-    notifier = Notifier(notify_pool, waiting)
-    new_connection = partial(_commit_connection, settings, access, metrics, notifier)
+    waiting = LongPolls(pools[Pool.READS], notify_pool, limit=settings.max_waiting_reads)
+    new_connection = partial(_commit_connection, settings, access, metrics, waiting)
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
     authenticator = Authenticator(
         verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
@@ -123,11 +122,11 @@ async def running_service(
         readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys),
     )
     async with AsyncExitStack() as stack:
-        for part in (*pools.values(), notify_pool, waiting, notifier, committer, *([] if sender else [default_sender])):
+        for part in (*pools.values(), notify_pool, waiting, committer, *([] if sender else [default_sender])):
             await stack.enter_async_context(part)
         await stack.enter_async_context(watched_database(delivery, lease_s=settings.lease_s))
         await stack.enter_async_context(sampling(sampler))
-        stack.push_async_callback(inbox.close)
+        stack.push_async_callback(inbox.refusals.close)
         yield service
 
 
@@ -144,13 +143,13 @@ def _pool(settings: Settings, access: Access, part: Part, size: int) -> Database
     return Database(access.of(part), prepare=settings.prepared_statements, size=size)
 
 
-def _commit_connection(settings: Settings, access: Access, metrics: Metrics, notifier: Notifier) -> CommitConnection:
+def _commit_connection(settings: Settings, access: Access, metrics: Metrics, waiting: LongPolls) -> CommitConnection:
     return CommitConnection(
         lambda: connect(access.of(Part.INGEST), prepare=settings.prepared_statements),
         window=settings.window,
         default_retention_s=settings.payload_retention_s,
         metrics=metrics,
-        on_commit=notifier.on_commit,
+        on_commit=waiting.on_commit,
     )
 
 
