@@ -31,7 +31,7 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, sett
 from postseal.process import collect_rarely
 from postseal.registry.signing_keys import folder_of, write_key
 from postseal.rules.delivery import AttemptResult, Verdict
-from postseal.service.compose import composed_worker, deployment_key, running_worker
+from postseal.service.worker import composed_worker, deployment_key, running_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
 

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from msgspec import Struct
+
 MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
 
@@ -44,7 +46,8 @@ class EventLoopTurn:
     """
 
     def __init__(self, tenant: str) -> None:
-        self._share = _loop_shares.setdefault((asyncio.get_running_loop(), tenant), _LoopShare())
+        key = asyncio.get_running_loop(), tenant
+        self._share = _loop_shares.get(key) or _loop_shares.setdefault(key, _LoopShare())
         self._began_s = time.perf_counter()
 
     async def begin(self) -> None:
@@ -75,8 +78,7 @@ class Rate:
     burst: int
 
 
-@dataclass(frozen=True, slots=True)
-class Quota:
+class Quota(Struct, frozen=True):
     """A limiter's decision. `retry_after_s` is the time until the permits are available, even if granted in advance."""
 
     granted: bool
@@ -122,13 +124,8 @@ class RateLimiter:
         tally.requests += 1
         tally.permits += permits
         missing = max(0.0, -bucket.tokens) if granted else min(permits, self.rate.burst) - bucket.tokens
-        return Quota(
-            granted,
-            self.rate.burst,
-            max(0, int(bucket.tokens)),
-            missing / self.rate.per_s,
-            self.rate.burst / self.rate.per_s,
-        )
+        per_s, burst = self.rate.per_s, self.rate.burst
+        return Quota(granted, burst, max(0, int(bucket.tokens)), missing / per_s, burst / per_s)
 
     def charge(self, key: str, permits: int) -> None:
         """Take `permits` unconditionally. The debt is capped at one burst."""

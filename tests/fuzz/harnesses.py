@@ -4,6 +4,7 @@ Any error other than the rejection that the protocol specifies is also a violati
 corpus and, in a separate process, under a coverage-guided fuzzer.
 """
 
+import asyncio
 import ipaddress
 import json
 import re
@@ -19,7 +20,7 @@ from securesystemslib.dsse import Envelope as DsseEnvelope
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.http.device import Enrolment, decode_base64url
-from postseal.http.request import UNKNOWN_PEER, TrustedProxies, read_head
+from postseal.http.request import UNKNOWN_PEER, BodyBudget, Request, TrustedProxies
 from postseal.http.routing import decode_body
 from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
@@ -177,7 +178,7 @@ def head(raw: bytes) -> None:
     if fields is None:
         return
     scope = {"type": "http", "headers": fields, "client": ("10.1.1.1", 4711)}
-    found = read_head(scope, PROXIES)
+    found = Request(scope, asyncio.Future, PROXIES, BodyBudget(0), None)
     values = {name: [value for other, value in fields if other == name] for name, _ in fields}
     if found.credential is not None:
         [authorization] = values[b"authorization"]
@@ -187,9 +188,9 @@ def head(raw: bytes) -> None:
         assert authorization.rstrip(b" ").endswith(found.credential.encode())
     if found.media_type is not None:
         [media_type] = values[b"content-type"]
-        assert found.media_type == media_type.strip().lower()
-    assert found.encoded or b"content-encoding" not in values
-    assert found.encoded or {value.strip().lower() for value in values.get(b"transfer-encoding", [])} <= {b"chunked"}
+        assert found.media_type.encode("latin-1") == media_type.strip().lower()
+    assert found.is_encoded or b"content-encoding" not in values
+    assert found.is_encoded or {value.strip().lower() for value in values.get(b"transfer-encoding", [])} <= {b"chunked"}
     assert [found.declared_bytes] == [int(value) for value in values.get(b"content-length", [b"0"])]
     assert 0 <= found.declared_bytes < 2**64
     assert found.peer == PROXIES.peer("10.1.1.1", values.get(b"x-forwarded-for", []))

@@ -234,19 +234,6 @@ def test_unread_body_is_freed_without_garbage_collection(site: Site) -> None:
         gc.enable()
 
 
-def test_holder_is_limited_to_its_share():
-    held = BodyBudget(64 << 20)
-    evil, good = held.of("evil"), held.of("good")
-    assert evil.take(held.share_bytes)
-    assert not evil.take(1)
-    assert good.take(1 << 20)
-    evil.release(held.share_bytes)
-    assert evil.take(1)
-    evil.release(1)
-    good.release(1 << 20)
-    assert (held.free_bytes, dict(held.held_by)) == (64 << 20, {})
-
-
 def test_exhausted_budget_gets_503_without_audit_event(patient: Site) -> None:
     device = enrol(patient.access, "crowded")
     with holding(patient, device.token.reveal()) as (answer, _):
@@ -254,10 +241,14 @@ def test_exhausted_budget_gets_503_without_audit_event(patient: Site) -> None:
         assert patient.audits(answer.document["correlationId"]) == []
 
 
-def test_one_caller_cannot_use_the_whole_tenant_share(site: Site) -> None:
+def test_each_peer_tenant_and_caller_is_limited_to_its_share(site: Site) -> None:
     """Eight unfinished batches of one device stopped its whole tenant."""
-    held = BodyBudget(64 << 20)
-    greedy, other = (held.of_caller(enrol(site.access, name).inbound(b"").caller) for name in ("greedy", "modest"))
-    assert [greedy.take(1 << 20) for _ in range(8)] == [True] * 6 + [False] * 2
-    assert other.take(2 << 20)
-    assert not other.take(1)
+    budget = BodyBudget(64 << 20)
+    greedy, modest = (enrol(site.access, name).inbound(b"").caller for name in ("greedy", "modest"))
+    shares = [(greedy, "", 6 << 20), (modest, "", 2 << 20), (None, "192.0.2.1", 8 << 20), (None, "192.0.2.2", 8 << 20)]
+    for caller, peer, size in shares:
+        assert budget.reserve(budget.limits_of(caller, peer), size)
+        assert not budget.reserve(budget.limits_of(caller, peer), 1)
+    for caller, peer, size in shares:
+        budget.release(budget.limits_of(caller, peer), size)
+    assert budget.used_bytes == {}

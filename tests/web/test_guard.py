@@ -333,3 +333,9 @@ def test_invalid_chunks_of_authenticated_caller_are_audited(site: Site, path: st
         client.send(b"1\r\nx\r\n" * (guard.MAX_CHUNKS + 1))
         correlation_id = client.answer().document["correlationId"]
     until(lambda: site.audits(correlation_id) == [("refused", "request_invalid", None, None, False)])
+
+
+def test_invalid_chunks_that_arrive_with_the_headers_are_audited(site: Site) -> None:
+    credential = enrol(site.access, "one-read").token.reveal()
+    answer = site.ask(CHUNKED + f"authorization: Bearer {credential}\r\n\r\nzz\r\n".encode())
+    until(lambda: site.audits(answer.document["correlationId"]) == [("refused", "request_invalid", None, None, False)])

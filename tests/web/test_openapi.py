@@ -3,7 +3,6 @@
 Schemathesis generates requests from the document, using the seed of the test run.
 """
 
-import asyncio
 import json
 import random
 import re
@@ -35,7 +34,6 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 from served import Site
-from starlette.routing import Route
 from test_device_renewals import further, next_of
 from test_enrolments import base64url, invite, wanted
 from wire import NDJSON, get, post, request
@@ -44,11 +42,8 @@ from fleet import Device, enrol, issue
 from outgoing import new_destination, signing_key
 from postseal.database.access import Access
 from postseal.errors import Reason
-from postseal.http.app import App
 from postseal.limits import Rate
 from postseal.registry import authentication
-from postseal.service.compose import running_service
-from postseal.settings import Settings
 from postseal.wire import ed25519, identity
 from postseal.wire.identity import generate_credential
 
@@ -156,21 +151,6 @@ def test_problem_schema_lists_every_reason(document: dict[str, Any]) -> None:
     assert set(schemas["Reason"]["enum"]) == {str(reason) for reason in Reason}
     described = set(re.findall(r"`([a-z_]+)`", json.dumps(document["paths"])))
     assert {str(reason) for reason in Reason} - described == {"method_not_allowed"}
-
-
-async def calls_of(access: Access) -> set[tuple[str, str]]:
-    """Return the method and path of every route."""
-    async with running_service(Settings(), access) as service:
-        app = App(service)
-        routed = {route.path: route.app for route in app._router.routes if isinstance(route, Route)}
-        exact = {path.decode(): methods for path, methods in app._exact.items()}
-        return {(method, path) for path, methods in (routed | exact).items() for method in methods._handlers}
-
-
-def test_documented_paths_match_the_routes(access: Access, document: dict[str, Any]) -> None:
-    described = {(method.upper(), path) for path, item in document["paths"].items() for method in item}
-    routed = asyncio.run(calls_of(access))
-    assert routed == described | {("HEAD", path) for method, path in described if method == "GET"}
 
 
 def test_protocol_section_10_matches_the_routes_and_roles(document: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from postseal.database.access import Access
 from postseal.delivery import worker
 from postseal.http import server
 from postseal.process import allow_open_files
-from postseal.service.compose import worker_files
+from postseal.service.worker import worker_files
 from postseal.settings import Settings
 
 REQUESTS = 30

@@ -15,14 +15,14 @@ from postseal.cli import main
 from postseal.database import exchange, transaction
 from postseal.database.transaction import Connection
 from postseal.rules.delivery import Backoff
-from postseal.service import compose
+from postseal.service import worker
 
 LEASES_S = (1.0, 3.0)
 LOST_SHARE = 0.03
 BACKOFF = Backoff(base_s=0.2, factor=1.5, cap_s=1.0)
 
 _notes = os.open(sys.argv.pop(1), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-_worker_config, _exchange = compose.worker_config, exchange.exchange
+_worker_config, _exchange = worker.worker_config, exchange.exchange
 
 
 async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list[exchange.Result]:
@@ -34,7 +34,7 @@ async def _lossy(connection: Connection, calls: Sequence[exchange.Call]) -> list
 
 
 transaction.exchange = _lossy
-compose.worker_config = lambda settings: replace(
+worker.worker_config = lambda settings: replace(
     _worker_config(settings), lease_s=random.uniform(*LEASES_S), backoff=BACKOFF
 )
 main()

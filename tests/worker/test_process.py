@@ -24,7 +24,7 @@ from worker_process import (
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.service.compose import worker_files
+from postseal.service.worker import worker_files
 from postseal.settings import Settings
 from until import until_async, waits_for_lock
 

@@ -15,7 +15,8 @@ from postseal.database.access import Access
 from postseal.delivery.push.http import Sender
 from postseal.delivery.worker import Worker
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.service.compose import Service, running_service, running_worker
+from postseal.service.compose import Service, running_service
+from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from until import until_async
 

@@ -93,7 +93,7 @@ def worker(
 ) -> None:
     """Sign intents and send deliveries until stopped."""
     from postseal.delivery.worker import Counts
-    from postseal.service.compose import composed_worker, running_worker, worker_files
+    from postseal.service.worker import composed_worker, running_worker, worker_files
 
     settings = session.settings
     logs.configure(settings.log_level)

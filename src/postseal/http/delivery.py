@@ -9,7 +9,6 @@ from uuid import UUID
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
-from starlette.responses import Response
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
@@ -20,7 +19,7 @@ from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
-from postseal.http.responses import Refusals
+from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
     ENVELOPE_SCHEMA,
     JSON,

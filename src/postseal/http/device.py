@@ -1,17 +1,15 @@
 """Endpoints for keys and credentials: enrolment, a device's own renewals, and the tenant's public signing keys."""
 
 import time
-from dataclasses import replace
 from typing import Annotated, Literal
 from uuid import UUID
 
 from msgspec import Meta, Struct
-from starlette.requests import Request
-from starlette.responses import Response
 
 from postseal.correlation import new_correlation_id
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.http.request import BodyBudget, TrustedProxies, read_head, receive_body
+from postseal.http.request import Request
+from postseal.http.responses import Response
 from postseal.http.routing import (
     JSON,
     ApiRequest,
@@ -22,7 +20,6 @@ from postseal.http.routing import (
     decode_body,
     json_body,
     json_response,
-    public_route,
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
@@ -107,12 +104,10 @@ class SigningKeySet(Struct, frozen=True):
 
 
 class DeviceEndpoints:
-    """Enrolment, renewal and key discovery. `budget` limits the memory for unauthenticated request bodies."""
+    """Enrolment, renewal and key discovery."""
 
-    def __init__(self, service: Service, proxies: TrustedProxies, budget: BodyBudget) -> None:
+    def __init__(self, service: Service) -> None:
         self._service = service
-        self._proxies = proxies
-        self._budget = budget
         self._limiter = RateLimiter(RATE, time.monotonic)
         self._keysets = Keysets(service.delivery, service.outbox.keys)
 
@@ -120,8 +115,11 @@ class DeviceEndpoints:
         """Return the routes."""
         readers = (Role.DEVICE, Role.CONSUMER, Role.SENDER)
         return [
-            replace(
-                public_route("POST", "/v1/enrolments", self.enrol, Content(JSON, EnrolledDevice)),
+            Route(
+                "POST",
+                "/v1/enrolments",
+                self.enrol,
+                responses={200: (Content(JSON, EnrolledDevice),)},
                 accepts=(Content(JSON, Enrolment),),
                 reasons=(Reason.PEER_RATE_LIMITED, Reason.ENROLMENT_REFUSED),
             ),
@@ -159,16 +157,11 @@ class DeviceEndpoints:
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code."""
         authenticator, settings = self._service.authenticator, self._service.settings
-        head = read_head(request.scope, self._proxies)
         # A wrong code costs a signature check, and a reused code also writes rows. So every attempt is charged to
         # the client address first, and refunded only after an outage or the first use of a code.
-        charged = await authenticator.charge(head.peer)
-        budget = self._budget.of(charged)
-        raw = await receive_body(
-            request.scope, request.receive, head, media_type=JSON.encode(), cap_bytes=MAX_ENROLMENT_BYTES, held=budget
-        )
+        charged = await authenticator.charge(request.peer)
+        body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), Enrolment)
         try:
-            body = decode_body(raw, Enrolment)
             enrolled = await enrol(
                 self._service.admin,
                 code=body.code,
@@ -180,8 +173,6 @@ class DeviceEndpoints:
         except Unavailable:
             authenticator.give_back(charged)
             raise
-        finally:
-            budget.release(len(raw))
         if not enrolled.again:
             authenticator.give_back(charged)
         expires_at_ms = milliseconds(enrolled.expires_at)

@@ -15,14 +15,14 @@ from http import HTTPStatus
 from typing import Any, cast
 
 import httptools
-from starlette.types import Message, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from postseal.correlation import new_correlation_id
-from postseal.errors import Reason, Refusal
+from postseal.errors import Reason, Refusal, Refused
 from postseal.http import responses
 from postseal.http.app import App
-from postseal.http.request import BODY_DEADLINE, DISCONNECTED, UNKNOWN_PEER
+from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
@@ -83,12 +83,6 @@ class Guard:
             connection.transport.abort()
 
 
-class _InvalidRequest(Exception):
-    def __init__(self, detail: str, status: int = 400) -> None:
-        super().__init__(detail)
-        self.status = status
-
-
 class _Framing:
     """Validates requests and finds where each ends. httptools checks the syntax but reports no offsets."""
 
@@ -99,21 +93,24 @@ class _Framing:
     def reset(self) -> None:
         self.has_head = self.is_complete = self._is_last_part = False
         self._data_bytes = self._overhead_bytes = self._chunks = 0
+        self.error: InvalidRequest | None = None
         self._pending = b""  # An incomplete head or chunk size line.
 
     def on_message_complete(self) -> None:
         self.is_complete = True
 
     def scan(self, data: bytes) -> int:
-        """Return how many bytes of `data` belong to the current request. Raises _InvalidRequest."""
+        """Return how many bytes of `data` belong to the current request. Stops at invalid input and sets `error`."""
         offset = 0
         try:
             while offset < len(data) and not self.is_complete:
                 offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
         except httptools.HttpParserUpgrade:
-            raise _InvalidRequest("Protocol upgrades are not supported.") from None
+            self.error = InvalidRequest("Protocol upgrades are not supported.")
         except (httptools.HttpParserError, ValueError):
-            raise _InvalidRequest("The request is not valid HTTP.") from None
+            self.error = InvalidRequest("The request is not valid HTTP.")
+        except InvalidRequest as error:
+            self.error = error
         return offset
 
     def _scan_data(self, data: bytes, offset: int) -> int:
@@ -121,14 +118,14 @@ class _Framing:
         self._parser.feed_data(part)
         self._data_bytes -= len(part)
         if self._is_last_part and not self._data_bytes and not self.is_complete:
-            raise _InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
+            raise InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
         return len(part)
 
     def _scan_lines(self, data: bytes, offset: int) -> int:
         window = self._pending + data[offset : offset + MAX_HEAD_BYTES + 1]
         text, end, _ = window.partition(b"\r\n" if self.has_head else b"\r\n\r\n")
         if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or text.count(b"\n") > MAX_HEADERS:
-            raise _InvalidRequest("The request headers are too large.", 431)
+            raise InvalidRequest("The request headers are too large.", 431)
         part = window[len(self._pending) : len(text) + len(end)]
         self._parser.feed_data(part)
         self._pending = b"" if end else text
@@ -141,13 +138,13 @@ class _Framing:
     def _start_body(self, head: bytes) -> None:
         line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
         if line is None:
-            raise _InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
+            raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
         # A proxy could interpret these requests differently (RFC 9112).
         is_http_1_0, hosts = line[1] == b"0", head.count(b"\nhost:")
         if hosts > 1 or not (hosts or is_http_1_0):
-            raise _InvalidRequest("Send exactly one Host header.")
+            raise InvalidRequest("Send exactly one Host header.")
         if b"\ntransfer-encoding:" in head and (length or is_http_1_0 or self.is_complete):
-            raise _InvalidRequest("The length of the body is ambiguous.")
+            raise InvalidRequest("The length of the body is ambiguous.")
         self.has_head, self._overhead_bytes = True, len(head)
         if length:
             self._data_bytes, self._is_last_part = int(length[1]), True
@@ -155,7 +152,7 @@ class _Framing:
     def _start_chunk(self, line: bytes) -> None:
         self._chunks += 1
         if self._chunks > MAX_CHUNKS:
-            raise _InvalidRequest(f"The body has more than {MAX_CHUNKS} chunks. Send larger chunks.")
+            raise InvalidRequest(f"The body has more than {MAX_CHUNKS} chunks. Send larger chunks.")
         size = int(line.partition(b";")[0], 16)
         self._overhead_bytes += max(0, len(line) - len(b"ffffffff"))
         self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
@@ -172,7 +169,7 @@ class Connection(asyncio.Protocol):
         self._buffer = b""  # Input that uvicorn has not seen yet.
         self._deadline: float | None = None  # Set while a request is partly received.
         self._timer: asyncio.TimerHandle | None = None
-        self._handler: tuple[asyncio.Task[Any], Scope] | None = None
+        self._handler: tuple[asyncio.Task[Any], Request] | None = None
         self._output: list[bytes] | None = None  # Set while a response is being sent.
         self._is_discarding = self._is_closed = False
 
@@ -187,7 +184,7 @@ class Connection(asyncio.Protocol):
         excess = len(self._guard.connections) - self._guard.max_connections
         if excess > 0 and not self._guard.evict_idle():
             self._is_discarding = excess <= MAX_EXCESS
-            self._reject(Reason.UNAVAILABLE, "Too many connections. Retry later.")
+            self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
         else:
             self._guard.idle_since[self] = time.monotonic()
             self._timer = self._loop.call_later(IDLE_S, self.close)
@@ -226,12 +223,13 @@ class Connection(asyncio.Protocol):
             timer.cancel()
 
     def _forward(self) -> None:
-        try:
-            size = self._framing.scan(self._buffer)
-        except _InvalidRequest as error:
+        size = self._framing.scan(self._buffer)
+        if self._framing.error:
             self._is_discarding = True
-            self._reject(Reason.REQUEST_INVALID, str(error), error.status)
-            return
+            if self._handler or not self._framing.has_head:
+                self._reject(self._framing.error)
+                return
+            # Otherwise uvicorn gets the valid part, so that `handle` can identify the caller before it refuses.
         if self._framing.is_complete:
             self._deadline = None
             self._guard.idle_since.pop(self, None)
@@ -251,10 +249,15 @@ class Connection(asyncio.Protocol):
         if self._is_closed:
             self._detach()
             return
-        scope["state"][BODY_DEADLINE] = self._deadline
-        self._handler = cast("asyncio.Task[Any]", asyncio.current_task()), scope
+        app, error = self._guard.app, self._framing.error
+        request = Request(scope, receive, app.proxies, app.budget, self._deadline)
+        self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
         try:
-            await self._guard.app(scope, receive, lambda message: self._send(send, message))
+            await self._send(send, await (app.respond_invalid(request, error) if error else app.respond(request)))
+        except asyncio.CancelledError:
+            if not self._is_closed:
+                raise
+            app.on_disconnect(request)
         finally:
             self._flush()
             self._handler = self._output = None
@@ -266,36 +269,28 @@ class Connection(asyncio.Protocol):
             if self._buffer:
                 self._forward()
 
-    async def _send(self, send: Send, message: Message) -> None:
-        if message["type"] == "http.response.start":
-            # Devices compare their clock with Date. uvicorn's value would be as old as the request, even a long poll.
-            message["headers"] = headers = [_date_header(int(time.time())), *message["headers"]]
-            if self._is_discarding or not self._framing.is_complete:
-                headers.append((b"connection", b"close"))
-            self._output = []
-            await send(message)
-            return
+    async def _send(self, send: Send, response: responses.Response) -> None:
+        headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
+        self._output = []
+        await send({"type": "http.response.start", "status": response.status, "headers": headers})
         # Send in parts, so that an unread body is not copied into the write buffer.
-        while len(message["body"]) > WRITE_PART_BYTES:
-            body = memoryview(message["body"])
-            await send({**message, "body": body[:WRITE_PART_BYTES], "more_body": True})
+        body = memoryview(response.body)
+        while len(body) > WRITE_PART_BYTES:
+            await send({"type": "http.response.body", "body": body[:WRITE_PART_BYTES], "more_body": True})
             self._flush()
-            message["body"] = body[WRITE_PART_BYTES:]
-        await send(message)
-        self._flush()
+            body = body[WRITE_PART_BYTES:]
+        await send({"type": "http.response.body", "body": body})
 
-    def _reject(self, reason: Reason, detail: str, status: int | None = None) -> None:
+    def _reject(self, error: Refused) -> None:
         if self._output is None:
-            refusal = Refusal(reason, new_correlation_id(), detail)
-            if self._handler is None:
-                self._guard.app.refusals.note(refusal, None, self.peer)
+            if self._handler:
+                response = self._guard.app.refuse(self._handler[1], error)
             else:
-                self._guard.app.record_refusal(self._handler[1], refusal)
-            response = responses.from_refusal(refusal, status=status)
-            headers = [_date_header(int(time.time())), *response.headers, (b"connection", b"close")]
-            lines = [f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()]
-            lines += [*map(b": ".join, headers), b"content-length: %d" % len(response.body), b"", response.body]
-            self.write(b"\r\n".join(lines))
+                correlation_id = new_correlation_id()
+                self._guard.app.refusals.note(Refusal(error.reason, correlation_id), None, self.peer)
+                response = responses.from_refused(error, correlation_id)
+            line = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()
+            self.write(b"\r\n".join([line, *map(b": ".join, _headers(response, is_last=True)), b"", response.body]))
         self.close()
 
     def _detach(self) -> None:
@@ -304,8 +299,7 @@ class Connection(asyncio.Protocol):
         http.connection_lost(None)
         self._framing.reset()
         if self._handler is not None:
-            (task, scope), self._handler = self._handler, None
-            scope["state"][DISCONNECTED] = True
+            (task, _), self._handler = self._handler, None
             task.cancel()
 
     def _cancel_timer(self) -> None:
@@ -357,6 +351,14 @@ class Connection(asyncio.Protocol):
         """Continue reading from the socket."""
         if not self.transport.is_closing():
             self.transport.resume_reading()
+
+
+def _headers(response: responses.Response, *, is_last: bool) -> list[responses.Header]:
+    # Devices compare their clock with Date. uvicorn's value would be as old as the request, even a long poll.
+    headers = [_date_header(int(time.time())), *response.headers]
+    if response.body or response.status != HTTPStatus.NO_CONTENT:
+        headers.append((b"content-length", b"%d" % len(response.body)))
+    return [*headers, (b"connection", b"close")] if is_last else headers
 
 
 @lru_cache(maxsize=1)

@@ -1,19 +1,16 @@
 """Endpoints for events: devices post envelopes, and consumers read streams and their producers' keys."""
 
 import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
-from starlette.types import Receive, Scope, Send
 
-from postseal.correlation import new_correlation_id
-from postseal.errors import REASONS_OF_ENVELOPES, Reason, Refusal, Refused, Unavailable
+from postseal.errors import REASONS_OF_ENVELOPES, Reason, Refusal, Refused, Verdict
 from postseal.http import responses
-from postseal.http.request import CALLER, BodyBudget, BodyRefused, Head, TrustedProxies, read_head, receive_body
-from postseal.http.responses import Refusals
+from postseal.http.request import BodyRefused, Request
+from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
     ENVELOPE_SCHEMA,
     JSON,
@@ -25,13 +22,12 @@ from postseal.http.routing import (
     Router,
     WaitSeconds,
     any_of,
-    summary_of,
 )
 from postseal.ingest import read
 from postseal.ingest.read import EnvelopeRow, Page, ProducerKey, read_keys, read_page, read_stream, read_streams
-from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound, Inbox
-from postseal.limits import EventLoopTurn, peer_key
-from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity
+from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
+from postseal.limits import EventLoopTurn
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
@@ -39,6 +35,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_INTEGER, wrap
 from postseal.wire.payload import ID
 
 ENVELOPE = Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA)
+ACKNOWLEDGEMENT = Content(JSON, responses.Acknowledgement)
 LINES = Content(
     "application/x-ndjson", {"type": "string", "description": "1 to 100 envelopes, one per line, at most 1 MiB"}
 )
@@ -49,146 +46,68 @@ BATCH_RESULTS = Content(
 WHOLE_BATCH_REASONS = (Reason.SYNC_RATE_LIMITED, Reason.ENVELOPE_MALFORMED)
 
 
-@dataclass(frozen=True, slots=True)
-class _Endpoint:
-    media_type: bytes
-    cap_bytes: int
-    receive: Callable[[Inbound, str], Awaitable[responses.Response]]
-    """Takes the request and the client address."""
-
-
 class EnvelopeEndpoints:
-    """The ingest endpoints, written as plain ASGI for speed.
+    """The ingest endpoints. They do not use `Router`, because the protocol gives their checks another order."""
 
-    The caller is authenticated before the body is read, because the caller determines the memory budget. Authentication
-    errors are reported afterwards, because the protocol gives body errors precedence.
-    """
-
-    def __init__(
-        self,
-        *,
-        inbox: Inbox,
-        authenticator: Authenticator,
-        proxies: TrustedProxies,
-        max_envelope_bytes: int,
-        anonymous_budget: BodyBudget,
-        authenticated_budget: BodyBudget,
-        refusals: Refusals,
-    ) -> None:
-        self._inbox = inbox
-        self._authenticator = authenticator
-        self._proxies = proxies
-        self._anonymous_budget = anonymous_budget
-        self._authenticated_budget = authenticated_budget
+    def __init__(self, service: Service, refusals: Refusals) -> None:
+        self._inbox = service.inbox
+        self._authenticator = service.authenticator
+        self._max_envelope_bytes = service.settings.max_envelope_bytes
         self._refusals = refusals
-        self._single = _Endpoint(ENVELOPE.media_type.encode(), max_envelope_bytes, self._receive_single)
-        self._batch = _Endpoint(LINES.media_type.encode(), MAX_BATCH_BYTES, self._receive_batch)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
-        acknowledged = (Content(JSON, responses.Acknowledgement),)
+        post, path = partial(Route, "POST", roles=(Role.DEVICE,)), "/v1/envelopes"
+        single, batch = {200: (ACKNOWLEDGEMENT,), 201: (ACKNOWLEDGEMENT,)}, {200: (BATCH_RESULTS,)}
         return [
-            Route(
-                "POST",
-                "/v1/envelopes",
-                summary_of(self.post_single),
-                self.post_single,
-                (Role.DEVICE,),
-                accepts=(ENVELOPE,),
-                responses={200: acknowledged, 201: acknowledged},
-                reasons=REASONS_OF_ENVELOPES,
-            ),
-            Route(
-                "POST",
-                "/v1/envelopes/batch",
-                summary_of(self.post_batch),
-                self.post_batch,
-                (Role.DEVICE,),
-                accepts=(LINES,),
-                responses={200: (BATCH_RESULTS,)},
-                reasons=WHOLE_BATCH_REASONS,
-            ),
+            post(path, self.post_single, accepts=(ENVELOPE,), responses=single, reasons=REASONS_OF_ENVELOPES),
+            post(f"{path}/batch", self.post_batch, accepts=(LINES,), responses=batch, reasons=WHOLE_BATCH_REASONS),
         ]
 
-    async def post_single(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def post_single(self, request: Request) -> Response:
         """Send one envelope."""
-        await self._post(self._single, scope, receive, send)
+        inbound = await self._read(request, ENVELOPE.media_type, self._max_envelope_bytes)
+        return self._respond(request, inbound if isinstance(inbound, Refusal) else await self._inbox.receive(inbound))
 
-    async def post_batch(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def post_batch(self, request: Request) -> Response:
         """Send up to 100 envelopes, one per line."""
-        await self._post(self._batch, scope, receive, send)
-
-    async def _post(self, endpoint: _Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
-        self._inbox.require_room()
-        head = read_head(scope, self._proxies)
-        caller = await self._identify(head)
-        # Separate budgets keep anonymous clients and other tenants from blocking this caller.
-        if isinstance(caller, VerifiedIdentity):
-            scope["state"][CALLER] = caller
-            held = self._authenticated_budget.of_caller(caller)
-        else:
-            held = self._anonymous_budget.of(peer_key(head.peer))
-        try:
-            body = await receive_body(
-                scope, receive, head, media_type=endpoint.media_type, cap_bytes=endpoint.cap_bytes, held=held
-            )
-        except BodyRefused as refused:
-            await responses.send_response(send, await self._refuse(head, caller, refused))
-            return
-        try:
-            if not isinstance(caller, VerifiedIdentity):
-                raise caller
-            # The credential may have been revoked while the body was arriving.
-            caller = self._authenticator.peek(head.credential) or await self._authenticator.identify(
-                head.peer, head.credential
-            )
-            response = await endpoint.receive(Inbound(caller, body), head.peer)
-        finally:
-            held.release(len(body))
-        await responses.send_response(send, response)
-
-    async def _identify(self, head: Head) -> VerifiedIdentity | Refused | Unavailable:
-        """Return the caller, or the error to raise once the body has been read."""
-        try:
-            return await self._authenticator.identify(head.peer, head.credential)
-        except (Refused, Unavailable) as error:
-            return error
-
-    async def _receive_single(self, inbound: Inbound, peer: str) -> responses.Response:
-        verdict = await self._inbox.receive(inbound)
-        if isinstance(verdict, Refusal):
-            self._refusals.note(verdict, inbound.caller, peer)
-        return responses.from_verdict(verdict)
-
-    async def _receive_batch(self, inbound: Inbound, peer: str) -> responses.Response:
+        inbound = await self._read(request, LINES.media_type, MAX_BATCH_BYTES)
+        if isinstance(inbound, Refusal):
+            return self._respond(request, inbound)
         verdicts = await self._inbox.receive_batch(inbound)
-        if isinstance(verdicts, Refusal):  # The whole batch was refused.
-            self._refusals.note(verdicts, inbound.caller, peer)
-            return responses.from_refusal(verdicts)
+        if isinstance(verdicts, Refusal):
+            return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
         turn = EventLoopTurn(inbound.caller.tenant)
         await turn.begin()
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
-                self._refusals.note(verdict, inbound.caller, peer)
+                self._refusals.note(verdict, request.caller, request.peer)
         response = responses.from_batch(verdicts)
         turn.end_step()
         return response
 
-    async def _refuse(
-        self, head: Head, caller: VerifiedIdentity | Refused | Unavailable, refused: BodyRefused
-    ) -> responses.Response:
-        """Build the response for a refused body. The audit event of an authenticated caller is committed first."""
-        if isinstance(caller, Unavailable):
-            raise caller
-        if isinstance(caller, VerifiedIdentity):
-            inbound = Inbound(caller, refused.received)
-            refusal = await self._inbox.refuse(inbound, refused.reason, refused.detail)
-            self._refusals.note(refusal, caller, head.peer)
-        else:
-            refusal = Refusal(refused.reason, new_correlation_id(), refused.detail)
-            self._refusals.note(refusal, None, head.peer)
-        return responses.from_refusal(refusal)
+    async def _read(self, request: Request, media_type: str, max_bytes: int) -> Inbound | Refusal:
+        """Authenticate the caller and read the body. A Refusal is returned once its audit event is committed."""
+        self._inbox.require_room()
+        try:
+            request.caller = await self._authenticator.identify(request.peer, request.credential)
+        except Refused:
+            await request.read_body(media_type, max_bytes)  # The protocol gives body errors precedence.
+            raise
+        try:
+            body = await request.read_body(media_type, max_bytes)
+        except BodyRefused as refused:
+            return await self._inbox.refuse(Inbound(request.caller, refused.received), refused.reason, refused.detail)
+        # The credential may have been revoked while the body was arriving.
+        if request.deadline is not None and not self._authenticator.peek(request.credential):
+            request.caller = await self._authenticator.identify(request.peer, request.credential)
+        return Inbound(request.caller, body)
+
+    def _respond(self, request: Request, verdict: Verdict) -> Response:
+        if isinstance(verdict, Refusal):
+            self._refusals.note(verdict, request.caller, request.peer)
+        return responses.from_verdict(verdict)
 
 
 AUTHENTICATE_EVERY_S = 1.0

@@ -13,12 +13,11 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
-from starlette.requests import Request
-from starlette.responses import Response
 
 from postseal.errors import Reason
 from postseal.http.ingest import ITEM_TYPES
-from postseal.http.responses import Problem, status_of
+from postseal.http.request import Request
+from postseal.http.responses import Problem, Response, from_content, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
 from postseal.wire.payload import Kinds, envelope_schema, payload_schema
 
@@ -41,14 +40,14 @@ STYLE: Final = (
     "table{border-collapse:collapse}"
     "td,th{text-align:left;vertical-align:top;padding:.125rem 1rem .125rem 0}"
 )
-_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode("ascii")
+_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest())
 
 # The policy allows no scripts and no external resources, only the inline style.
 PAGE_HEADERS: Final = {
-    "content-security-policy": f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; base-uri 'none'; "
-    "form-action 'none'; frame-ancestors 'none'",
-    "x-content-type-options": "nosniff",
-    "referrer-policy": "no-referrer",
+    b"content-security-policy": b"default-src 'none'; style-src 'sha256-%b'; base-uri 'none'; "
+    b"form-action 'none'; frame-ancestors 'none'" % _STYLE_HASH,
+    b"x-content-type-options": b"nosniff",
+    b"referrer-policy": b"no-referrer",
 }
 
 
@@ -57,26 +56,26 @@ def reference_routes(api: Sequence[Route], kinds: Kinds) -> list[Route]:
 
     async def get_envelope_schema(_request: Request) -> Response:
         """Get the JSON Schema of an envelope."""
-        return Response(envelope, media_type=SCHEMA_MEDIA_TYPE)
+        return from_content(envelope, SCHEMA_MEDIA_TYPE)
 
     async def get_payload_schema(_request: Request) -> Response:
         """Get the JSON Schema of a payload, including this deployment's own kinds."""
-        return Response(payload, media_type=SCHEMA_MEDIA_TYPE)
+        return from_content(payload, SCHEMA_MEDIA_TYPE)
 
     async def get_openapi(_request: Request) -> Response:
         """Get the API reference as OpenAPI 3.1."""
-        return Response(openapi, media_type=JSON)
+        return from_content(openapi, JSON)
 
     async def get_page(_request: Request) -> Response:
         """Get the API reference as HTML."""
-        return Response(page, headers=PAGE_HEADERS, media_type="text/html")
+        return from_content(page, "text/html; charset=utf-8", *PAGE_HEADERS.items())
 
     schema = Content(SCHEMA_MEDIA_TYPE, {"type": "object"})
     routes = [
-        public_route("GET", "/schemas/envelope.v1.schema.json", get_envelope_schema, schema),
-        public_route("GET", "/schemas/payload.v1.schema.json", get_payload_schema, schema),
-        public_route("GET", "/openapi.json", get_openapi, Content(JSON, {"type": "object"})),
-        public_route("GET", "/docs", get_page, Content("text/html", {"type": "string"})),
+        public_route("/schemas/envelope.v1.schema.json", get_envelope_schema, schema),
+        public_route("/schemas/payload.v1.schema.json", get_payload_schema, schema),
+        public_route("/openapi.json", get_openapi, Content(JSON, {"type": "object"})),
+        public_route("/docs", get_page, Content("text/html", {"type": "string"})),
     ]
     envelope, payload = envelope_schema(), payload_schema(kinds)
     document = _describe([*api, *routes], json.loads(envelope))
@@ -114,7 +113,7 @@ def _describe(routes: Sequence[Route], envelope: Json) -> Json:
 
 def _operation(route: Route) -> Json:
     operation_id = "-".join([route.method.lower(), *re.findall(r"[a-z0-9.-]+", route.path)])
-    operation: Json = {"operationId": operation_id, "summary": route.summary}
+    operation: Json = {"operationId": operation_id, "summary": " ".join((route.handle.__doc__ or "").split())}
     if route.roles:
         operation["security"] = [{"credential": [str(role)]} for role in route.roles]
     if parameters := list(_parameters(route)):

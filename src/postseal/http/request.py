@@ -3,21 +3,15 @@
 import asyncio
 import ipaddress
 import re
-from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 from starlette.types import Message, Receive, Scope
 
-from postseal.errors import PostsealError, Reason, Refused, StartupError, Unavailable
+from postseal.errors import Reason, Refused, StartupError, Unavailable
+from postseal.limits import peer_key
 from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
-
-# Keys of the ASGI request state.
-CALLER = "postseal.caller"  # The authenticated identity.
-BODY_DEADLINE = "postseal.body_deadline"  # In event loop time; None if the body has already arrived.
-DISCONNECTED = "postseal.disconnected"  # Set before the handler is cancelled.
 
 UNKNOWN_PEER = "unknown"
 SHARES = 8
@@ -67,58 +61,12 @@ def _address(text: str) -> IpAddress | None:
     return address
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
-    """The client address and the headers that the service uses."""
+class InvalidRequest(Refused):
+    """The request is not valid HTTP, or exceeds a limit on its framing."""
 
-    peer: str
-    credential: str | None
-    media_type: bytes | None
-    """In lower case."""
-    encoded: bool
-    """Whether the body has an encoding other than chunked."""
-    declared_bytes: int
-    """Content-Length, or 0 if absent."""
-
-
-def read_head(scope: Scope, proxies: TrustedProxies) -> Head:
-    """Parse the headers. A repeated Authorization or Content-Type header counts as missing."""
-    authorizations: list[bytes] = []
-    types: list[bytes] = []
-    forwarded: list[bytes] = []
-    encoded = False
-    declared_bytes = 0
-    for name, value in scope["headers"]:
-        match name:
-            case b"authorization":
-                authorizations.append(value)
-            case b"content-type":
-                types.append(value)
-            case b"content-length":
-                declared_bytes = int(value)
-            case b"content-encoding":
-                encoded = True
-            case b"transfer-encoding":
-                encoded = encoded or value.strip().lower() != b"chunked"
-            case b"x-forwarded-for":
-                forwarded.append(value)
-            case _:
-                pass
-    client = scope["client"]
-    return Head(
-        proxies.peer(client[0] if client else None, forwarded),
-        _bearer(authorizations[0]) if len(authorizations) == 1 else None,
-        types[0].strip().lower() if len(types) == 1 else None,
-        encoded,
-        declared_bytes,
-    )
-
-
-def _bearer(authorization: bytes) -> str | None:
-    scheme, _, credential = authorization.partition(b" ")
-    if scheme.lower() != b"bearer" or not authorization.isascii():
-        return None
-    return credential.strip(b" ").decode("ascii") or None
+    def __init__(self, detail: str, status: int = 400) -> None:
+        super().__init__(Reason.REQUEST_INVALID, detail)
+        self.status = status
 
 
 class BodyRefused(Refused):
@@ -129,96 +77,118 @@ class BodyRefused(Refused):
         self.received = received
 
 
-class ClientGone(PostsealError):
-    """The client disconnected before the request was complete."""
-
-
 class BodyBudget:
-    """A memory budget for request bodies. Each holder gets a share, so unfinished bodies cannot block other clients."""
+    """A memory budget for request bodies. Each client gets a share, so unfinished bodies cannot block other clients."""
 
     def __init__(self, limit_bytes: int) -> None:
-        self.free_bytes = limit_bytes
-        self.share_bytes = max(limit_bytes // SHARES, MIN_SHARE_BYTES)
-        self.held_by: Counter[str] = Counter()
+        self._limit_bytes = limit_bytes
+        self._share_bytes = max(limit_bytes // SHARES, MIN_SHARE_BYTES)
+        self.used_bytes: dict[str, int] = {}
 
-    def of(self, holder: str) -> "Holding":
-        """Return the share of a network peer."""
-        return Holding(self, {holder: self.share_bytes})
+    def limits_of(self, caller: VerifiedIdentity | None, peer: str) -> dict[str, int]:
+        """Return the byte limits that a body counts against, by name. Anonymous clients have a separate total."""
+        total, share = self._limit_bytes, self._share_bytes
+        if caller is None:
+            return {"all anonymous": total, f"peer {peer_key(peer)}": share}
+        return {"all authenticated": total, caller.tenant: share, caller_key(caller): share * 3 // 4}
 
-    def of_caller(self, caller: VerifiedIdentity) -> "Holding":
-        """Return the share of the caller's tenant. One caller can use three quarters of it."""
-        return Holding(self, {caller.tenant: self.share_bytes, caller_key(caller): self.share_bytes * 3 // 4})
-
-
-@dataclass(frozen=True, slots=True)
-class Holding:
-    """One holder's share of the memory budget."""
-
-    all: BodyBudget
-    limits: dict[str, int]
-    """The bytes count for each of these holders, up to its limit."""
-
-    def take(self, size_bytes: int) -> bool:
-        """Reserve bytes and return whether they fit."""
-        if size_bytes > self.all.free_bytes:
-            return False
-        if any(self.all.held_by[holder] + size_bytes > limit for holder, limit in self.limits.items()):
-            return False
-        self._count(size_bytes)
+    def reserve(self, limits: dict[str, int], size_bytes: int) -> bool:
+        """Reserve bytes if they fit all `limits`, and return whether they did."""
+        for name, limit in limits.items():
+            if self.used_bytes.get(name, 0) + size_bytes > limit:
+                return False
+        for name in limits:
+            self.used_bytes[name] = self.used_bytes.get(name, 0) + size_bytes
         return True
 
-    def release(self, size_bytes: int) -> None:
+    def release(self, limits: dict[str, int], size_bytes: int) -> None:
         """Return reserved bytes to the budget."""
-        self._count(-size_bytes)
-
-    def _count(self, size_bytes: int) -> None:
-        self.all.free_bytes -= size_bytes
-        for holder in self.limits:
-            self.all.held_by[holder] += size_bytes
-            if not self.all.held_by[holder]:
-                del self.all.held_by[holder]
+        for name in limits:
+            if remaining := self.used_bytes.pop(name, 0) - size_bytes:
+                self.used_bytes[name] = remaining
 
 
-async def receive_body(
-    scope: Scope, receive: Receive, head: Head, *, media_type: bytes, cap_bytes: int, held: Holding
-) -> bytes:
-    """Read the whole body and reserve its size in `held`. The caller must release it.
+class Request:
+    """One request. A repeated Authorization or Content-Type header counts as missing.
 
-    Raises BodyRefused, ClientGone, or Unavailable if the budget is exhausted. Nothing stays reserved after an error.
+    `deadline` is the event loop time by which the body must arrive, or None if it has arrived.
     """
-    if head.declared_bytes > cap_bytes:
-        raise _too_large(cap_bytes)
-    if head.encoded:
-        raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, "Content encodings are not supported.")
-    if head.media_type != media_type:
-        raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, f"Content-Type must be {media_type.decode()}.")
-    body = bytearray()
-    try:
-        deadline, has_more = scope["state"].get(BODY_DEADLINE), True
+
+    def __init__(
+        self, scope: Scope, receive: Receive, proxies: TrustedProxies, budget: BodyBudget, deadline: float | None
+    ) -> None:
+        self.scope = scope
+        self.path: dict[str, str] = {}
+        self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
+        self._receive = receive
+        self.deadline = deadline
+        self._budget = budget
+        self._limits: dict[str, int] = {}
+        self._reserved_bytes = self.declared_bytes = 0
+        self.is_encoded = False
+        authorizations: list[bytes] = []
+        types: list[bytes] = []
+        forwarded: list[bytes] = []
+        for name, value in scope["headers"]:
+            if name == b"authorization":
+                authorizations.append(value)
+            elif name == b"content-type":
+                types.append(value)
+            elif name == b"content-length":
+                self.declared_bytes = int(value)
+            elif name == b"content-encoding" or (name == b"transfer-encoding" and value.strip().lower() != b"chunked"):
+                self.is_encoded = True
+            elif name == b"x-forwarded-for":
+                forwarded.append(value)
+        self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
+        self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
+        self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
+
+    async def read_body(self, media_type: str, max_bytes: int) -> bytes:
+        """Read the whole body, which counts against the caller's memory budget until `release`.
+
+        Raises BodyRefused, or Unavailable if the budget is exhausted.
+        """
+        if self.declared_bytes > max_bytes:
+            raise _too_large(max_bytes)
+        if self.is_encoded:
+            raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, "Content encodings are not supported.")
+        if self.media_type != media_type:
+            raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, f"Content-Type must be {media_type}.")
+        self._limits = self._budget.limits_of(self.caller, self.peer)
+        body, has_more = bytearray(), True
         while has_more:
-            message = await receive() if deadline is None else await _receive_before(deadline, receive, body)
+            message = await (self._receive() if self.deadline is None else self._receive_in_time(body))
             if message["type"] == "http.disconnect":
-                raise ClientGone
+                raise asyncio.CancelledError
             part, has_more = message["body"], message["more_body"]
-            if len(body) + len(part) > cap_bytes:
-                raise _too_large(cap_bytes, bytes(body + part)[:cap_bytes])
-            if not held.take(len(part)):
+            if len(body) + len(part) > max_bytes:
+                raise _too_large(max_bytes, bytes(body + part)[:max_bytes])
+            if not self._budget.reserve(self._limits, len(part)):
                 # Not a BodyRefused, because auditing it would add a commit per request under overload.
                 raise Unavailable("Too many request bodies are in flight. Retry later.")
+            self._reserved_bytes += len(part)
             body += part
-    except BaseException:
-        held.release(len(body))
-        raise
-    return bytes(body)
+        return bytes(body)
+
+    def release(self) -> None:
+        """Return the body's size to the memory budget."""
+        self._budget.release(self._limits, self._reserved_bytes)
+
+    async def _receive_in_time(self, received: bytearray) -> Message:
+        try:
+            async with asyncio.timeout_at(self.deadline):
+                return await self._receive()
+        except TimeoutError:
+            raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(received)) from None
 
 
-async def _receive_before(deadline: float, receive: Receive, received: bytearray) -> Message:
-    try:
-        async with asyncio.timeout_at(deadline):
-            return await receive()
-    except TimeoutError:
-        raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(received)) from None
+def _bearer(authorization: bytes) -> str | None:
+    scheme, _, credential = authorization.partition(b" ")
+    if scheme.lower() != b"bearer" or not authorization.isascii():
+        return None
+    return credential.strip(b" ").decode("ascii") or None
 
 
-def _too_large(cap_bytes: int, received: bytes = b"") -> BodyRefused:
-    return BodyRefused(Reason.BODY_TOO_LARGE, f"The body must be at most {cap_bytes} bytes.", received)
+def _too_large(max_bytes: int, received: bytes = b"") -> BodyRefused:
+    return BodyRefused(Reason.BODY_TOO_LARGE, f"The body must be at most {max_bytes} bytes.", received)

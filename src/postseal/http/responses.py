@@ -6,20 +6,19 @@ headers follow draft-ietf-httpapi-ratelimit-headers-10.
 
 import asyncio
 import math
-from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
 import msgspec
 import structlog
 from msgspec import UNSET, Struct, UnsetType
-from starlette.types import Send
 from structlog.typing import FilteringBoundLogger
 
 from postseal import correlation
 from postseal.delivery.enqueue import DestinationFull
 from postseal.delivery.pull import ClaimRepeated
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Refused, Verdict
+from postseal.http.request import InvalidRequest
 from postseal.ingest.receive import RefusalAudit
 from postseal.limits import Quota
 from postseal.metrics import Metrics
@@ -36,13 +35,7 @@ RETRY_S = {
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.http")
 
-_STATUS_OF_OUTCOME = {
-    Outcome.DUPLICATE: 200,
-    Outcome.REORDERED: 201,
-    Outcome.ACCEPTED: 201,
-    Outcome.GAP: 201,
-}
-
+_STATUS_OF_OUTCOME = dict.fromkeys(Outcome, 201) | {Outcome.DUPLICATE: 200}
 _STATUS_AND_TITLE_OF_REASON = {
     Reason.BODY_TOO_LARGE: (413, "The body is too large"),
     Reason.REQUEST_TIMEOUT: (408, "The request did not arrive in time"),
@@ -81,7 +74,7 @@ _STATUS_AND_TITLE_OF_REASON = {
 _JSON: Final[Header] = (b"content-type", b"application/json")
 _NDJSON: Final[Header] = (b"content-type", b"application/x-ndjson")
 _PROBLEM: Final[Header] = (b"content-type", b"application/problem+json")
-_NO_STORE: Final[Header] = (b"cache-control", b"no-store")
+NO_STORE: Final[Header] = (b"cache-control", b"no-store")
 
 
 class Acknowledgement(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -110,8 +103,7 @@ class Problem(Struct, frozen=True, rename="camel"):
     highest: int | UnsetType = UNSET
 
 
-@dataclass(frozen=True, slots=True)
-class Response:
+class Response(Struct, frozen=True):
     """A complete response, without Content-Length."""
 
     status: int
@@ -151,21 +143,16 @@ def problem(refusal: Refusal, status: int | None = None) -> Problem:
 def from_batch(verdicts: list[Verdict]) -> Response:
     """Build a 200 response with one line per envelope, in request order."""
     lines = [
-        msgspec.json.encode(
-            problem(verdict)
-            if isinstance(verdict, Refusal)
-            else _acknowledgement(verdict, _STATUS_OF_OUTCOME[verdict.outcome])
-        )
-        for verdict in verdicts
+        problem(each) if isinstance(each, Refusal) else _acknowledgement(each, _STATUS_OF_OUTCOME[each.outcome])
+        for each in verdicts
     ]
-    lines.append(b"")
-    return Response(200, (_NDJSON,), b"\n".join(lines))
+    return Response(200, (_NDJSON,), msgspec.json.Encoder().encode_lines(lines))
 
 
 def from_refusal(refusal: Refusal, *headers: Header, status: int | None = None) -> Response:
     """Build an error response. `status` overrides the reason's default."""
     body = problem(refusal, status)
-    fields: tuple[Header, ...] = (_PROBLEM, _NO_STORE, *headers)
+    fields: tuple[Header, ...] = (_PROBLEM, NO_STORE, *headers)
     if body.status == HTTPStatus.UNAUTHORIZED:
         fields += ((b"www-authenticate", b"Bearer"),)
     if refusal.reason in RETRY_S:
@@ -185,14 +172,12 @@ def from_refused(refused: Refused, correlation_id: bytes, *headers: Header) -> R
             (b"ratelimit-policy", b'"pending";q=%d' % refused.max_pending),
             (b"ratelimit", b'"pending";r=0;t=%d' % RETRY_S[Reason.DESTINATION_FULL]),
         )
-    return from_refusal(refusal, *headers)
+    return from_refusal(refusal, *headers, status=refused.status if isinstance(refused, InvalidRequest) else None)
 
 
-async def send_response(send: Send, response: Response) -> None:
-    """Send a response over ASGI."""
-    headers = [*response.headers, (b"content-length", b"%d" % len(response.body))]
-    await send({"type": "http.response.start", "status": response.status, "headers": headers})
-    await send({"type": "http.response.body", "body": response.body})
+def from_content(body: bytes, media_type: str, *headers: Header, status: int = 200) -> Response:
+    """Build a response from an encoded body."""
+    return Response(status, ((b"content-type", media_type.encode()), *headers), body)
 
 
 def _acknowledgement(receipt: Receipt, status: int | UnsetType) -> Acknowledgement:

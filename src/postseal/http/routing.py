@@ -4,8 +4,7 @@ The first check that fails decides the response: credential, rate limit, role, p
 API has one route for each path of each operation.
 """
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
@@ -13,14 +12,12 @@ from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.inspect import IntType
-from starlette.datastructures import Headers
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.datastructures import Headers, QueryParams
 
 from postseal.database.pool import Database
 from postseal.errors import Reason, Refused, broken_rule
-from postseal.http.request import CALLER, BodyBudget, TrustedProxies, read_head, receive_body
+from postseal.http.request import Request
+from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.registry.authentication import (
     BYTES_A_PERMIT,
     CALL_PERMITS,
@@ -34,7 +31,6 @@ from postseal.registry.operation import TENANT_HEADER, Id, Keyid, Operation, Ope
 from postseal.service.compose import Service
 
 JSON: Final = "application/json"
-NO_STORE: Final = {"cache-control": "no-store"}
 SCHEMAS: Final = "#/components/schemas/"
 ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
@@ -52,6 +48,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
 
 Q = TypeVar("Q", bound=Struct)
 B = TypeVar("B")
+Handler = Callable[[Request], Awaitable[Response]]
 
 RawEnvelope = Annotated[msgspec.Raw, Meta(extra_json_schema=ENVELOPE_SCHEMA)]
 WaitSeconds = Annotated[int, Meta(ge=0, le=30, description="Seconds to wait for the first item.")]
@@ -92,8 +89,8 @@ class Route:
 
     method: str
     path: str
-    summary: str
-    handle: ASGIApp = field(repr=False)
+    handle: Handler
+    """Its docstring is the summary in the API reference."""
     roles: tuple[Role, ...] = ()
     query: type[Struct] = Nothing
     headers: type[Struct] = Nothing
@@ -126,8 +123,6 @@ class Router:
 
     authenticator: Authenticator
     database: Database
-    proxies: TrustedProxies
-    budget: BodyBudget
 
     def route(
         self,
@@ -151,9 +146,9 @@ class Router:
         status = next(iter(results))
 
         async def endpoint(request: Request) -> Response:
-            async with self._validate(request, roles, query, bodies, path if is_signed else None) as valid:
-                result = await handler(valid)
-                response = result if isinstance(result, Response) else json_response(result, status)
+            valid = await self._validate(request, roles, query, bodies, path if is_signed else None)
+            result = await handler(valid)
+            response = result if isinstance(result, Response) else json_response(result, status)
             self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_A_PERMIT)
             return response
 
@@ -161,10 +156,9 @@ class Router:
             headers, reasons = SignatureHeaders, (*reasons, *SIGNATURE_REASONS)
         accepts = tuple(body.content for body in bodies)
         responses = {code: (Content(JSON, schema),) if schema else () for code, schema in results.items()}
-        summary = summary_of(handler)
-        return Route(method, path, summary, _as_asgi(endpoint), roles, query, headers, accepts, responses, reasons)
+        endpoint.__doc__ = handler.__doc__
+        return Route(method, path, endpoint, roles, query, headers, accepts, responses, reasons)
 
-    @asynccontextmanager
     async def _validate(
         self,
         request: Request,
@@ -172,60 +166,36 @@ class Router:
         query_type: type[Q],
         bodies: Sequence[Body[Any]],
         signed_path: str | None,
-    ) -> AsyncGenerator[ApiRequest[Q, Any]]:
-        """Run the checks. The body counts against the memory budget until the block ends."""
-        head, headers = read_head(request.scope, self.proxies), request.headers
-        caller = await self.authenticator.identify(head.peer, head.credential)
-        request.scope["state"][CALLER] = caller
-        matching = [body for body in bodies if body.content.media_type.encode() == head.media_type]
-        body = next(iter(matching or bodies), None)  # Without a match, receive_body refuses the media type.
-        expected_bytes = min(head.declared_bytes, body.max_bytes if body else 0)
+    ) -> ApiRequest[Q, Any]:
+        headers = Headers(scope=request.scope)
+        request.caller = caller = await self.authenticator.identify(request.peer, request.credential)
+        matching = [body for body in bodies if body.content.media_type == request.media_type]
+        body = next(iter(matching or bodies), None)  # Without a match, read_body refuses the media type.
+        expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)
         self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_A_PERMIT)
         require_role(caller, *roles)
         path, query = _read_path(request), _read_query(request, query_type)
 
         async def authenticate() -> tuple[VerifiedIdentity, str]:
-            current = await self.authenticator.identify(head.peer, head.credential)
+            current = await self.authenticator.identify(request.peer, request.credential)
             if signed_path is None:
                 return current, ""
             signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
             return current, signer
 
         if body is None:
-            yield ApiRequest(caller, head.peer, path, query, headers, Nothing(), "", authenticate)
-            return
-        budget, media_type = self.budget.of_caller(caller), body.content.media_type.encode()
-        raw = await receive_body(
-            request.scope, request.receive, head, media_type=media_type, cap_bytes=body.max_bytes, held=budget
-        )
-        try:
-            if not head.declared_bytes:
-                self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
-            decoded = body.decode(raw)
-            _, signer = await authenticate()  # The credential may have been revoked while the body arrived.
-            yield ApiRequest(caller, head.peer, path, query, headers, decoded, signer, authenticate)
-        finally:
-            budget.release(len(raw))
+            return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
+        raw = await request.read_body(body.content.media_type, body.max_bytes)
+        if not request.declared_bytes:
+            self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
+        decoded = body.decode(raw)
+        _, signer = await authenticate()  # The credential may have been revoked while the body arrived.
+        return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
 
 
-def public_route(
-    method: str, path: str, endpoint: Callable[[Request], Awaitable[Response]], *contents: Content
-) -> Route:
-    """Build a route without any checks, which responds with 200 and one of `contents`."""
-    return Route(method, path, summary_of(endpoint), _as_asgi(endpoint), responses={200: contents})
-
-
-def summary_of(handler: Callable[..., Any]) -> str:
-    """Return a docstring as one line."""
-    return " ".join((handler.__doc__ or "").split())
-
-
-def _as_asgi(endpoint: Callable[[Request], Awaitable[Response]]) -> ASGIApp:
-    async def handle(scope: Scope, receive: Receive, send: Send) -> None:
-        response = await endpoint(Request(scope, receive))
-        await response(scope, receive, send)
-
-    return handle
+def public_route(path: str, handler: Handler, *contents: Content) -> Route:
+    """Build a GET route without any checks, which responds with 200 and one of `contents`."""
+    return Route("GET", path, handler, responses={200: contents})
 
 
 def any_of(*types: type[Struct]) -> Meta:
@@ -241,8 +211,8 @@ def json_body(schema: type[Q], max_bytes: int = MAX_BODY_BYTES) -> Body[Q]:
 def json_response(document: Struct | None, status: int = 200) -> Response:
     """Build an uncacheable response. None becomes 204."""
     if document is None:
-        return Response(status_code=204, headers=NO_STORE)
-    return Response(msgspec.json.encode(document), status, NO_STORE, JSON)
+        return Response(204, (NO_STORE,), b"")
+    return from_content(msgspec.json.encode(document), JSON, NO_STORE, status=status)
 
 
 def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
@@ -265,16 +235,17 @@ def read_headers(headers: Headers, schema: type[Q]) -> Q:
 
 def _read_path(request: Request) -> dict[str, str]:
     try:
-        return {name: msgspec.convert(value, PATH_TYPES[name]) for name, value in request.path_params.items()}
+        return {name: msgspec.convert(value, PATH_TYPES[name]) for name, value in request.path.items()}
     except msgspec.ValidationError:
         raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential") from None
 
 
 def _read_query(request: Request, schema: type[Q]) -> Q:
+    parameters = QueryParams(request.scope["query_string"])
     # Ignoring a misplaced filter would widen a bulk change.
-    if request.method == "POST" and request.query_params.keys() - set(schema.__struct_encode_fields__):
+    if request.scope["method"] == "POST" and parameters.keys() - set(schema.__struct_encode_fields__):
         raise Refused(Reason.REQUEST_INVALID, "unknown query parameter: see /docs for the parameters of this request")
-    values = _single_values(schema, request.query_params.getlist)
+    values = _single_values(schema, parameters.getlist)
     if "" in values.values():  # An empty filter or cursor is the same as none, unless it is a number.
         fields = fields_of(schema).values()
         optional = {each.json_name for each in fields if each.default is None and not isinstance(each.type, IntType)}

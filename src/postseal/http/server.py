@@ -38,7 +38,8 @@ from postseal.process import (
     handling_signals,
     shutdown_on_signal,
 )
-from postseal.service.compose import Service, running_service, running_worker, worker_files
+from postseal.service.compose import Service, running_service
+from postseal.service.worker import running_worker, worker_files
 from postseal.settings import Settings
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.

@@ -1,0 +1,140 @@
+"""Builds the outbox relay and the delivery worker. `postseal worker` imports neither ingest nor metrics."""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.destinations import deployment_key, deployment_key_file, read_fingerprint
+from postseal.delivery.enqueue import Outbox, outbox_of
+from postseal.delivery.push.http import Sender, http_sender
+from postseal.delivery.push.secrets import load_deployment_key
+from postseal.delivery.relay import Relay
+from postseal.delivery.schedule import RoundRobin, TenantScheduler
+from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
+from postseal.errors import Unavailable
+from postseal.limits import Rate
+from postseal.registry.signing_keys import SigningKeys
+from postseal.settings import Settings
+
+MAX_WORKER_CONNECTIONS = 10
+SPARE_FILES = 256  # for the database, DNS lookups, draining responses and logs
+
+NewScheduler = Callable[[Database], TenantScheduler]
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The outbox relay and the delivery worker of one process."""
+
+    database: Database
+    outbox: Outbox
+    relay: Relay
+    worker: Worker
+
+    async def once(self) -> BatchReport | None:
+        """Publish pending intents, then run one batch. Returns None if nothing is due.
+
+        Raises Unavailable, or TimeoutError if the batch times out.
+        """
+        await self.relay.once()
+        return await self.worker.run_once()
+
+
+@asynccontextmanager
+async def composed_worker(
+    settings: Settings,
+    access: Access,
+    *,
+    scheduler: NewScheduler | None = None,
+    sender: Sender | None = None,
+    signing_keys: SigningKeys | None = None,
+) -> AsyncGenerator[Delivery]:
+    """Build the relay and the worker without starting them. Raises StartupError."""
+    clock = time.monotonic
+    async with AsyncExitStack() as stack:
+        size, prepare = worker_connections(settings), settings.prepared_statements
+        database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
+        outbox = outbox_of(settings, database, signing_keys)
+        key_file = deployment_key_file(settings)
+        try:
+            key = deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
+        except Unavailable:  # A process must be able to start during a database outage.
+            key = load_deployment_key(key_file, make=False)
+        worker = Worker(
+            database,
+            scheduler(database) if scheduler else RoundRobin(database, clock),
+            sender or await stack.enter_async_context(http_sender(settings, push_connections(settings))),
+            Targets(database, key, clock, key_file),
+            worker_config(settings),
+            clock=clock,
+        )
+        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake)
+        yield Delivery(database, outbox, relay, worker)
+
+
+@asynccontextmanager
+async def running_worker(
+    settings: Settings,
+    access: Access,
+    *,
+    scheduler: NewScheduler | None = None,
+    sender: Sender | None = None,
+    signing_keys: SigningKeys | None = None,
+    stop: asyncio.Event | None = None,
+) -> AsyncGenerator[Delivery]:
+    """Run the relay and the worker until the block exits or `stop` is set. In-flight pushes then get `stop_grace_s`."""
+    stop = stop or asyncio.Event()
+    async with composed_worker(
+        settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys
+    ) as delivery:
+        relaying = asyncio.create_task(delivery.relay.run(stop))
+        stopping = asyncio.create_task(_stop_with(stop, delivery.worker))
+        try:
+            async with delivery.worker:
+                try:
+                    yield delivery
+                finally:
+                    stop.set()
+        finally:
+            try:
+                await asyncio.wait({relaying})
+            finally:
+                relaying.cancel()  # The wait itself may have been cancelled.
+                stopping.cancel()
+
+
+async def _stop_with(stop: asyncio.Event, worker: Worker) -> None:
+    await stop.wait()
+    worker.stop()
+
+
+def worker_config(settings: Settings) -> WorkerConfig:
+    """Build the worker's configuration."""
+    return WorkerConfig(
+        cycles=settings.worker_concurrency,
+        lease_s=settings.lease_s,
+        destination_concurrency=settings.destination_concurrency,
+        batch_timeout_s=settings.batch_timeout_s,
+        stop_grace_s=settings.stop_grace_s,
+        poll_s=settings.poll_s,
+        rate=Rate(settings.sync_permits_per_s, settings.sync_burst),
+    )
+
+
+def worker_connections(settings: Settings) -> int:
+    """Return the size of a worker's pool: one connection per batch, one for the scheduler and two for the relay."""
+    return min(settings.worker_concurrency + 3, MAX_WORKER_CONNECTIONS)
+
+
+def worker_files(settings: Settings) -> int:
+    """Return the number of file descriptors that a worker may need."""
+    return push_connections(settings) + SPARE_FILES
+
+
+def push_connections(settings: Settings) -> int:
+    """Return the maximum number of connections to receivers."""
+    return 2 * PUSHES_PER_CYCLE * settings.worker_concurrency
