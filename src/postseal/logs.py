@@ -68,5 +68,5 @@ def where(error: Exception) -> list[str]:
 def _renderers() -> list[structlog.typing.Processor]:
     strip = structlog.stdlib.ProcessorFormatter.remove_processors_meta
     if sys.stderr.isatty():
-        return [strip, structlog.dev.ConsoleRenderer()]
+        return [strip, structlog.dev.ConsoleRenderer(repr_native_str=True)]  # `repr` escapes control characters.
     return [strip, structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]

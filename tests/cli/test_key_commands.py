@@ -164,3 +164,16 @@ def test_usage_error_exits_with_2_and_changes_nothing(commands: Cli, words: list
 def test_public_key_that_is_not_a_curve_point_is_refused(commands: Cli, device: Device) -> None:
     why = commands("key", "rotate", "acme", "d1", "--public-key", to_base64url(bytes(32))).why
     assert "not a canonical Ed25519 public key" in why
+
+
+def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:
+    created = commands("key", "create", "acme", "--json").document
+    revoked = commands("key", "revoke", "acme", created["keyid"])
+    assert revoked.code == 0
+    assert "cannot sign deliveries until you run `postseal key rotate acme`" in revoked.err
+    assert "run `postseal key rotate`" in commands("key", "create", "acme").why
+    rotated = commands("key", "rotate", "acme", "--json").document
+    assert (rotated["keyid"], rotated["retiring"], rotated["acceptUntilMs"]) == (created["nextKeyid"], None, None)
+    assert commands("key", "revoke", "acme", rotated["nextKeyid"]).err == ""
+    assert "`postseal key create acme`" in commands("key", "revoke", "acme", rotated["keyid"]).err
+    assert commands("key", "create", "acme").code == 0

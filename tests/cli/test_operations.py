@@ -1,9 +1,11 @@
 """Commands that are built from operations."""
 
+from dataclasses import replace
+
 import pytest
 from ran import Cli
 
-from postseal.registry.operation import Operator, Request, Result, load_operations, operation
+from postseal.registry.operation import Operator, Request, Result, Table, load_operations, operation
 
 
 class Count(Result):
@@ -54,3 +56,13 @@ def test_every_command_is_found_in_its_group(cli: Cli) -> None:
     for each in load_operations():
         if each.command:
             assert cli(*each.command.split()[:2], "--help").code == 0
+
+
+def test_values_cannot_control_the_terminal(on_database: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    hostile = "\x1b]0;title\x07\x9b2J\r\n"
+    views = [hostile, {"name": hostile}, Table([{"name": hostile}], ["name"])]
+    shown = replace(clear, confirm=hostile, show=lambda _: views, failure=lambda _: hostile)
+    monkeypatch.setattr("postseal.cli.operations.load_operations", lambda _: [shown])
+    done, asked = on_database("hold", "clear", "--all", "--yes"), on_database("hold", "clear", "--all", "--matches", 1)
+    assert done.out.count(r"\x1b]0;title\x07\x9b2J\r\n") == len(views)
+    assert (done.err + asked.err).count(r"\x1b]0;title\x07\x9b2J") == 2

@@ -5,18 +5,20 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
 from uuid import uuid4
 
 import pytest
 from ran import Cli
-from running import on, started
+from running import DEADLINE_S, on, started
 
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant
-from postseal.cli.output import text
 from postseal.database.access import Access
 from postseal.wire.identity import generate_credential
+from until import until
 
 
 @pytest.fixture(scope="module")
@@ -177,5 +179,36 @@ def test_a_broken_filter_is_refused(
         assert connection.getresponse().status == 400
 
 
-def test_values_cannot_control_the_terminal() -> None:
-    assert text("\x1b[2J") == r"\x1b[2J"
+def test_a_repeated_page_ends_the_command(cli: Cli, tenant: str) -> None:
+    """A proxy that ignores the query would otherwise keep the command in a loop."""
+    cursors = ["d1", "d1", None]
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps({"items": [], "next": cursors.pop(0)}).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        Thread(target=proxy.serve_forever, args=[0.01]).start()
+        try:
+            ran = cli("device", "list", tenant, "--service-url", f"http://127.0.0.1:{proxy.server_port}")
+        finally:
+            proxy.shutdown()
+    assert "the same page again" in ran.why
+
+
+def test_enrolment_before_the_first_signing_key_audits_no_refusal(
+    local: Cli, tenant: str, url: str, tmp_path: Path
+) -> None:
+    code = local("device", "invite", tenant, "d2", "--project", "apollo", "--json").document["code"]
+    words = ("device", "init", tenant, "d2", "--url", url, "--code", code)
+    with started(*words, POSTSEAL_DEVICE_HOME=str(tmp_path / "device")) as (device, _, _):
+        assert device.wait(DEADLINE_S) == 0
+    # Refusals are audited in the background and in order, so wait for a later one.
+    assert local("stream", "list", tenant, "--project", "none", "--service-url", url).code == 1
+
+    def reasons() -> list[str]:
+        events = local("audit", "list", tenant, "--outcome", "refused", "--json").document["items"]
+        return [event["reason"] for event in events]
+
+    until(lambda: "not_found" in reasons())
+    assert reasons() == ["not_found"]

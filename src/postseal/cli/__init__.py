@@ -24,7 +24,7 @@ def main() -> None:
     words = sys.argv[1:]
     match words:
         case ["--version"]:
-            print(import_module("importlib.metadata").version("postseal"))
+            print(import_module("importlib.metadata").version("postseal"))  # noqa: T201 - the text is ours
         case ["device", verb, *_] if verb in ON_DEVICE:
             import_module("postseal.cli.own_device").run(words[1:])
         case _:

@@ -4,10 +4,10 @@ import json
 from typing import Annotated, Any, cast
 from uuid import uuid4
 
-from typer import Argument, BadParameter, FileBinaryRead, Option, Typer, echo
+from typer import Argument, BadParameter, FileBinaryRead, Option, Typer
 
 from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
-from postseal.cli.output import fail, print_json, print_record
+from postseal.cli.output import echo, fail, print_json, print_record
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, outbox_of
 from postseal.settings import MAX_ATTEMPTS
@@ -92,7 +92,7 @@ def next_sequence(
     if session.as_json:
         print_json({"destination": destination, "nextSequence": sequence})
     else:
-        echo(sequence)
+        echo(str(sequence))
 
 
 def _print_enqueued(session: Session, result: Enqueued) -> None:

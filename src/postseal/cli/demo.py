@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Annotated, Any
 from uuid import uuid4
 
-from typer import Option, Typer, echo
+from typer import Option, Typer
 
-from postseal.cli.output import fail, one_line_errors
+from postseal.cli.output import echo, fail, one_line_errors
 from postseal.device import Device, Received
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, from_base64url, sign_payload, unwrap, wrap

@@ -5,9 +5,9 @@ import signal
 from pathlib import Path
 from typing import Annotated
 
-from typer import BadParameter, Option, Typer, echo
+from typer import BadParameter, Option, Typer
 
-from postseal.cli.output import fail, one_line_errors, print_json
+from postseal.cli.output import echo, fail, one_line_errors, print_json
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
 from postseal.registry.kinds import load_kinds

@@ -8,9 +8,9 @@ import uuid
 from pathlib import Path
 from typing import Annotated, Any
 
-from typer import Argument, Option, Typer, echo
+from typer import Argument, Option, Typer
 
-from postseal.cli.output import one_line_errors, print_json, print_record
+from postseal.cli.output import echo, one_line_errors, print_json, print_record
 from postseal.errors import AdminError, Reason
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, unwrap, wrap
@@ -52,7 +52,7 @@ def seal(
         envelope = sign_payload(canonical_json(payload), seed)
     except ValueError as error:
         raise AdminError(Reason.REQUEST_INVALID, f"The payload cannot be signed: {error}") from None
-    echo(wrap(envelope.payload, envelope.keyid, envelope.signature))
+    echo(wrap(envelope.payload, envelope.keyid, envelope.signature).decode())
 
 
 @app.command("open")

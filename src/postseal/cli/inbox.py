@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import msgspec
-from typer import BadParameter, Option, Typer, echo
+from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
-from postseal.cli.output import print_json, text
+from postseal.cli.output import echo, print_json, say, text
 from postseal.database.pool import Database, Part
 from postseal.errors import Unavailable
 from postseal.ingest.read import ClosedRange, EnvelopeRow, Page, listen, read_page, read_stream, read_streams
@@ -86,7 +86,7 @@ class _Printer:
             self.reported_gaps[stream.producer] = gaps[0]
             first, last = gaps[0]
             missing = f"sequence {first}" if first == last else f"sequences {first}-{last}"
-            echo(f"postseal: {stream.producer} is retained up to {stream.cursor.highest}, {missing} missing", err=True)
+            say(f"{stream.producer} is retained up to {stream.cursor.highest}, {missing} missing")
 
 
 async def _follow(database: Database, printer: _Printer) -> None:
@@ -102,7 +102,7 @@ async def _follow(database: Database, printer: _Printer) -> None:
                 is_reported = False
             except Unavailable as error:
                 if not is_reported:
-                    echo(f"postseal: {error}; retrying", err=True)
+                    say(f"{error}; retrying")
                 is_reported = True
             await asyncio.sleep(MIN_INTERVAL_S)
             with suppress(TimeoutError):

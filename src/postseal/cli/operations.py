@@ -18,7 +18,7 @@ from msgspec import inspect
 from typer import Argument, BadParameter, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import confirm, fail, print_json, print_record, print_table
+from postseal.cli.output import confirm, echo, fail, print_json, print_record, print_table, say, text
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Unavailable
@@ -162,18 +162,18 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
     for name, field in options.items():
         kind, attributes = _typer_type(field)
         yield declare(name, kind, Option(_option(field), **attributes))
-    for name, text in {name: text for usage in usages for name, text in usage.flags.items()}.items():
-        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", help=text))
+    for name, description in {name: each for usage in usages for name, each in usage.flags.items()}.items():
+        yield declare(name, bool, Option(f"--{name.replace('_', '-')}", help=description))
     if any(usage.operation.confirm for usage in usages):
         yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
     if any(usage.operation.paths for usage in usages):
         names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
-        text = "Use this service, not the database." + (
+        description = "Use this service, not the database." + (
             " Here --url is the receiver's URL." if "url" in options else ""
         )
-        yield declare("service_url", str, Option(*names, metavar="URL", help=text))
-        text = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
-        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=text))
+        yield declare("service_url", str, Option(*names, metavar="URL", help=description))
+        description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
+        yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=description))
 
 
 def _typer_type(field: Field) -> tuple[Any, dict[str, Any]]:
@@ -268,6 +268,8 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
             pager = Pager(operation, request)
             while pager.request is not None:
                 pager.add(await operation(operator, pager.request))
+            for warning in sorted(operator.warnings):
+                say(f"warning: {warning}")
             return pager.result
 
     with session.access() as access:
@@ -330,7 +332,7 @@ def _render(template: str | Callable[[Document], View], document: Document) -> V
 def _print(view: View) -> None:
     match view:
         case str():
-            print(view, flush=True)
+            echo(text(view))
         case dict():
             print_record(view)
         case Table():

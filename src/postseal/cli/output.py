@@ -29,7 +29,7 @@ def record(row: object) -> dict[str, Any]:
 
 def print_json(document: Record) -> None:
     """Print one JSON document on one line; times are milliseconds since 1970."""
-    _print(json.dumps(document, default=_json, separators=(",", ":")))
+    echo(json.dumps(document, default=_json, separators=(",", ":")))
 
 
 def print_table(rows: Sequence[Record], columns: Iterable[str]) -> None:
@@ -38,14 +38,14 @@ def print_table(rows: Sequence[Record], columns: Iterable[str]) -> None:
     lines = [[_header(name) for name in names], *([_cell(name, row.get(name)) for name in names] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(names))]
     for line in lines:
-        _print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+        echo("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
 def print_record(document: Record) -> None:
     """Print one line per field."""
     width = max(len(_header(name)) for name in document)
     for name, value in document.items():
-        _print(f"{_header(name).ljust(width)}  {_cell(name, value)}")
+        echo(f"{_header(name).ljust(width)}  {_cell(name, value)}")
 
 
 def age(seconds: int) -> str:
@@ -56,8 +56,9 @@ def age(seconds: int) -> str:
     return f"{seconds}s"
 
 
-def _print(line: str) -> None:
-    print(line, flush=True)
+def echo(lines: str) -> None:
+    """Print on stdout. Control characters other than line breaks are escaped, so that no data controls the terminal."""
+    print(*map(text, lines.split("\n")), sep="\n", flush=True)
 
 
 def _camel(name: str) -> str:
@@ -85,7 +86,7 @@ def _header(name: str) -> str:
 
 
 def text(value: object) -> str:
-    """Format a value for display."""
+    """Format a value for display on one line, with control characters escaped."""
     match value:
         case None:
             return "-"
@@ -97,6 +98,8 @@ def text(value: object) -> str:
             return ",".join(map(text, cast("list[object]", value))) or "-"
         case dict():
             return json.dumps(value, separators=(",", ":"))
+        case str() if value.isprintable():
+            return str(value)
         case _:
             return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
 
@@ -124,13 +127,13 @@ def one_line_errors() -> Generator[None]:
 
 def say(line: str) -> None:
     """Print one line on stderr, with control characters escaped."""
-    shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in " ".join(line.split()))
+    shown = text(" ".join(line.split()))
     print(f"postseal: {shown[:MAX_LINE_CHARACTERS]}", file=sys.stderr, flush=True)
 
 
 def confirm(question: str) -> None:
     """Ask a question, and exit unless the user answers yes."""
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{text(question)} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         fail("nothing was changed: answer y, or add --yes")
 

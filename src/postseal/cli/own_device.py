@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from postseal.cli import ON_DEVICE
-from postseal.cli.output import age, fail, one_line_errors, print_json, print_table, record, say
+from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Device, Event, Received, Reject, Sent, Status
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home, condition_log
@@ -266,7 +266,7 @@ def _print_status(status: Status) -> None:
             contact = f"answered last at {datetime.fromtimestamp(identity.contact_ms / 1_000, UTC):%Y-%m-%d %H:%M} UTC"
         else:
             contact = f"answered {age(max(0, since_ms) // 1_000)} ago"
-        print(f"{identity.device} of {identity.tenant}, at {identity.url}, which {contact}")
+        echo(f"{identity.device} of {identity.tenant}, at {identity.url}, which {contact}")
     columns = ("project", "pending", "last here", "last there")
     rows = [(stream.project, stream.pending, stream.next - 1, stream.highest) for stream in status.streams]
     print_table([dict(zip(columns, row, strict=True)) for row in rows], columns)
@@ -276,7 +276,7 @@ def _print_status(status: Status) -> None:
         duration = f" (for {age((now_ms - since_ms) // 1_000)})" if CLOCK_SET_MS <= since_ms <= now_ms else ""
         lines.append(f"! {condition.text}{duration}" + (f". {condition.advice}" if condition.advice else ""))
     for line in dict.fromkeys(lines):  # Several subjects report a full disk.
-        print(line)
+        echo(line)
 
 
 def _rotate_key(args: Namespace) -> None:
@@ -328,7 +328,7 @@ def _print(args: Namespace, document: Any, text: str) -> None:
     if args.as_json:
         print_json(document)
     else:
-        print(text, flush=True)
+        echo(text)
 
 
 def _print_sent(args: Namespace, sent: Sent) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
-from typer import BadParameter, Exit, Option, Typer, echo
+from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import Record, print_json, print_record, print_table, record, text
+from postseal.cli.output import Record, echo, print_json, print_record, print_table, record, text
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending

@@ -13,11 +13,11 @@ from typing import Annotated, Any
 import msgspec
 import structlog
 import uvloop
-from typer import BadParameter, Option, Typer, echo, progressbar
+from typer import BadParameter, Option, Typer, progressbar
 
 from postseal import logs
 from postseal.cli.command import Session, command
-from postseal.cli.output import fail, print_json, print_table, record
+from postseal.cli.output import echo, fail, print_json, print_table, record
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
 from postseal.database.pool import Database, Part

@@ -94,8 +94,14 @@ class Settlements(msgspec.Struct, frozen=True):
     items: list[msgspec.Raw]
 
 
+class _PublicKeys(msgspec.Struct, frozen=True):
+    keys: list[msgspec.Raw]
+
+
 def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], version: int) -> keyset.Keyset | None:
     """Fetch the tenant's signing keys, if any. Raises KeysetRefused. An empty `trusted` means trust on first use."""
+    if not trusted and not http.get("/v1/keys").read(_PublicKeys).keys:
+        return None  # A tenant needs no signing key. Asking for the signed set would be audited as a refusal.
     response = http.get("/v1/keyset")
     if response.reason == Reason.SIGNING_UNAVAILABLE:
         if trusted:  # A trusted key may have been revoked.

@@ -388,7 +388,11 @@ async def retire_key(operator: Operator, request: KeyName) -> None:
 )
 async def revoke_key(operator: Operator, request: KeyName) -> None:
     """Revoke a compromised key immediately."""
-    await _transition(operator, await _lock_key(operator, request.keyid), "revoke", KeyState.REVOKED)
+    key, tenant = await _lock_key(operator, request.keyid), operator.tenant
+    await _transition(operator, key, "revoke", KeyState.REVOKED)
+    if key.device is None and key.state is KeyState.ACTIVE:
+        verb = "rotate" if await operator.execute(SIGNING_KEYS + "AND k.state = 'next'") else "create"
+        operator.warnings.add(f"tenant {tenant!r} cannot sign deliveries until you run `postseal key {verb} {tenant}`")
 
 
 @operation(

@@ -218,6 +218,8 @@ class Operator:
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []
         """The actions that the current transaction has written to the audit log."""
+        self.warnings: set[str] = set()
+        """Messages that a local command prints after the operation has succeeded."""
         self._connection: Connection | None = None
 
     @property
