@@ -164,6 +164,16 @@ def new_destination(
     return Destination(access, row[0], name, project, tenant)
 
 
+def insert_intent(access: Access, **columns: Any) -> UUID:
+    """Insert an intent as the owner, and return its id."""
+    row = {"tenant": TENANT, "project": PROJECT, "destination": DESTINATION, "delivery": uuid4(), "data": "{}"}
+    row |= {"idempotency_key": f"key:{uuid4()}", **columns}
+    statement = f"INSERT INTO intents ({', '.join(row)}) VALUES ({', '.join(['%s'] * len(row))})"  # noqa: S608
+    with as_owner(access) as owner:
+        owner.execute(statement.encode(), list(row.values()))
+    return row["delivery"]
+
+
 def decision(**changes: Any) -> dict[str, Any]:
     """The data of a decision about a fresh proposal; `changes` replaces members."""
     return {

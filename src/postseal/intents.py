@@ -20,15 +20,8 @@ from datetime import datetime
 from typing import Any, Final, LiteralString
 from uuid import UUID, uuid4
 
-_INSERT: Final[LiteralString] = (
-    "INSERT INTO postseal.intents"
-    " (tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at) VALUES "
-)
-INSERT_INTENT: Final[LiteralString] = _INSERT + "(%s, %s, %s, %s, %s, %s, %s, %s)"
-INSERT_INTENT_NUMBERED: Final[LiteralString] = _INSERT + "($1, $2, $3, $4, $5, $6, $7, $8)"
-INSERT_INTENT_NAMED: Final[LiteralString] = (
-    _INSERT + "(:tenant, :delivery, :project, :destination, :idempotency_key, :data, :attempt_limit, :expires_at)"
-)
+_COLUMNS: Final = "tenant, delivery, project, destination, idempotency_key, data, attempt_limit, expires_at"
+_INSERT: Final = f"INSERT INTO postseal.intents ({_COLUMNS}) VALUES "  # noqa: S608 - a constant
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,16 +43,16 @@ class Intent:
 
     def psycopg(self) -> tuple[LiteralString, tuple[Any, ...]]:
         """Return the statement and parameters for `cursor.execute(*…)`."""
-        return INSERT_INTENT, self._parameters()
+        return _INSERT + "(%s, %s, %s, %s, %s, %s, %s, %s)", self._parameters()
 
     def asyncpg(self) -> tuple[Any, ...]:
         """Return the statement and parameters for `await connection.execute(*…)`."""
-        return INSERT_INTENT_NUMBERED, *self._parameters()
+        return _INSERT + "($1, $2, $3, $4, $5, $6, $7, $8)", *self._parameters()
 
     def named(self) -> tuple[LiteralString, dict[str, Any]]:
         """Return the statement and parameters for SQLAlchemy's `session.execute(text(…), …)`."""
-        names = "tenant delivery project destination idempotency_key data attempt_limit expires_at"
-        return INSERT_INTENT_NAMED, dict(zip(names.split(), self._parameters(), strict=True))
+        names = _COLUMNS.split(", ")
+        return f"{_INSERT}(:{', :'.join(names)})", dict(zip(names, self._parameters(), strict=True))
 
     def _parameters(self) -> tuple[Any, ...]:
         # Every driver can pass strings. PostgreSQL converts them to the column types.

@@ -82,6 +82,8 @@ def fetch_key_set(source: str, authorization: str | None = None) -> bytes:
                 if response.status == HTTPStatus.OK:
                     return response.read(MAX_KEY_SET_BYTES + 1)
                 cause = f"status {response.status}"
+                if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+                    cause += '. Set ECHO_AUTHORIZATION to "Bearer CREDENTIAL", with a consumer or sender credential'
     except (HTTPException, OSError, ValueError) as error:
         cause = type(error).__name__  # The message may quote the URL or the credential.
     raise KeysUnreadable(f"Cannot fetch the tenant's keys from {url.hostname}: {cause}.")

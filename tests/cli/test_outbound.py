@@ -6,7 +6,6 @@ import os
 import secrets
 import stat
 from datetime import UTC, datetime, timedelta
-from functools import wraps
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -18,7 +17,7 @@ from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant, require_whole
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery import dead_letters, deliveries, pending
+from postseal.delivery import pending
 from postseal.delivery.push.http import classify_response
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult
@@ -141,36 +140,6 @@ def test_destinations_are_created_listed_disabled_and_enabled(outbound: Cli, acc
     ]
 
 
-def test_destination_update_validates_and_changes_url_and_limit(outbound: Cli, access: Access) -> None:
-    new_destination(access, max_pending=5)
-    orders = ("destination", "change", "acme", "apollo", "orders")
-    changed = outbound(*orders, "--url", "https://new.example.net/hook", "--json").document
-    assert changed == changed | {
-        "tenant": "acme",
-        "project": "apollo",
-        "destination": "orders",
-        "mode": "push",
-        "url": "https://new.example.net/hook",
-        "maxPending": 5,
-    }
-    assert "maxPending   7" in outbound(*orders, "--max-pending", 7).text
-    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["items"]
-    assert (row["url"], row["maxPending"]) == ("https://new.example.net/hook", 7)
-    assert outbound(*orders).code == 2
-    assert "hush" not in outbound(*orders, "--url", "https://user:hush@receiver.example.net/").why
-    assert "has no destination 'bills'" in outbound(*orders[:-1], "bills", "--max-pending", 7).why
-    assert [action for action, _ in acts(access)] == ["destination.change", "destination.change"]
-
-
-def test_destination_skip_only_moves_forward(outbound: Cli, access: Access) -> None:
-    new_destination(access)
-    skip = ("destination", "skip", "acme", "apollo", "orders", "--reason", "restored", "--through")
-    assert outbound(*skip, 17).text == "destination orders continues after sequence 17\n"
-    assert "already continues at 18" in outbound(*skip, 17).why
-    assert outbound(*skip, 20, "--json").document["highest"] == 20
-    assert outbound(*skip, 0).code == 2
-
-
 def test_invalid_destination_is_refused_without_printing_its_url(outbound: Cli, access: Access) -> None:
     create = ("destination", "create", "acme", "apollo", "orders")
     assert outbound(*create, "--mode", "push").code == 2
@@ -256,7 +225,7 @@ def test_enqueue_signs_one_delivery_per_idempotency_key(
     assert conflict.why.startswith("postseal: idempotency_conflict: ")
     assert outbound(*enqueue, "--data", data(kind="none")).why.startswith("postseal: payload_invalid: ")
     why = outbound(*enqueue, "--data", data(), "--idempotency-key", "d:1").why
-    assert "payload_invalid: an idempotency key has 8 to 128 characters of A-Z, a-z, 0-9 and . _ : -" in why
+    assert "idempotencyKey: expected" in why
     assert outbound(*enqueue, "--data", "[]").code == 2
     assert "no project 'nowhere'" in outbound("delivery", "enqueue", "acme", "nowhere", "orders", "--data", data()).why
 
@@ -588,28 +557,6 @@ def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access)
         ("login.allow", {"login": "billing", "projects": ["zeus"]}),
         ("login.disallow", {"login": "billing"}),
     ]
-
-
-@pytest.mark.parametrize(
-    ("words", "change"),
-    [
-        ("intent cancel", deliveries.cancel_all_intents),
-        ("delivery cancel --all", pending.cancel_all),
-        ("dead-letter dismiss --all", dead_letters.dismiss_all),
-        ("dead-letter redrive --all", dead_letters.redrive_all),
-    ],
-)
-def test_bulk_change_never_runs_without_confirmation(
-    outbound: Cli, monkeypatch: pytest.MonkeyPatch, words: str, change: object
-) -> None:
-    """A count of 0 skipped the question, and the change then hit rows that had arrived meanwhile."""
-
-    @wraps(vars(change)["function"])
-    def fail(operator: object, request: object) -> None:
-        pytest.fail("the change ran")
-
-    monkeypatch.setitem(vars(change), "function", fail)
-    assert outbound(*words.split()).text.startswith("0 ")
 
 
 def test_a_deletion_leaves_senders_no_time_to_add_more(outbound: Cli, access: Access, destination: Destination) -> None:

@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from postseal.database.access import Access, open_access
 from postseal.database.embedded import home_of
-from postseal.delivery.destinations import deployment_key_file
+from postseal.delivery.destination_secrets import deployment_key_file
 from postseal.errors import StartupError
 from postseal.registry.signing_keys import folder_of
 from postseal.settings import PATHS, Settings, load_settings

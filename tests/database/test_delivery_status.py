@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
@@ -16,13 +17,11 @@ from postseal.delivery.deliveries import (
     Cancelled,
     DeliveryDetails,
     FailedAttempt,
-    IntentQuery,
     cancel,
     find_delivery,
-    list_intents,
 )
-from postseal.delivery.relay import drop_intents, take_intents
-from postseal.registry.operation import from_milliseconds, milliseconds
+from postseal.delivery.relay import IntentQuery, drop_intents, list_intents, take_intents
+from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
 
@@ -196,32 +195,22 @@ def leave(access: Access, **columns: str) -> UUID:
     return delivery
 
 
-@pytest.mark.parametrize("part", ROLES)
-def test_an_intent_shows_why_it_is_not_signed(access: Access, part: Part):
-    place(access)
-    delivery = leave(access, code="destination_full")
+def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The relay commits between the two reads."""
+    orders, intent = place(access), leave(access)
+    assert transact(access, lambda connection: find_delivery(connection, "other", intent)) is None
 
-    async def work(connection: Connection) -> DeliveryDetails | None:
-        assert await find_delivery(connection, "other", delivery) is None
-        return await find_delivery(connection, "acme", delivery)
+    async def sign(connection: Connection) -> None:
+        if await take_intents(connection, "acme"):
+            await seal(connection, orders, 1, delivery=intent)
+            await drop_intents(connection, "acme", [intent])
 
-    intent = transact(access, work, part)
-    assert intent is not None
-    assert (
-        intent.delivery,
-        intent.project,
-        intent.destination,
-        intent.idempotency_key,
-        intent.attempt,
-        intent.code,
-    ) == (
-        str(delivery),
-        "apollo",
-        "orders",
-        "key:0001",
-        0,
-        "destination_full",
-    )
+    async def sign_then_decode(*arguments: Any) -> Any:
+        await transact_in_loop(access, sign)
+        return await decode_rows(*arguments)
+
+    monkeypatch.setattr("postseal.delivery.deliveries.decode_rows", sign_then_decode)
+    assert shown(orders, intent).state == "pending"
 
 
 def test_intents_are_listed_oldest_first(access: Access):

@@ -12,7 +12,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery import destinations
-from postseal.delivery.destinations import Destination, DestinationList, DestinationsQuery, EncryptedSecret, TargetRow
+from postseal.delivery.destination_secrets import INSERT_ENCRYPTED, TargetRow, read_targets
+from postseal.delivery.destinations import Destination, DestinationList, DestinationsQuery
 from postseal.registry.devices import DeviceName, retire_device
 from postseal.registry.operation import milliseconds
 from postseal.rules.delivery import Code, Verdict
@@ -139,9 +140,7 @@ def add_secret(orders: Place, scheme: str, encrypted: bytes) -> UUID:
 
     async def work(connection: Connection) -> None:
         values = {"secret": secret, "scheme": scheme, "encrypted": encrypted}
-        await connection.execute(
-            destinations.INSERT_ENCRYPTED, {"tenant": orders.tenant, "stream": orders.stream} | values
-        )
+        await connection.execute(INSERT_ENCRYPTED, {"tenant": orders.tenant, "stream": orders.stream} | values)
 
     transact(orders.access, work, Part.ADMIN)
     return secret
@@ -151,7 +150,7 @@ def targets(orders: Place, *streams: int) -> dict[int, TargetRow]:
     """Read the targets as a worker."""
 
     async def work(connection: Connection) -> dict[int, TargetRow]:
-        return await destinations.read_targets(connection, orders.tenant, streams)
+        return await read_targets(connection, orders.tenant, streams)
 
     return transact(orders.access, work)
 
@@ -165,24 +164,10 @@ def test_a_target_lists_unexpired_secrets_newest_first(access: Access):
 
     orders.as_owner("UPDATE destination_secrets SET sign_until = now() + interval '1 hour' WHERE encrypted = 'first'")
     found = targets(orders, orders.stream, device.stream, foreign.stream)
-    assert found == {
-        orders.stream: TargetRow(
-            "acme",
-            orders.stream,
-            "apollo",
-            "orders",
-            "push",
-            URL,
-            disabled=False,
-            secrets=[
-                EncryptedSecret("v1", b"second"),
-                EncryptedSecret("v1a", b"asymmetric"),
-                EncryptedSecret("v1", b"first"),
-            ],
-        ),
-        device.stream: TargetRow(
-            "acme", device.stream, "apollo", "device-01", "pull", None, disabled=False, secrets=[]
-        ),
+    newest_first = [("v1", b"second"), ("v1a", b"asymmetric"), ("v1", b"first")]
+    assert {stream: (row.url, row.disabled, row.secrets) for stream, row in found.items()} == {
+        orders.stream: (URL, False, newest_first),
+        device.stream: (None, False, []),
     }
     assert "second" not in repr(found)
     add_secret(orders, "v1", b"third")

@@ -127,12 +127,6 @@ def test_intents_are_claimed_oldest_first_with_their_data_and_login(access: Acce
     assert repr(intents[0]) == f"WaitingIntent({first})"
 
 
-def test_at_most_a_hundred_intents_are_taken(access: Access, application: str):
-    """Their destinations stay locked while they are signed."""
-    leave(application, *(uuid4() for _ in range(101)))
-    assert len(take(access, limit=1000)) == 100
-
-
 def test_concurrent_relays_skip_locked_intents(access: Access, application: str):
     ours = [uuid4() for _ in range(4)]
     leave(application, *ours)

@@ -13,12 +13,12 @@ from outgoing import URL, Destination, new_destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import destinations
+from postseal.delivery.destination_secrets import DestinationSecret
 from postseal.delivery.destinations import (
     MAX_SECRETS,
     MAX_SKIPPED,
     DestinationChange,
     DestinationName,
-    DestinationSecret,
     DestinationsQuery,
     NewDestination,
     Schemes,

@@ -413,7 +413,9 @@ def test_destination_tests_share_one_sender(mailer: Mailer, operator: str) -> No
         assert len(receiver.peers) == 1
 
 
-def test_concurrent_tests_are_limited_per_tenant(mailer: Mailer, operator: str, site: Site, folder: Path) -> None:
+def test_concurrent_tests_are_limited_per_tenant_and_process(
+    mailer: Mailer, operator: str, site: Site, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Unlimited tests of a silent receiver would use up the descriptors that other tenants need."""
     test = f"{DESTINATIONS}/bills/test"
     other = new_mailer(site, folder)
@@ -429,6 +431,8 @@ def test_concurrent_tests_are_limited_per_tenant(mailer: Mailer, operator: str, 
         silent.close()
         assert mailer.order(test, credential=operator).status == 503
         assert other.order(test, credential=other_operator).document["delivered"] is True
+        monkeypatch.setattr("postseal.delivery.destinations.MAX_TESTS", MAX_TESTS_PER_TENANT)
+        assert other.order(test, credential=other_operator).status == 503
     assert mailer.order(test, credential=operator).status == 200
 
 

@@ -39,12 +39,13 @@ from test_enrolments import base64url, invite, wanted
 from wire import NDJSON, get, post, request
 
 from fleet import Device, enrol, issue
-from outgoing import new_destination, signing_key
+from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.errors import Reason
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.wire import ed25519, identity
+from postseal.wire.envelope import wrap
 from postseal.wire.identity import generate_credential
 
 CHECKS = [
@@ -237,6 +238,18 @@ def good_deliveries(world: World) -> Iterator[tuple[str, str | None, dict[str, A
     orders = {"path_parameters": {"project": "apollo", "destination": "orders"}}
     yield "GET /v1/projects/{project}/destinations/{destination}/next-sequence", "sender", orders
     of_project, of_all = "/v1/admin/projects/{project}/deliveries", "/v1/admin/deliveries"
+    apollo = {"path_parameters": {"project": "apollo"}}
+    yield f"GET {of_project}", "operator", apollo
+    yield f"GET {of_all}/{{delivery}}/status", "operator", one
+    yield f"POST {of_project}", "operator", apollo | {"body": {"destination": "orders", "data": decision()}}
+    stored = world.mailer.destination.rows()[0]
+    repeat = wrap(stored.payload, stored.keyid, stored.signature).decode()
+    yield f"POST {of_project}/signed", "operator", apollo | {"body": {"envelope": repeat}}
+    yield "GET /v1/admin/projects/{project}/destinations/{destination}/next-sequence", "operator", orders
+    for intents, parts in (("/v1/admin/intents", {}), ("/v1/admin/projects/{project}/intents", apollo)):
+        yield f"GET {intents}", "operator", parts
+        yield f"GET {intents}/count", "operator", parts
+        yield f"POST {intents}/cancel", "operator", parts | {"body": {}}
     yield f"POST {of_project}/{{delivery}}/send-now", "operator", one
     for act in ("send-now", "cancel"):
         some = {"body": {"destination": "orders", "code": "status_5xx"}}

@@ -21,7 +21,7 @@ from test_enrolments import base64url
 from wire import get, post, request
 
 from fleet import as_owner, enrol, issue
-from outgoing import new_destination, signing_key
+from outgoing import decision, insert_intent, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.wire import ed25519
 from until import until, waits_for_lock
@@ -48,6 +48,9 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/destinations/{destination}/rotate-secret": [{"overlapS": 0}],
     "/projects/{project}/destinations/{destination}/skip": [{"through": 99, **WHY}],
     "/projects/{project}/dead-letters/{delivery}/redrive": [{}],
+    "/projects/{project}/deliveries": [{"destination": "orders", "data": decision()}],
+    "/intents/cancel": [{}],
+    "/projects/{project}/intents/cancel": [{}],
     **{
         f"{place}/{noun}/{act}": [{}]
         for place in ("", "/projects/{project}")
@@ -87,6 +90,7 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
         site.ask(request("POST", f"/v1/projects/{project}/deliveries", body, credential=sender, **fields)).status == 201
     )
     orders.end(1, "dead", "status_4xx")
+    insert_intent(site.access, tenant=tenant, project=project, destination=mark)
 
 
 @dataclass(frozen=True, slots=True)

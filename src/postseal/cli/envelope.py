@@ -1,6 +1,5 @@
 """`postseal envelope`: sign or inspect an envelope, without a database."""
 
-import json
 import secrets
 import sys
 import time
@@ -8,6 +7,7 @@ import uuid
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 from typer import Argument, Option, Typer
 
 from postseal.cli.output import echo, one_line_errors, print_json, print_record
@@ -36,7 +36,10 @@ def seal(
     ] = False,
 ) -> None:
     """Sign an event or a delivery and print its envelope."""
-    seed = _read_seed(key)
+    try:
+        seed = ed25519.seed_from_pem(key.read_bytes())
+    except ValueError:
+        raise AdminError(Reason.REQUEST_INVALID, f"{key} is not an Ed25519 private key in PKCS#8 PEM") from None
     parties = {"producer": "controlplane", "audience": device} if delivery else {"producer": device}
     payload = {
         "protocol": "controlplane/v1",
@@ -76,21 +79,11 @@ def open_envelope(
         print_record(shown)
 
 
-def _read_seed(key: Path) -> bytes:
-    try:
-        return ed25519.seed_from_pem(key.read_bytes())
-    except ValueError:
-        raise AdminError(Reason.REQUEST_INVALID, f"{key} is not an Ed25519 private key in PKCS#8 PEM") from None
-
-
 def _parse_data(data: str) -> dict[str, Any]:
     try:
-        parsed = json.loads(data)
-    except ValueError:
-        parsed = None
-    if not isinstance(parsed, dict):
-        raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object")
-    return parsed  # pyright: ignore[reportUnknownVariableType] - any JSON object; encoding validates it
+        return msgspec.json.decode(data, type=dict[str, Any])
+    except (ValueError, RecursionError):
+        raise AdminError(Reason.REQUEST_INVALID, "--data must be one JSON object") from None
 
 
 def _heartbeat() -> dict[str, Any]:

@@ -105,6 +105,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         session: Session,
         *,
         service_url: str | None = None,
+        either_url: str | None = None,
         credential_file: Path | None = None,
         yes: bool = False,
         **parameters: Any,
@@ -114,6 +115,8 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         if usage is None:
             raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
         operation = usage.operation
+        if either_url is not None:
+            service_url, given["url"] = _assign_url(operation, given, service_url, either_url)
         request = _request(operation, given)
         tenant = given.get("tenant")
         arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
@@ -168,9 +171,10 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
         yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
     if any(usage.operation.paths for usage in usages):
         names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
-        description = "Use this service, not the database." + (
-            " Here --url is the receiver's URL." if "url" in options else ""
-        )
+        if "url" in options:
+            description = "Short for --webhook-url. Together with --webhook-url, short for --service-url."
+            yield declare("either_url", str, Option("--url", metavar="URL", help=description))
+        description = "Use this service, not the database."
         yield declare("service_url", str, Option(*names, metavar="URL", help=description))
         description = "An operator's credential for that service. Default: the variable POSTSEAL_CREDENTIAL."
         yield declare("credential_file", Path, Option("--credential-file", metavar="FILE", help=description))
@@ -225,6 +229,22 @@ def _request(operation: AnyOperation, given: dict[str, Any]) -> Request:
         return operation.validate(operation.request_type(**values))
     except ValueError as error:
         raise BadParameter(str(error)) from None
+
+
+def _assign_url(
+    operation: AnyOperation, given: dict[str, Any], service: str | None, url: str
+) -> tuple[str | None, str]:
+    """Return the URLs of the service and the webhook. `--url` is accepted only if it can mean just one of them."""
+    if "url" not in given:
+        if service is not None:
+            return service, url
+        try:
+            _request(operation, given)
+        except BadParameter:  # The command is incomplete without a webhook.
+            return None, url
+    elif service is None:
+        return url, given["url"]
+    raise BadParameter("--url is ambiguous here: use --webhook-url for the receiver, or --service-url for the service")
 
 
 def _runner(

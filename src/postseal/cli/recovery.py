@@ -39,7 +39,7 @@ def backup_database(
     session: Session, *, to: Annotated[Path, Option(metavar="FOLDER", help="New folder for the archive.")]
 ) -> None:
     """Write an archive of the database while the service runs. Key and password files are not included."""
-    from postseal.delivery.destinations import deployment_key_file
+    from postseal.delivery.destination_secrets import deployment_key_file
     from postseal.recovery.backup import back_up
     from postseal.registry.signing_keys import folder_of
 
@@ -248,7 +248,7 @@ def migrate(
     ] = False,
 ) -> None:
     """Apply pending migrations as the database's owner. An embedded database migrates automatically."""
-    from postseal.delivery.destinations import deployment_key_file
+    from postseal.delivery.destination_secrets import deployment_key_file
 
     key_file = deployment_key_file(session.settings)
     with session.access() as access:
@@ -285,7 +285,7 @@ def migrate(
 
 def _prepare_key(file: Path, access: Access, *, is_new: bool) -> None:
     """Create or check the deployment key. An existing file is never overwritten."""
-    from postseal.delivery.destinations import migrate_fingerprint
+    from postseal.delivery.destination_secrets import migrate_fingerprint
     from postseal.delivery.push.secrets import load_deployment_key
 
     replacement = load_deployment_key(file, make=True).fingerprint if is_new else None

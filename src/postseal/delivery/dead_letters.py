@@ -12,7 +12,7 @@ from uuid import UUID
 from msgspec import Meta
 
 from postseal.database.transaction import Connection
-from postseal.delivery.deliveries import MAX_PAGE_ROWS, OneDelivery, PageLimit, find_delivery, narrow, project_table
+from postseal.delivery.deliveries import MAX_PAGE_ROWS, NAMED, OneDelivery, PageLimit, find_delivery, narrow
 from postseal.delivery.pending import (
     IN_SCOPE,
     MAX_COUNTED,
@@ -24,6 +24,7 @@ from postseal.delivery.pending import (
     confirm_count,
     execute_indexed,
     format_count,
+    project_table,
 )
 from postseal.delivery.sweep import block_sweep
 from postseal.errors import AdminError, Reason
@@ -94,9 +95,7 @@ SELECT DISTINCT d.tenant, d.project {in_scope}
 AND (d.tenant, d.project) >= (%(after_tenant)s, %(after_project)s)
 ORDER BY d.tenant, d.project
 """.replace("{in_scope}", _IN_SCOPE)
-COUNT: LiteralString = "SELECT count(*) FROM (SELECT {in_scope} LIMIT %(most)s) AS counted".replace(
-    "{in_scope}", _IN_SCOPE
-)
+COUNT: LiteralString = f"SELECT count(*) FROM (SELECT {_IN_SCOPE} LIMIT %(most)s) AS counted"  # noqa: S608 - constants
 
 
 async def _find_projects(
@@ -165,21 +164,20 @@ class DeadLetterList(Result):
 # Rows come in index order. One index starts with the project, the other with the destination's stream.
 _FILTER: LiteralString = """
 FROM settlements s
-WHERE s.tenant = %(tenant)s AND {scope} AND s.state = 'dead'
-  AND (s.settled_at, s.stream, s.sequence) > (%(settled_at)s, %(stream)s, %(sequence)s)
+WHERE s.tenant = %(tenant)s AND s.state = 'dead'
   AND s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
   AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
   AND (%(code)s::text IS NULL OR s.code = %(code)s)
 """
-_OF_PROJECT: LiteralString = _FILTER.replace("{scope}", "s.project = %(project)s")
-_OF_DESTINATION: LiteralString = _FILTER.replace(
-    "{scope}",
-    "s.stream = (SELECT d.stream FROM destinations d WHERE d.tenant = %(tenant)s AND d.project = %(project)s "
-    "AND d.destination BETWEEN %(destination)s AND %(destination)s ORDER BY d.destination LIMIT 1)",
-).replace(
-    "(s.settled_at, s.stream, s.sequence) > (%(settled_at)s, %(stream)s, %(sequence)s)",
-    "(s.settled_at, s.sequence) > (%(settled_at)s, %(sequence)s)",
-)
+_OF_PROJECT: LiteralString = f"""{_FILTER}
+  AND s.project = %(project)s AND (s.settled_at, s.stream, s.sequence) > (%(settled_at)s, %(stream)s, %(sequence)s)
+"""
+_OF_DESTINATION: LiteralString = """{filter}
+  AND (s.settled_at, s.sequence) > (%(settled_at)s, %(sequence)s) AND s.stream = (
+      SELECT d.stream FROM destinations d WHERE d.tenant = %(tenant)s AND d.project = %(project)s
+        AND d.destination BETWEEN %(destination)s AND %(destination)s ORDER BY d.destination LIMIT 1
+  )
+""".replace("{filter}", _FILTER)
 
 
 def _filtered(template: LiteralString) -> dict[bool, LiteralString]:
@@ -279,17 +277,14 @@ SELECT count(*) FROM revived
 """
 _NAMED: LiteralString = """
     SELECT s.tenant, s.stream, s.sequence
-    FROM (
-        SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(delivery)s AND %(delivery)s
-        ORDER BY v.delivery LIMIT 1
-    ) AS v
+    FROM {named} AS v
     CROSS JOIN LATERAL (
         SELECT * FROM settlements s
         WHERE s.tenant = v.tenant AND s.stream = v.stream AND s.sequence BETWEEN v.sequence AND v.sequence
         ORDER BY s.sequence LIMIT 1
     ) AS s
     WHERE s.state = 'dead' AND s.project = %(project)s
-"""
+""".replace("{named}", NAMED)
 _HAS_PAYLOAD: LiteralString = """
       AND (
           SELECT true FROM payloads p

@@ -1,35 +1,34 @@
-"""Show, list, retry and cancel deliveries and unsigned intents.
+"""Operations on single deliveries: enqueue, show, list, retry and cancel.
 
 The senders' API uses `show_in`, `find_page` and `cancel_as`. See `queue` for the lock order and the BETWEEN joins.
 """
 
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Collection
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Literal, LiteralString, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
-from msgspec import Meta, Struct
+import msgspec
+from msgspec import Meta
 
 from postseal.database.transaction import Connection
 from postseal.delivery import pending
-from postseal.delivery.enqueue import STATE
+from postseal.delivery.enqueue import STATE, DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
 from postseal.delivery.pending import (
     LAST_ID,
-    CodeName,
     DestinationFilter,
-    MatchCount,
     Scope,
-    check_code,
     execute_indexed,
 )
+from postseal.delivery.relay import SHOW_INTENT, UnsignedIntent
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
-    DEFAULT_LIMIT,
     Document,
-    Limit,
+    Id,
     Operator,
-    ProjectFilter,
     ProjectId,
     Request,
     Result,
@@ -42,16 +41,36 @@ from postseal.registry.operation import (
     operation,
     record_event,
 )
-from postseal.rules.delivery import Code, EnqueueCode
+from postseal.rules.delivery import Code
+from postseal.settings import MAX_ATTEMPTS
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
 from postseal.wire.payload import ID, IDEMPOTENCY_KEY
 
 MAX_ATTEMPTS_SHOWN = 100
 MAX_PAGE_ROWS = 100
 MAX_SCANNED = 10_000
 """Deliveries and empty destinations that one page examines. At least 2, or paging would not advance."""
+PATH = "/v1/admin/projects/{project}/deliveries"
+ENQUEUE_REASONS = (
+    Reason.PAYLOAD_INVALID,
+    Reason.IDEMPOTENCY_CONFLICT,
+    Reason.DESTINATION_FULL,
+    Reason.SIGNING_UNAVAILABLE,
+    # Only for a signed envelope:
+    Reason.ENVELOPE_MALFORMED,
+    Reason.ROUTE_MISMATCH,
+    Reason.IDENTITY_OUT_OF_BOUNDS,
+    Reason.KEY_UNKNOWN,
+    Reason.SIGNATURE_INVALID,
+    Reason.SCHEMA_VERSION_UNSUPPORTED,
+    Reason.EVENT_CONFLICT,
+    Reason.SEQUENCE_CONFLICT,
+)
 
 R = TypeVar("R", bound=Result)
 DeliveryId = Annotated[Uuid, doc("The delivery's id.")]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
+AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
 PageLimit = Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS), doc("Maximum number of items.")]
 StateName = Literal["pending", "delivering", "delivered", "dead", "expired", "cancelled"]
 
@@ -61,23 +80,134 @@ def narrow(result: Result, base: type[R]) -> R:
     return base(**{name: getattr(result, name) for name in base.__struct_fields__})
 
 
-def project_table(*columns: str) -> Callable[[Document], Table]:
-    """Build a table view that also shows tenant and project unless the command names a project."""
-    return lambda page: Table(page["items"], columns if page["project"] else ("tenant", "project", *columns))
+class DestinationName(Request):
+    """One destination."""
+
+    project: ProjectId
+    destination: Annotated[Id, doc("The destination.")]
+
+
+def _parse_data(text: str) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(text, type=dict[str, Any])
+    except (ValueError, RecursionError):
+        raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
+
+
+def _read_envelope(name: str) -> str:
+    with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
+        body = file.read(MAX_ENVELOPE_BYTES + 1)
+    if len(body) > MAX_ENVELOPE_BYTES:
+        raise AdminError(Reason.REQUEST_INVALID, f"the envelope is larger than {MAX_ENVELOPE_BYTES} bytes")
+    return body.decode()
+
+
+class DataToEnqueue(DestinationName):
+    """Data for the service to sign and send."""
+
+    data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=_parse_data)]
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
+    attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
+
+    def __post_init__(self) -> None:
+        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
+
+
+class EnvelopeToEnqueue(Request):
+    """The JSON text of an envelope that the caller has signed."""
+
+    project: ProjectId
+    envelope: Annotated[
+        str,
+        Meta(max_length=MAX_ENVELOPE_BYTES),
+        doc("The envelope. A command reads - from stdin.", metavar="FILE", parse=_read_envelope),
+    ]
+    attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
+
+
+class StoredDelivery(Result):
+    """A stored delivery and its current state. `new` is false if an earlier request created it."""
+
+    delivery: str
+    destination: str
+    idempotency_key: str
+    sequence: int
+    event_identity: str
+    state: StateName
+    new: bool
+
+
+class NextSequence(Result):
+    """The sequence that a destination's next envelope must have. It is not reserved."""
+
+    destination: str
+    next_sequence: int
+
+
+def _outbox(operator: Operator) -> Outbox:
+    if operator.delivery_database is None:
+        raise RuntimeError("enqueueing needs the delivery role")
+    return operator.outbox or outbox_of(operator.settings, operator.delivery_database)
+
+
+def _stored(enqueued: Enqueued) -> StoredDelivery:
+    fields = msgspec.structs.asdict(enqueued)
+    fields.update(delivery=str(enqueued.delivery), event_identity=enqueued.event_identity.hex())
+    return StoredDelivery(**fields)
+
+
+_ENQUEUES: dict[str, Any] = {"atomic": False, "sends": True, "errors": ENQUEUE_REASONS}
+
+
+@operation("POST", PATH, command="delivery enqueue TENANT PROJECT DESTINATION", **_ENQUEUES)
+async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
+    """Sign and enqueue a delivery."""
+    key = request.idempotency_key or str(uuid4())
+    item = DeliveryRequest(
+        destination=request.destination, data=request.data, idempotency_key=key, attempt_limit=request.attempt_limit
+    )
+    [result] = await _outbox(operator).enqueue(operator.tenant, request.project, [item], operator.account)
+    if isinstance(result, NotEnqueued):
+        raise AdminError(result.reason, f"{result.code}: {result.detail}")
+    return _stored(result)
+
+
+@operation("POST", PATH + "/signed", command="delivery enqueue-signed TENANT PROJECT FILE", **_ENQUEUES)
+async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> StoredDelivery:
+    """Enqueue an envelope that you signed. See `postseal envelope seal --delivery`."""
+    body, limit = request.envelope.encode(), request.attempt_limit
+    result = await _outbox(operator).enqueue_signed(
+        operator.tenant, request.project, body, operator.account, attempt_limit=limit
+    )
+    return _stored(result)
+
+
+@operation(
+    "GET",
+    "/v1/admin/projects/{project}/destinations/{destination}/next-sequence",
+    atomic=False,
+    sends=True,
+    command="delivery next-sequence TENANT PROJECT DESTINATION",
+    show="{nextSequence}",
+)
+async def next_sequence(operator: Operator, request: DestinationName) -> NextSequence:
+    """Get the sequence for a destination's next envelope."""
+    sequence = await _outbox(operator).next_sequence(operator.tenant, request.project, request.destination)
+    return NextSequence(request.destination, sequence)
 
 
 class Wait(StrEnum):
     """Stable codes for why a delivery has not been sent yet."""
 
-    NOT_SEALED = "not_sealed"
-    SEALING_FAILED = "sealing_failed"
-    SEALING_GIVEN_UP = "sealing_given_up"
+    NOT_SIGNED = "not_sealed"
+    SIGNING_FAILED = "sealing_failed"
+    SIGNING_ABANDONED = "sealing_given_up"
     DESTINATION_DISABLED = "destination_disabled"
     BACKING_OFF = "backing_off"
     RECEIVER_BUSY = "receiver_busy"
     DESTINATION_FAILING = "destination_failing"
     WAITS_FOR_DEVICE = "waits_for_device"
-    WAITS_FOR_TURN = "waits_for_turn"
+    WAITS_FOR_WORKER = "waits_for_turn"
     BEING_DELIVERED = "being_delivered"
 
 
@@ -134,22 +264,6 @@ class DeliveryDetails(Delivery):
     destination_paused_until_ms: int | None = None
 
 
-class UnsignedIntent(Result):
-    """An intent. `code` and `detail` say why signing failed. `dueAtMs` is null if it will not be tried again."""
-
-    tenant: str
-    delivery: str
-    project: str
-    destination: str
-    idempotency_key: str
-    created_at_ms: int
-    expires_at_ms: int | None
-    due_at_ms: int | None
-    tries: int
-    code: str | None
-    detail: str | None
-
-
 NAMED: LiteralString = """(
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(delivery)s AND %(delivery)s
     ORDER BY v.delivery LIMIT 1
@@ -180,24 +294,20 @@ SELECT attempt, ended_at, code FROM attempts
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND sequence = %(sequence)s
 ORDER BY attempt DESC LIMIT %(limit)s
 """
-INTENT: LiteralString = """
-SELECT i.tenant, i.delivery, i.project, i.destination, i.idempotency_key, i.created_at, i.expires_at,
-       nullif(i.due_at, 'infinity') AS due_at, i.tries, i.code, i.detail
-FROM intents i WHERE
-"""
-SHOW_INTENT: LiteralString = INTENT + "i.tenant = %(tenant)s AND i.delivery = %(delivery)s"
 
 
 async def find_delivery(connection: Connection, tenant: str, delivery: UUID) -> DeliveryDetails | None:
     """Return the delivery with this id, or else the unsigned intent."""
     key = {"tenant": tenant, "delivery": delivery}
+    # The intent comes first. In the other order, both reads would miss an intent that is signed between them.
+    intents = await decode_rows(await connection.execute(SHOW_INTENT, key), UnsignedIntent)
     if deliveries := await decode_rows(await execute_indexed(connection, SHOW, key), DeliveryDetails):
         [found] = deliveries
         position = {"tenant": tenant, "stream": found.stream, "sequence": found.sequence, "limit": MAX_ATTEMPTS_SHOWN}
         found.attempts = (await decode_rows(await connection.execute(LAST_ATTEMPTS, position), FailedAttempt))[::-1]
         found.why = _explain(found)
         return found
-    if intents := await decode_rows(await connection.execute(SHOW_INTENT, key), UnsignedIntent):
+    if intents:
         [intent] = intents
         fields: dict[str, Any] = {name: getattr(intent, name, None) for name in DeliveryDetails.__struct_fields__}
         fields.update(state="unsealed", why=_explain_intent(intent), attempt=0, attempts=[])
@@ -210,15 +320,6 @@ _DISABLED = {
     "operator": "by an operator",
     "gone": "because it answered that it is gone",
     "retired": "permanently because its device was retired",
-}
-_NOT_SIGNED = {
-    EnqueueCode.DESTINATION_UNKNOWN: "the project has no such destination, or the device is retired",
-    EnqueueCode.DESTINATION_FULL: "the destination has too many pending deliveries",
-    EnqueueCode.IDEMPOTENCY_CONFLICT: "the idempotency key was used for different content",
-    EnqueueCode.PAYLOAD_INVALID: "the data is not valid",
-    EnqueueCode.SIGNING_KEY_MISSING: "the tenant has no signing key, or the private key is missing",
-    EnqueueCode.SIGNING_FAILED: "the tenant's signing key cannot be used",
-    EnqueueCode.EXPIRED: "it has expired",
 }
 
 
@@ -234,7 +335,7 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
         return delay
     if delivery.mode == "pull":
         return Why(Wait.WAITS_FOR_DEVICE, "Waiting for the device to pull it.")
-    return Why(Wait.WAITS_FOR_TURN, "Waiting for a worker.")
+    return Why(Wait.WAITS_FOR_WORKER, "Waiting for a worker.")
 
 
 def _explain_delay(delivery: DeliveryDetails) -> Why | None:
@@ -259,28 +360,25 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
 
 def _explain_intent(intent: UnsignedIntent) -> Why:
     if intent.code is None:
-        return Why(Wait.NOT_SEALED, "Waiting for a worker to sign it.")
-    detail = f": {intent.detail}" if intent.code == EnqueueCode.PAYLOAD_INVALID and intent.detail else ""
-    cause = f"{_NOT_SIGNED[EnqueueCode(intent.code)]} ({intent.code}{detail})"
+        return Why(Wait.NOT_SIGNED, "Waiting for a worker to sign it.")
+    cause = f"{intent.detail} ({intent.code})" if intent.detail else intent.code
     if intent.due_at_ms is None:
-        return Why(Wait.SEALING_GIVEN_UP, f"The intent will never be signed: {cause}. Cancel it.")
-    return Why(Wait.SEALING_FAILED, f"The intent cannot be signed yet: {cause}.")
+        return Why(Wait.SIGNING_ABANDONED, f"The intent will never be signed: {cause}. Cancel it.")
+    return Why(Wait.SIGNING_FAILED, f"The intent cannot be signed yet: {cause}.")
 
 
-def _not_found(tenant: str) -> AdminError:
-    return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no such delivery here: see `postseal delivery list`")
-
-
-async def _require(connection: Connection, tenant: str, project: str | None, delivery: UUID) -> DeliveryDetails:
+async def _require(
+    connection: Connection, tenant: str, projects: Collection[str] | None, delivery: UUID
+) -> DeliveryDetails:
     found = await find_delivery(connection, tenant, delivery)
-    if found is None or project not in (None, found.project):
-        raise _not_found(tenant)
+    if found is None or (projects is not None and found.project not in projects):
+        raise AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no such delivery here: see `postseal delivery list`")
     return found
 
 
 async def show_in(connection: Connection, tenant: str, project: str, delivery: UUID) -> Delivery:
     """Return a delivery or intent of a project as senders see it. Raises `not_found`."""
-    return narrow(await _require(connection, tenant, project, delivery), Delivery)
+    return narrow(await _require(connection, tenant, [project], delivery), Delivery)
 
 
 class TenantDelivery(Request):
@@ -298,13 +396,18 @@ def _view(delivery: Document) -> View:
     return [record, "", Table(attempts, ("attempt", "endedAtMs", "code"))] if attempts else record
 
 
-@operation("GET", command="delivery show TENANT DELIVERY", show=_view)
+@operation(
+    "GET",
+    "/v1/admin/deliveries/{delivery}/status",
+    checks_projects=True,
+    command="delivery show TENANT DELIVERY",
+    show=_view,
+)
 async def show_delivery(operator: Operator, request: TenantDelivery) -> DeliveryDetails:
     """Show a delivery's status. Includes its failed attempts and why it has not been sent yet."""
-    return await _require(operator.connection, operator.tenant, None, UUID(request.delivery))
+    return await _require(operator.connection, operator.tenant, operator.projects, UUID(request.delivery))
 
 
-Key = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
 Cursor = Annotated[str, Meta(pattern=rf"^{ID.pattern}:[0-9]{{1,16}}\Z", max_length=80)]
 
 
@@ -313,7 +416,7 @@ class DeliveriesQuery(Request):
 
     destination: DestinationFilter = None
     state: Annotated[StateName | None, doc("Only this state.")] = None
-    idempotency_key: Annotated[Key | None, doc("Only this idempotency key.", metavar="KEY")] = None
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as orders:17.", metavar="NEXT")] = None
     limit: PageLimit = MAX_PAGE_ROWS
 
@@ -394,17 +497,12 @@ PAGE_OF_QUEUE: LiteralString = _PAGE.replace("{walk}", _WALK.replace("{table}", 
 PAGE_OF_LEASED: LiteralString = _PAGE.replace(
     "{walk}",
     """
-    SELECT w.sequence FROM ({lanes}) AS w WHERE w.sequence > d.since ORDER BY w.sequence LIMIT %(max_scanned)s
+    SELECT * FROM (
+        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND lane = 'push' AND stage = 'leased'
+        UNION ALL
+        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND lane = 'pull' AND stage = 'leased'
+    ) AS w WHERE w.sequence > d.since ORDER BY w.sequence LIMIT %(max_scanned)s
 """,
-).replace(
-    "{lanes}",
-    " UNION ALL ".join(
-        """
-        SELECT w.sequence FROM queue w
-        WHERE w.tenant = d.tenant AND w.stream = d.stream AND w.lane = '{lane}' AND w.stage = 'leased'
-""".replace("{lane}", lane)
-        for lane in ("push", "pull")
-    ),
 )
 PAGE_BY_KEY: LiteralString = _PAGE.replace(
     "{walk}",
@@ -453,7 +551,7 @@ def _table(page: Document) -> Table:
     return Table(rows, ("delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAtMs"))
 
 
-@operation("GET", command="delivery list TENANT PROJECT", paged=True, show=_table)
+@operation("GET", PATH, command="delivery list TENANT PROJECT", paged=True, show=_table)
 async def list_deliveries(operator: Operator, request: ProjectDeliveriesQuery) -> DeliveryList:
     """List deliveries by destination, oldest first."""
     return await find_page(operator.connection, operator.tenant, request.project, request)
@@ -468,14 +566,14 @@ class OneDelivery(Request):
 
 @operation(
     "POST",
-    "/v1/admin/projects/{project}/deliveries/{delivery}/send-now",
+    PATH + "/{delivery}/send-now",
     errors=[Reason.CONFLICT],
     command="delivery send-now TENANT PROJECT DELIVERY",
     show="1 due now",
 )
 async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
     """Retry a delivery now. This restarts its retry schedule."""
-    found = await _require(operator.connection, operator.tenant, request.project, UUID(request.delivery))
+    found = await _require(operator.connection, operator.tenant, [request.project], UUID(request.delivery))
     if found.stream is None or found.sequence is None:
         raise AdminError(Reason.CONFLICT, "the delivery is not signed yet: a worker will sign and send it")
     if found.state == "delivering":
@@ -558,7 +656,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     if outcome is Cancelled.DELIVERING:
         raise AdminError(Reason.CONFLICT, "the delivery is being sent: cancel it again if this attempt fails")
     if outcome is Cancelled.NOT_QUEUED:
-        state = (await _require(connection, tenant, project, delivery)).state
+        state = (await _require(connection, tenant, [project], delivery)).state
         if state == "cancelled":
             return Cancelled.CANCELLED
         advice = "use `postseal dead-letter dismiss`" if state == "dead" else "nothing is left to cancel"
@@ -572,7 +670,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
 
 @operation(
     "POST",
-    "/v1/admin/projects/{project}/deliveries/{delivery}/cancel",
+    PATH + "/{delivery}/cancel",
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
     command="delivery cancel TENANT PROJECT DELIVERY",
@@ -581,113 +679,3 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
 async def cancel_delivery(operator: Operator, request: OneDelivery) -> None:
     """Cancel a pending delivery or an intent."""
     await cancel_as(operator.connection, operator.account, operator.tenant, request.project, UUID(request.delivery))
-
-
-class IntentFilter(Request):
-    """Filters for unsigned intents. The destination does not have to exist."""
-
-    project: ProjectFilter = None
-    destination: DestinationFilter = None
-    code: Annotated[CodeName | None, doc("Only intents with this code.", check=check_code(EnqueueCode))] = None
-
-
-class IntentQuery(IntentFilter):
-    """The oldest matching intents."""
-
-    limit: Limit = DEFAULT_LIMIT
-
-
-class IntentList(Result):
-    """Unsigned intents, oldest first."""
-
-    items: list[UnsignedIntent]
-
-
-class CancelledIntents(Result):
-    """The number of intents that were removed."""
-
-    cancelled: int
-
-
-class _ProjectCount(Struct):
-    tenant: str
-    project: str
-    count: int
-
-
-_CHOSEN: LiteralString = """
-    i.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
-    AND (%(projects)s::text[] IS NULL OR i.project = ANY (%(projects)s))
-    AND (%(destination)s::text IS NULL OR i.destination = %(destination)s)
-    AND (%(code)s::text IS NULL OR i.code = %(code)s)
-"""
-LIST_INTENTS: LiteralString = """
-{columns} {chosen}
-ORDER BY i.created_at, i.delivery LIMIT %(limit)s
-""".replace("{columns}", INTENT).replace("{chosen}", _CHOSEN)
-COUNT_INTENTS: LiteralString = """
-SELECT i.tenant, i.project, count(*) FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
-""".replace("{chosen}", _CHOSEN)
-CANCEL_INTENTS: LiteralString = """
-DELETE FROM intents WHERE (tenant, delivery) IN (
-    SELECT i.tenant, i.delivery FROM intents i WHERE {chosen} ORDER BY i.created_at LIMIT %(limit)s
-)
-""".replace("{chosen}", _CHOSEN)
-
-
-@operation(
-    "GET",
-    command="intent list [TENANT] [PROJECT]",
-    paged=True,
-    show=project_table("delivery", "destination", "code", "tries", "createdAtMs", "dueAtMs", "detail"),
-)
-async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
-    """List unsigned intents, oldest first. Intents without `dueAt` are not tried again."""
-    scope = Scope.of(operator, request.project, request.destination)
-    return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters()))
-
-
-async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_ProjectCount]:
-    scope = Scope.of(operator, request.project, request.destination)
-    return await operator.fetch(_ProjectCount, COUNT_INTENTS, request, **scope.parameters())
-
-
-@operation("GET", command="intent count [TENANT] [PROJECT]", show="{count}")
-async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount:
-    """Count unsigned intents."""
-    return MatchCount(sum(row.count for row in await _count_by_project(operator, request)))
-
-
-async def cancel_intents(connection: Connection, scope: Scope, *, code: str | None, limit: int) -> int:
-    """Remove the oldest matching intents and return their number."""
-    return (await connection.execute(CANCEL_INTENTS, scope.parameters() | {"code": code, "limit": limit})).rowcount
-
-
-@operation(
-    "POST",
-    atomic=False,
-    command="intent cancel [TENANT] [PROJECT]",
-    preview=count_intents,
-    confirm="Remove {count} intents?",
-    show="{cancelled} cancelled",
-)
-async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:
-    """Remove all matching intents. Use `delivery cancel` to remove one."""
-
-    async def run_batch(operator: Operator, project: str, limit: int) -> int:
-        scope = Scope.of(operator, project, request.destination)
-        removed = await cancel_intents(operator.connection, scope, code=request.code, limit=limit)
-        if removed:
-            await operator.audit(
-                "intent.cancel", project, destination=request.destination, code=request.code, intents=removed
-            )
-        return removed
-
-    total = 0
-    # The count ends the loop even if an application keeps adding intents.
-    for row in await operator.transact(_count_by_project, request):
-        in_tenant, left = operator.for_tenant(row.tenant), row.count
-        while left and (removed := await in_tenant.transact(run_batch, row.project, min(left, pending.MAX_STEP_ROWS))):
-            total += removed
-            left -= removed
-    return CancelledIntents(total)

@@ -1,25 +1,15 @@
-"""Destinations, their health, and the secrets that sign requests to them.
+"""Destinations, their health, secret rotation and test requests."""
 
-Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
-fingerprint, so that a process with the wrong key file notices.
-"""
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import Annotated, Any, Final, Literal, LiteralString
 
-from collections import Counter
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
-from uuid import uuid4
-
-import psycopg
-import structlog
 from msgspec import Meta, Struct
-from psycopg import sql
 
-from postseal.database.embedded import home_of
 from postseal.database.pool import Connection
-from postseal.delivery import dead_letters, deliveries, pending
+from postseal.delivery import dead_letters, pending, relay
+from postseal.delivery.deliveries import DestinationName
+from postseal.delivery.destination_secrets import DestinationSecret, add_secrets, load_key, read_targets
 from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
@@ -29,12 +19,9 @@ from postseal.delivery.push.secrets import (
     DeploymentKey,
     Scheme,
     SecretUnusable,
-    for_receiver,
-    load_deployment_key,
-    make_secret,
 )
 from postseal.delivery.queue import bring_forward
-from postseal.errors import AdminError, Reason, StartupError, Unavailable
+from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -44,17 +31,14 @@ from postseal.registry.operation import (
     Limit,
     Operator,
     ProjectFilter,
-    ProjectId,
     Request,
     Result,
-    SecretResult,
     Table,
     View,
     doc,
     operation,
 )
 from postseal.rules.delivery import AttemptResult, Code
-from postseal.settings import Settings
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID
 
@@ -73,15 +57,10 @@ PATH: Final = "/v1/admin/projects/{project}/destinations"
 Mode = Literal["push", "pull"]
 Schemes = Literal["v1", "v1a", "both"]
 Url = Annotated[str, Meta(min_length=1, max_length=MAX_URL_CHARACTERS)]
-ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.")]
+ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.", option="--webhook-url")]
 MaxPending = Annotated[
     Annotated[int, Meta(ge=1, le=100_000_000)] | None, doc("Maximum pending deliveries.", metavar="N")
 ]
-
-_log = structlog.get_logger("postseal.destinations")
-
-
-# Finding destinations
 
 
 # Conditions on `destinations d` and `destination_health h`.
@@ -94,13 +73,6 @@ FAILING: LiteralString = """(
 )"""
 # The extra minute covers the time between two pauses, in which the worker tries the receiver again.
 PAUSED: LiteralString = "(h.last_code IS NOT NULL AND h.paused_until > clock_timestamp() - interval '1 minute')"
-
-
-class DestinationName(Request):
-    """One destination."""
-
-    project: ProjectId
-    destination: Annotated[Id, doc("The destination.")]
 
 
 class _Row(Struct):
@@ -121,17 +93,13 @@ async def _find(operator: Operator, name: DestinationName, *, lock: bool, push_o
     """Find a destination. The lock blocks other changes and enqueueing until the transaction ends."""
     rows = await operator.fetch(_Row, FIND + ("FOR NO KEY UPDATE" if lock else ""), name)
     if not rows:
-        raise _not_found(name.project, name.destination)
+        problem = f"project {name.project!r} has no destination {name.destination!r}"
+        raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal destination list`")
     if push_only and rows[0].url is None:
         raise AdminError(
             Reason.CONFLICT, f"{name.destination!r} is a pull destination: it has no URL, secrets or tests"
         )
     return rows[0]
-
-
-def _not_found(project: str | None, destination: str) -> AdminError:
-    where = f"project {project!r} has" if project else "there is"
-    return AdminError(Reason.NOT_FOUND, f"{where} no destination {destination!r}: see `postseal destination list`")
 
 
 async def _audit(operator: Operator, action: str, name: DestinationName, **detail: Any) -> None:
@@ -254,9 +222,6 @@ async def _describe(operator: Operator, stream: int) -> Destination:
     return (await operator.fetch(Destination, query, stream=stream))[0]
 
 
-# Creating, changing and deleting
-
-
 class NewDestination(DestinationName):
     """A destination to create. A pull destination has the id of its device."""
 
@@ -272,14 +237,6 @@ class NewDestination(DestinationName):
             raise ValueError("a push destination needs the receiver's url")
 
 
-class DestinationSecret(SecretResult):
-    """`secret` is an id. `receiver` verifies requests: the shared `whsec_…` of v1, or the public `whpk_…` of v1a."""
-
-    secret: str
-    scheme: Scheme
-    receiver: str
-
-
 class CreatedDestination(Result):
     """A new destination with its secrets."""
 
@@ -293,7 +250,7 @@ class CreatedDestination(Result):
 # Recreating a deleted destination reuses its row, so that its sequences continue: receivers refuse repeated ones.
 # Workers cache the URL and the secrets for 5 s. The pause keeps new deliveries from going to the old URL.
 CREATE: LiteralString = """
-WITH made AS (
+WITH created AS (
     INSERT INTO destinations AS d (tenant, project, destination, mode, url, max_pending)
     VALUES (%(tenant)s, %(project)s, %(destination)s, %(mode)s, %(url)s, %(max_pending)s)
     ON CONFLICT (tenant, project, destination) DO UPDATE
@@ -302,12 +259,12 @@ WITH made AS (
     WHERE d.disabled_reason = 'deleted'
     RETURNING tenant, stream
 ), healthy AS (
-    INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM made
+    INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
     ON CONFLICT (tenant, stream) DO UPDATE
     SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL,
         paused_until = CASE WHEN %(url)s::text IS NOT NULL THEN clock_timestamp() + interval '10 seconds' END
 )
-SELECT stream FROM made
+SELECT stream FROM created
 """
 
 
@@ -375,7 +332,7 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
             Reason.CONFLICT,
             f"project {project!r} has a destination {name!r} already: change it, or choose another name",
         )
-    secrets = await _add_secrets(operator, stream, _schemes(request.scheme or "v1")) if request.url else []
+    secrets = await add_secrets(operator, stream, _schemes(request.scheme or "v1")) if request.url else []
     detail = {"secrets": _secret_ids(secrets)} if secrets else {}
     await _audit(operator, "destination.create", request, mode=request.mode, maxPending=max_pending, **detail)
     return CreatedDestination(name, request.mode, request.url, max_pending, secrets)
@@ -510,7 +467,7 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     connection, tenant = operator.connection, operator.tenant
     # The relay locks intents before their destination. The same order here prevents a deadlock.
     scope = Scope(tenant, [name.project], name.destination)
-    intents = await deliveries.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
+    intents = await relay.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
     row = await _find(operator, name, lock=True)
     cancelled = (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
     dismissed = await dead_letters.dismiss_some(
@@ -572,88 +529,12 @@ async def skip_sequences(operator: Operator, request: Skip) -> Destination:
     return await _describe(operator, row.stream)
 
 
-# The deployment key
-
-READ_FINGERPRINT: LiteralString = "SELECT fingerprint FROM postseal.deployment_key"
-INSERT_FINGERPRINT: LiteralString = """
-INSERT INTO postseal.deployment_key (fingerprint) VALUES (%s) ON CONFLICT DO NOTHING
-"""
-
-
-async def read_fingerprint(connection: Connection) -> bytes | None:
-    """Return the deployment key's fingerprint, or None before the first secret is created."""
-    row = await (await connection.execute(READ_FINGERPRINT)).fetchone()
-    return row[0] if row else None
-
-
-def migrate_fingerprint(owner: psycopg.Connection, prefix: str, *, replacement: bytes | None) -> bytes | None:
-    """Read the fingerprint as the schema's owner, after replacing it if a replacement is given."""
-    with owner.transaction():
-        owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
-        if replacement is not None:
-            owner.execute("DELETE FROM postseal.deployment_key")
-            owner.execute(INSERT_FINGERPRINT, [replacement])
-        row = owner.execute(READ_FINGERPRINT).fetchone()
-    return row[0] if row else None
-
-
-def deployment_key_file(settings: Settings) -> Path:
-    """Return the configured key file, or the default one."""
-    return Path(settings.deployment_key_file) if settings.deployment_key_file else home_of(settings) / "deployment.key"
-
-
-def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentKey:
-    """Load the deployment key. Raises StartupError if it is missing or does not match `fingerprint`.
-
-    An embedded database without a fingerprint gets a new key if needed. Otherwise `postseal migrate` creates the key.
-    """
-    return load_deployment_key(
-        deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
-    )
-
-
-async def _load_key(operator: Operator) -> DeploymentKey:
-    try:
-        return deployment_key(operator.settings, await read_fingerprint(operator.connection))
-    except StartupError as error:
-        if operator.is_local:
-            raise
-        # The message names files of the server, which a tenant must not see.
-        _log.error("deployment_key_not_used", why=str(error))
-        raise Unavailable("the deployment key cannot be used") from None
-
-
-# Secrets
-
-INSERT_ENCRYPTED: LiteralString = """
-INSERT INTO destination_secrets (tenant, stream, secret, scheme, encrypted)
-VALUES (%(tenant)s, %(stream)s, %(secret)s, %(scheme)s, %(encrypted)s)
-"""
-
-
 def _schemes(choice: Schemes) -> list[Scheme]:
     return [Scheme.V1, Scheme.V1A] if choice == "both" else [Scheme(choice)]
 
 
 def _secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
     return [{"secret": secret.secret, "scheme": secret.scheme} for secret in secrets]
-
-
-async def _add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]) -> list[DestinationSecret]:
-    if not schemes:
-        return []  # The fingerprint is only stored with a secret.
-    key = await _load_key(operator)
-    # Two processes with different keys can race to store the first fingerprint.
-    await operator.connection.execute(INSERT_FINGERPRINT, [key.fingerprint])
-    if await read_fingerprint(operator.connection) != key.fingerprint:
-        raise Unavailable("the deployment key does not match the database")
-    added: list[DestinationSecret] = []
-    for scheme in schemes:
-        name, secret = uuid4(), make_secret(scheme)
-        encrypted = key.encrypt(operator.tenant, stream, secret)
-        await operator.execute(INSERT_ENCRYPTED, stream=stream, secret=name, scheme=scheme.value, encrypted=encrypted)
-        added.append(DestinationSecret(str(name), scheme, for_receiver(secret)))
-    return added
 
 
 def _parse_hours(text: str) -> int:
@@ -716,7 +597,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
         cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
         schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
     await operator.execute(SET_EXPIRY, request, stream=stream, schemes=[scheme.value for scheme in schemes])
-    secrets = await _add_secrets(operator, stream, schemes)
+    secrets = await add_secrets(operator, stream, schemes)
     await operator.execute(DELETE_ENDED, stream=stream)
     if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
         raise AdminError(
@@ -728,51 +609,6 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
     )
     return NewSecrets(secrets)
 
-
-class EncryptedSecret(NamedTuple):
-    """A secret as it is stored."""
-
-    scheme: str
-    encrypted: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class TargetRow:
-    """A destination as the worker needs it, with its valid secrets, newest first."""
-
-    tenant: str
-    stream: int
-    project: str
-    destination: str
-    mode: Mode
-    url: str | None
-    disabled: bool
-    secrets: list[EncryptedSecret] = field(repr=False)
-
-
-READ_TARGETS: LiteralString = """
-SELECT d.stream, d.project, d.destination, d.mode, d.url, d.disabled_at IS NOT NULL, s.scheme, s.encrypted
-FROM unnest(%(streams)s::bigint[]) AS w (stream)
-JOIN destinations d ON d.tenant = %(tenant)s AND d.stream = w.stream
-LEFT JOIN destination_secrets s ON s.tenant = d.tenant AND s.stream = d.stream
-                                AND (s.sign_until IS NULL OR clock_timestamp() < s.sign_until)
-ORDER BY d.stream, s.created_at DESC, s.secret
-"""
-
-
-async def read_targets(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, TargetRow]:
-    """Read a tenant's destinations by stream. Needs the delivery role."""
-    parameters = {"tenant": tenant, "streams": list(streams)}
-    targets: dict[int, TargetRow] = {}
-    for row in await (await connection.execute(READ_TARGETS, parameters)).fetchall():
-        stream, project, destination, mode, url, disabled, *secret = row
-        target = targets.setdefault(stream, TargetRow(tenant, stream, project, destination, mode, url, disabled, []))
-        if secret[0] is not None:
-            target.secrets.append(EncryptedSecret(*secret))
-    return targets
-
-
-# Test requests
 
 ADVICE: Final[dict[str, str]] = {
     Code.DNS_FAILED: "check the host name in its URL, and DNS on the sending machine",
@@ -791,21 +627,7 @@ ADVICE: Final[dict[str, str]] = {
     Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
 }
 
-_running_tests = Counter[str]()
-
-
-@contextmanager
-def _limit_tests(tenant: str) -> Generator[None]:
-    """A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors."""
-    if _running_tests[tenant] >= MAX_TESTS_PER_TENANT or _running_tests.total() >= MAX_TESTS:
-        raise Unavailable("too many destination tests are running")
-    _running_tests[tenant] += 1
-    try:
-        yield
-    finally:
-        _running_tests[tenant] -= 1
-        if not _running_tests[tenant]:
-            del _running_tests[tenant]
+_running_tests: list[str] = []  # The tenant of each test.
 
 
 class TestResult(Result, omit_defaults=True):
@@ -841,8 +663,14 @@ def _test_failure(result: Document) -> str | None:
 )
 async def send_test(operator: Operator, request: DestinationName) -> TestResult:
     """Send a signed test request. It is not a delivery and is not retried."""
-    with _limit_tests(operator.tenant):
+    # A test holds two sockets until the receiver responds. Without a limit, a tenant could use up all descriptors.
+    if _running_tests.count(operator.tenant) >= MAX_TESTS_PER_TENANT or len(_running_tests) >= MAX_TESTS:
+        raise Unavailable("too many destination tests are running")
+    _running_tests.append(operator.tenant)
+    try:
         result = await _probe(operator, request)
+    finally:
+        _running_tests.remove(operator.tenant)
     if result.delivered or not operator.is_local:  # The sender's advice can describe the server's network.
         return TestResult(result.delivered, result.code)
     advice = result.advice or (ADVICE[Code.RATE_LIMITED] if result.throttled else None)
@@ -853,7 +681,7 @@ async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
     async def begin(operator: Operator) -> tuple[int, DeploymentKey]:
         row = await _find(operator, name, lock=False, push_only=True)
         await _audit(operator, "destination.test", name)
-        return row.stream, await _load_key(operator)
+        return row.stream, await load_key(operator)
 
     tenant, database = operator.tenant, operator.delivery_database
     if database is None:
@@ -861,8 +689,8 @@ async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
     stream, key = await operator.transact(begin)
     targets = await database.transact(lambda connection: read_targets(connection, tenant, [stream]), tenant=tenant)
     target = targets[stream]
-    if target.url is None:  # It was deleted in the meantime.
-        raise _not_found(name.project, name.destination)
+    if target.url is None:
+        raise AdminError(Reason.NOT_FOUND, f"destination {name.destination!r} was just deleted")
     try:
         secrets = key.open_all(tenant, stream, target.secrets)
     except SecretUnusable:

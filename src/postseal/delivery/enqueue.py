@@ -11,7 +11,6 @@ import hashlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, LiteralString
 from uuid import UUID
 
@@ -27,6 +26,7 @@ from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_posit
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import EventLoopTurn
 from postseal.registry.kinds import kinds_of
+from postseal.registry.operation import from_milliseconds
 from postseal.registry.signing_keys import (
     FIND_ACTIVE,
     PemFolder,
@@ -61,7 +61,6 @@ MAX_ENQUEUED: Final = 100  # per transaction
 SIGNING_BUDGET_S: Final = 3.0
 """A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
 _RETIRED = "the destination's device is retired"
 _EXPIRED = "the expiry has passed"
@@ -126,8 +125,8 @@ class NotEnqueued(Struct, frozen=True):
 class DestinationFull(Refused):
     """The destination already has `max_pending` pending deliveries."""
 
-    def __init__(self, detail: str, max_pending: int) -> None:
-        super().__init__(Reason.DESTINATION_FULL, detail)
+    def __init__(self, max_pending: int) -> None:
+        super().__init__(Reason.DESTINATION_FULL, f"{max_pending} deliveries are pending for this destination")
         self.max_pending = max_pending
 
 
@@ -213,11 +212,13 @@ class Outbox:
     kinds: Kinds
     attempt_limit: int
     on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _new: None
+    has_space: Callable[[], bool] = lambda: True
 
     async def enqueue(
         self, tenant: str, project: str, requests: Sequence[DeliveryRequest], account: str
     ) -> list[Enqueued | NotEnqueued]:
         """Sign and commit 1 to 100 requests. Returns one result each, in order; a rejection affects no other."""
+        self._require_space()
         items = [(project, account, request) for request in requests]
         results = await self.database.transact(
             lambda connection: self.enqueue_in(connection, tenant, items), tenant=tenant
@@ -282,6 +283,7 @@ class Outbox:
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
+        self._require_space()
         envelope = unwrap(body)
         name, ids = _read_address(envelope, tenant, project)
 
@@ -291,17 +293,16 @@ class Outbox:
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
             lookup = Lookup(destination.stream, ids.idempotency_key, new_id(), ids.event_id)
-            await _verify_signature(connection, tenant, lookup, envelope)
-            open_delivery(envelope.payload, self.kinds)
-            if existing := await _find_envelope(connection, tenant, lookup, envelope):
+            found = await find_existing(connection, tenant, [lookup])
+            if existing := await _check_envelope(connection, tenant, envelope, found, self.kinds):
                 return _result(existing, name, ids.idempotency_key)
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
             if ids.sequence != destination.highest + 1:
                 # Returned, not raised: a rollback would undo a skip after a restore and make this number wrong.
                 return Refused(Reason.SEQUENCE_CONFLICT, f"the next sequence is {destination.highest + 1}")
-            if problem := _check_capacity(destination):
-                raise DestinationFull(problem, destination.max_pending)
+            if destination.pending >= destination.max_pending:
+                raise DestinationFull(destination.max_pending)
             if expires_at_ms is not None and expires_at_ms <= locked.now_ms:
                 raise Refused(Reason.REQUEST_INVALID, _EXPIRED)
             row = DeliveryRow(
@@ -330,6 +331,10 @@ class Outbox:
         if result.new:
             self.on_commit(tenant, [result])
         return result
+
+    def _require_space(self) -> None:
+        if not self.has_space():
+            raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
 
 @dataclass(slots=True)
@@ -379,8 +384,9 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
             return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)
-        if problem := _check_capacity(destination):
-            return NotEnqueued(delivery, EnqueueCode.DESTINATION_FULL, problem, destination.max_pending)
+        if destination.pending >= destination.max_pending:
+            full = DestinationFull(destination.max_pending)
+            return NotEnqueued(delivery, EnqueueCode.DESTINATION_FULL, full.detail, full.max_pending)
         envelope = await self._sign(delivery, payload)
         if isinstance(envelope, NotEnqueued):
             return envelope
@@ -444,11 +450,6 @@ def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str 
     return None
 
 
-def _check_capacity(destination: LockedDestination) -> str | None:
-    is_full = destination.pending >= destination.max_pending
-    return f"{destination.max_pending} deliveries are pending for this destination" if is_full else None
-
-
 def _check_and_hash(request: DeliveryRequest) -> bytes:
     """Return the hash that tells a repeated request from a reused key. Raises ValueError for an invalid request."""
     if not IDEMPOTENCY_KEY.fullmatch(request.idempotency_key):
@@ -463,9 +464,11 @@ def _read_address(envelope: Envelope, tenant: str, project: str) -> tuple[str, I
     """Check that the route is the caller's. Returns the destination and the identifiers, still unverified."""
     claims = read_claims(envelope.payload)
     route = claims.route()
-    if (route.tenant, route.project, route.producer) != (tenant, project, PRODUCER):
+    if (route.tenant, route.project) != (tenant, project):
+        raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
+    if route.producer != PRODUCER:
         raise Refused(
-            Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant}, project {project}, producer {PRODUCER}"
+            Reason.ROUTE_MISMATCH, f"the producer must be {PRODUCER}: use `postseal envelope seal --delivery`"
         )
     audience = claims.members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
@@ -473,26 +476,23 @@ def _read_address(envelope: Envelope, tenant: str, project: str) -> tuple[str, I
     return audience, claims.identities()
 
 
-async def _verify_signature(connection: Connection, tenant: str, lookup: Lookup, envelope: Envelope) -> None:
-    keys = {key.keyid: key.public_key for key in await list_signing(connection, tenant)}
-    if envelope.keyid not in keys:
-        stored = (await find_existing(connection, tenant, [lookup])).by_event.values()
-        if any(each.event_identity == envelope.identity for each in stored):
-            return  # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
+async def _check_envelope(
+    connection: Connection, tenant: str, envelope: Envelope, found: Found, kinds: Kinds
+) -> Existing | None:
+    """Verify an envelope and its identifiers. Returns its delivery if it is a repeat. Raises Refused."""
+    original = next((each for each in found.by_event.values() if each.event_identity == envelope.identity), None)
+    key = next((key for key in await list_signing(connection, tenant) if key.keyid == envelope.keyid), None)
+    # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
+    if not key and not original:
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
-    if not ed25519.verify(keys[envelope.keyid], envelope.signed_bytes, envelope.signature):
+    if key and not ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature is invalid")
-
-
-async def _find_envelope(connection: Connection, tenant: str, lookup: Lookup, envelope: Envelope) -> Existing | None:
-    """Return the envelope's delivery, if any. Raises Refused if another envelope has its event id or key."""
-    found = await find_existing(connection, tenant, [lookup])
-    if any(other.event_identity != envelope.identity for other in found.by_event.values()):
+    open_delivery(envelope.payload, kinds)
+    if found.by_event and not original:
         raise Refused(Reason.EVENT_CONFLICT, "this event id was used for another event")
-    existing = found.by_key.get((lookup.stream, lookup.idempotency_key))
-    if existing and existing.event_identity != envelope.identity:
+    if found.by_key and not original:
         raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for another event")
-    return existing
+    return original
 
 
 # Here and below, `BETWEEN x AND x` with `ORDER BY … LIMIT 1` makes the planner probe the intended index even when the
@@ -552,8 +552,7 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
         active = await connection.execute(FIND_ACTIVE, {"tenant": tenant}, binary=True)
         newest = await connection.execute(READ_TIMELINE, binary=True)
     settled = dict(await read.fetchall())
-    now = await clock.fetchone()
-    assert now is not None  # noqa: S101 - a SELECT without FROM has one row
+    [(now_ms,)] = await clock.fetchall()
     rows = await locked.fetchall()
     timeline = await check_timeline(connection, await newest.fetchone(), seen)
     behind = [stream for _, _, stream, *_, last_timeline in rows if last_timeline < timeline]
@@ -565,7 +564,7 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
         for project, name, stream, mode, highest, max_pending, is_retired, _ in rows
     }
     key = await active.fetchone()
-    return Locked(destinations, now[0], SigningKey(*key) if key else None)
+    return Locked(destinations, now_ms, SigningKey(*key) if key else None)
 
 
 STATE: LiteralString = """
@@ -664,7 +663,7 @@ WITH inserted AS (
     FROM unnest(%(project)s::text[], %(account)s::text[], %(event_identity)s::bytea[], %(correlation_id)s::uuid[])
          AS n (project, account, event_identity, correlation_id)
 ), assigned AS MATERIALIZED (
-    SELECT d.ctid AS place, n.lowest, n.highest, n.number
+    SELECT d.ctid AS row_id, n.lowest, n.highest, n.number
     FROM (
         SELECT tenant, stream, min(sequence) AS lowest, max(sequence) AS highest, count(*) AS number
         FROM unnest(%(tenants)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS n (tenant, stream, sequence)
@@ -677,15 +676,12 @@ WITH inserted AS (
 )
 UPDATE destinations d SET highest = n.highest
 FROM assigned n
-WHERE d.ctid = n.place AND n.lowest = d.highest + 1 AND n.highest = d.highest + n.number
+WHERE d.ctid = n.row_id AND n.lowest = d.highest + 1 AND n.highest = d.highest + n.number
 """
 
 
 async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[DeliveryRow]) -> None:
     """Insert deliveries and their audit events. Raises Unavailable if a (locked) destination would get a gap."""
-    expiries = [
-        None if row.expires_at_ms is None else _EPOCH + timedelta(milliseconds=row.expires_at_ms) for row in rows
-    ]
     parameters = {
         "tenant": tenant,
         "tenants": arrays.repeated(tenant, len(rows)),
@@ -701,7 +697,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         "signature": arrays.byteas([row.signature for row in rows]),
         "lane": arrays.texts([row.lane for row in rows]),
         "attempt_limit": arrays.int8s([row.attempt_limit for row in rows]),
-        "expires_at": arrays.timestamps(expiries),
+        "expires_at": arrays.timestamps([from_milliseconds(row.expires_at_ms) for row in rows]),
         "project": arrays.texts([row.project for row in rows]),
         "account": arrays.texts([row.account for row in rows]),
         "correlation_id": arrays.uuids([row.correlation_id.bytes for row in rows]),
@@ -711,18 +707,6 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
 
 
-def outbox_of(
-    settings: Settings,
-    database: Database,
-    signing_keys: SigningKeys | None = None,
-    *,
-    on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _enqueued: None,
-) -> Outbox:
+def outbox_of(settings: Settings, database: Database, signing_keys: SigningKeys | None = None) -> Outbox:
     """Build the outbox. Signing keys default to the PEM directory. Raises StartupError."""
-    return Outbox(
-        database,
-        signing_keys or PemFolder(folder_of(settings)),
-        kinds=kinds_of(settings),
-        attempt_limit=settings.attempt_limit,
-        on_commit=on_commit,
-    )
+    return Outbox(database, signing_keys or PemFolder(folder_of(settings)), kinds_of(settings), settings.attempt_limit)

@@ -14,7 +14,7 @@ from psycopg import AsyncCursor
 
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, Reason
-from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, doc, operation
+from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, Table, doc, operation
 from postseal.rules.delivery import Code
 
 MAX_STEP_ROWS = 1_000
@@ -84,6 +84,11 @@ async def execute_indexed(connection: Connection, statement: LiteralString, para
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
         return await connection.execute(statement, parameters)
+
+
+def project_table(*columns: str) -> Callable[[Document], Table]:
+    """Build a table view that also shows tenant and project unless the command names a project."""
+    return lambda page: Table(page["items"], columns if page["project"] else ("tenant", "project", *columns))
 
 
 def admin_paths(path: str) -> tuple[str, str]:

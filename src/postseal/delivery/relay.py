@@ -9,7 +9,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, LiteralString
+from typing import Annotated, Any, Final, LiteralString
 from uuid import UUID
 
 import msgspec
@@ -22,8 +22,19 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database import arrays
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery import pending
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
+from postseal.delivery.pending import (
+    CodeName,
+    DestinationFilter,
+    MatchCount,
+    Scope,
+    admin_paths,
+    check_code,
+    project_table,
+)
 from postseal.logs import where
+from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
 
 CONCURRENCY: Final = 2
@@ -36,7 +47,6 @@ MAX_DETAIL_CHARACTERS: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
 _DATA = msgspec.json.Decoder(dict[str, Any])
-_BAD_VALUE = (psycopg.DataError, psycopg.IntegrityError)
 
 
 class WaitingIntent(Struct, frozen=True, gc=False):
@@ -140,7 +150,7 @@ class Relay:
         try:
             return await self._relay(tenant)
         except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
-            _log.warning("intents_not_sealed", tenant=tenant, error=type(error).__name__, at=where(error))
+            _log.warning("intents_not_enqueued", tenant=tenant, error=type(error).__name__, at=where(error))
             return 0
 
     async def _relay(self, tenant: str, only: UUID | None = None) -> int:
@@ -160,7 +170,7 @@ class Relay:
 
         try:
             enqueued, refused = await self._database.transact(publish, tenant=tenant)
-        except _BAD_VALUE:
+        except (psycopg.DataError, psycopg.IntegrityError):
             if only is None:
                 return sum([await self._relay(tenant, intent.delivery) for intent in intents])
             enqueued, refused = 0, await self._database.transact(refuse, tenant=tenant)
@@ -283,7 +293,6 @@ async def take_intents(
 
     Retries fill at most half of the batch, so that they cannot starve new intents.
     """
-    limit = min(limit, MAX_ENQUEUED)
     parameters = {"tenant": tenant, "limit": limit, "again": limit // 2, "delivery": only}
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
@@ -294,14 +303,14 @@ async def take_intents(
 # This transaction has locked the intents, so their `ctid` cannot change.
 DROP_INTENTS: LiteralString = """
 WITH named AS MATERIALIZED (
-    SELECT i.ctid AS place
+    SELECT i.ctid AS row_id
     FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS n (tenant, delivery)
     CROSS JOIN LATERAL (
         SELECT i.ctid FROM intents i WHERE i.tenant = n.tenant AND i.delivery BETWEEN n.delivery AND n.delivery
         ORDER BY i.delivery LIMIT 1
     ) AS i
 )
-DELETE FROM intents i USING named n WHERE i.ctid = n.place
+DELETE FROM intents i USING named n WHERE i.ctid = n.row_id
 """
 
 
@@ -313,7 +322,7 @@ async def drop_intents(connection: Connection, tenant: str, deliveries: Sequence
 
 REFUSE_INTENTS: LiteralString = """
 WITH named AS MATERIALIZED (
-    SELECT i.ctid AS place, n.code, n.detail, n.given_up
+    SELECT i.ctid AS row_id, n.code, n.detail, n.given_up
     FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[], %(codes)s::text[], %(details)s::text[],
                 %(given_up)s::boolean[]) AS n (tenant, delivery, code, detail, given_up)
     CROSS JOIN LATERAL (
@@ -325,7 +334,7 @@ UPDATE intents i
 SET code = n.code, detail = n.detail, tries = i.tries + 1,
     due_at = CASE WHEN n.given_up THEN 'infinity'
                   ELSE clock_timestamp() + least(5 * 2 ^ least(i.tries, 10), 300) * interval '1 second' END
-FROM named n WHERE i.ctid = n.place
+FROM named n WHERE i.ctid = n.row_id
 """
 
 
@@ -339,3 +348,146 @@ async def refuse_intents(connection: Connection, tenant: str, refusals: Sequence
         "given_up": arrays.bools([gives_up(refusal.code, refusal.tries + 1) for refusal in refusals]),
     }
     await connection.execute(REFUSE_INTENTS, parameters)
+
+
+# Operations
+
+INTENT: LiteralString = """
+SELECT i.tenant, i.delivery, i.project, i.destination, i.idempotency_key, i.created_at, i.expires_at,
+       nullif(i.due_at, 'infinity') AS due_at, i.tries, i.code, i.detail
+FROM intents i WHERE
+"""
+SHOW_INTENT: LiteralString = INTENT + "i.tenant = %(tenant)s AND i.delivery = %(delivery)s"
+
+
+class UnsignedIntent(Result):
+    """An intent. `code` and `detail` say why signing failed. `dueAtMs` is null if it will not be tried again."""
+
+    tenant: str
+    delivery: str
+    project: str
+    destination: str
+    idempotency_key: str
+    created_at_ms: int
+    expires_at_ms: int | None
+    due_at_ms: int | None
+    tries: int
+    code: str | None
+    detail: str | None
+
+
+class IntentFilter(Request):
+    """Filters for unsigned intents. The destination does not have to exist."""
+
+    project: ProjectFilter = None
+    destination: DestinationFilter = None
+    code: Annotated[CodeName | None, doc("Only intents with this code.", check=check_code(EnqueueCode))] = None
+
+
+class IntentQuery(IntentFilter):
+    """The oldest matching intents."""
+
+    limit: Limit = DEFAULT_LIMIT
+
+
+class IntentList(Result):
+    """Unsigned intents, oldest first."""
+
+    items: list[UnsignedIntent]
+
+
+class CancelledIntents(Result):
+    """The number of intents that were removed."""
+
+    cancelled: int
+
+
+class _ProjectCount(Struct):
+    tenant: str
+    project: str
+    count: int
+
+
+_CHOSEN: LiteralString = """
+    i.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
+    AND (%(projects)s::text[] IS NULL OR i.project = ANY (%(projects)s))
+    AND (%(destination)s::text IS NULL OR i.destination = %(destination)s)
+    AND (%(code)s::text IS NULL OR i.code = %(code)s)
+"""
+LIST_INTENTS: LiteralString = INTENT + _CHOSEN + "ORDER BY i.created_at, i.delivery LIMIT %(limit)s"
+COUNT_INTENTS: LiteralString = """
+SELECT i.tenant, i.project, count(*) FROM intents i WHERE {chosen} GROUP BY i.tenant, i.project ORDER BY 1, 2
+""".replace("{chosen}", _CHOSEN)
+CANCEL_INTENTS: LiteralString = """
+DELETE FROM intents WHERE (tenant, delivery) IN (
+    SELECT i.tenant, i.delivery FROM intents i WHERE {chosen} ORDER BY i.created_at LIMIT %(limit)s
+)
+""".replace("{chosen}", _CHOSEN)
+
+
+@operation(
+    "GET",
+    *admin_paths("intents"),
+    checks_projects=True,
+    command="intent list [TENANT] [PROJECT]",
+    paged=True,
+    show=project_table("delivery", "destination", "code", "tries", "createdAtMs", "dueAtMs", "detail"),
+)
+async def list_intents(operator: Operator, request: IntentQuery) -> IntentList:
+    """List unsigned intents, oldest first. Intents without `dueAt` are not tried again."""
+    scope = Scope.of(operator, request.project, request.destination)
+    return IntentList(await operator.fetch(UnsignedIntent, LIST_INTENTS, request, **scope.parameters()))
+
+
+async def _count_by_project(operator: Operator, request: IntentFilter) -> list[_ProjectCount]:
+    scope = Scope.of(operator, request.project, request.destination)
+    return await operator.fetch(_ProjectCount, COUNT_INTENTS, request, **scope.parameters())
+
+
+@operation(
+    "GET",
+    *admin_paths("intents/count"),
+    checks_projects=True,
+    command="intent count [TENANT] [PROJECT]",
+    show="{count}",
+)
+async def count_intents(operator: Operator, request: IntentFilter) -> MatchCount:
+    """Count unsigned intents."""
+    return MatchCount(sum(row.count for row in await _count_by_project(operator, request)))
+
+
+async def cancel_intents(connection: Connection, scope: Scope, *, code: str | None, limit: int) -> int:
+    """Remove the oldest matching intents and return their number."""
+    return (await connection.execute(CANCEL_INTENTS, scope.parameters() | {"code": code, "limit": limit})).rowcount
+
+
+@operation(
+    "POST",
+    *admin_paths("intents/cancel"),
+    checks_projects=True,
+    atomic=False,
+    command="intent cancel [TENANT] [PROJECT]",
+    preview=count_intents,
+    confirm="Remove {count} intents?",
+    show="{cancelled} cancelled",
+)
+async def cancel_all_intents(operator: Operator, request: IntentFilter) -> CancelledIntents:
+    """Remove all matching intents. Use `delivery cancel` to remove one."""
+
+    async def run_batch(operator: Operator, project: str, limit: int) -> int:
+        scope = Scope.of(operator, project, request.destination)
+        removed = await cancel_intents(operator.connection, scope, code=request.code, limit=limit)
+        if removed:
+            await operator.audit(
+                "intent.cancel", project, destination=request.destination, code=request.code, intents=removed
+            )
+        return removed
+
+    total = 0
+    # The count ends the loop even if an application keeps adding intents.
+    for row in await operator.transact(_count_by_project, request):
+        in_tenant, left = operator.for_tenant(row.tenant), row.count
+        while left and (removed := await in_tenant.transact(run_batch, row.project, min(left, pending.MAX_STEP_ROWS))):
+            total += removed
+            left -= removed
+    return CancelledIntents(total)

@@ -23,7 +23,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.pool import Database
 from postseal.delivery import queue
-from postseal.delivery.destinations import read_fingerprint, read_targets
+from postseal.delivery.destination_secrets import read_fingerprint, read_targets
 from postseal.delivery.pending import expire, find_expired
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key

@@ -13,7 +13,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
 from postseal.delivery import deliveries
-from postseal.delivery.deliveries import DeliveriesQuery, Delivery, DeliveryList
+from postseal.delivery.deliveries import (
+    AttemptLimit,
+    DeliveriesQuery,
+    Delivery,
+    DeliveryList,
+    IdempotencyKey,
+    NextSequence,
+)
 from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
@@ -40,11 +47,9 @@ from postseal.http.routing import (
 from postseal.limits import EventLoopTurn
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import Id, Uuid, milliseconds
-from postseal.rules.delivery import EnqueueCode, State
+from postseal.rules.delivery import State
 from postseal.service.compose import Service
-from postseal.settings import MAX_ATTEMPTS
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
-from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_DATA_BYTES = 4 * MAX_PAYLOAD_BYTES
 """Limit for `data` as sent. Escapes and white space can make it longer than the canonical payload."""
@@ -52,27 +57,9 @@ MAX_DELIVERY_BYTES = 2 * MAX_DATA_BYTES
 MAX_BATCH_BYTES = 1024 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
-ENQUEUE_REASONS = (
-    Reason.IDEMPOTENCY_KEY_MISSING,
-    Reason.PAYLOAD_INVALID,
-    Reason.IDEMPOTENCY_CONFLICT,
-    Reason.DESTINATION_FULL,
-    Reason.SIGNING_UNAVAILABLE,
-    # Only for a signed envelope:
-    Reason.ENVELOPE_MALFORMED,
-    Reason.ROUTE_MISMATCH,
-    Reason.IDENTITY_OUT_OF_BOUNDS,
-    Reason.KEY_UNKNOWN,
-    Reason.SIGNATURE_INVALID,
-    Reason.SCHEMA_VERSION_UNSUPPORTED,
-    Reason.EVENT_CONFLICT,
-    Reason.SEQUENCE_CONFLICT,
-)
 
 _BATCH_START = re.compile(rb'\s*\{\s*"deliveries"')
 
-AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
-IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
 Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
 TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 
@@ -110,13 +97,6 @@ class EnvelopeOptions(Struct, frozen=True, rename="camel"):
 
     attempt_limit: Annotated[AttemptLimit, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
     expires_at_ms: Annotated[TimeMs, Meta(description="Only with a signed envelope.")] | UnsetType = UNSET
-
-
-class NextSequence(Struct, frozen=True, rename="camel"):
-    """The sequence that a destination's next envelope must have. It is not reserved."""
-
-    destination: str
-    next_sequence: int
 
 
 class EnqueuedDelivery(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -167,7 +147,7 @@ class SenderEndpoints:
                 query=EnvelopeOptions,
                 headers=EnqueueHeaders,
                 bodies=bodies,
-                reasons=ENQUEUE_REASONS,
+                reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *deliveries.ENQUEUE_REASONS),
             ),
             router.route("GET", next_sequence, self.next_sequence, senders, {200: NextSequence}),
             router.route("GET", path, self.list_page, senders, {200: DeliveryList}, query=DeliveriesQuery),
@@ -179,9 +159,13 @@ class SenderEndpoints:
 
     async def enqueue(self, request: EnqueueRequest) -> Response:
         """Enqueue one delivery, up to 100 deliveries, or one envelope that the sender has signed."""
-        project, body = _require_project(request), request.body
+        caller, project, body = request.caller, _require_project(request), request.body
         if isinstance(body, bytes):
-            result = await self._enqueue_signed(request, project, body)
+            self._service.authenticator.charge_caller(caller, 1)
+            limit, expiry = _or_none(request.query.attempt_limit), _or_none(request.query.expires_at_ms)
+            result = await self._outbox.enqueue_signed(
+                caller.tenant, project, body, caller.account, attempt_limit=limit, expires_at_ms=expiry
+            )
         elif request.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
         elif isinstance(body, NewDeliveries):
@@ -217,30 +201,16 @@ class SenderEndpoints:
             tenant=caller.tenant,
         )
 
-    async def _enqueue_signed(self, request: EnqueueRequest, project: str, envelope: bytes) -> Enqueued:
-        caller, options = request.caller, request.query
-        self._service.authenticator.charge_caller(caller, 1)
-        self._require_space()
-        return await self._outbox.enqueue_signed(
-            caller.tenant,
-            project,
-            envelope,
-            caller.account,
-            attempt_limit=_or_none(options.attempt_limit),
-            expires_at_ms=_or_none(options.expires_at_ms),
-        )
-
     async def _enqueue_single(self, request: EnqueueRequest, project: str, item: NewDelivery) -> Enqueued:
         caller, key = request.caller, read_headers(request.headers, EnqueueHeaders).idempotency_key
         if key is UNSET:
             raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "a single delivery requires the Idempotency-Key header")
         parsed = self._parse(caller, item, key)
-        self._require_space()
         [result] = await self._outbox.enqueue(caller.tenant, project, [parsed], caller.account)
         if isinstance(result, Enqueued):
             return result
-        if result.code is EnqueueCode.DESTINATION_FULL and result.max_pending is not None:
-            raise DestinationFull(result.detail, result.max_pending)
+        if result.max_pending is not None:
+            raise DestinationFull(result.max_pending)
         raise Refused(result.reason, result.detail)
 
     async def _enqueue_batch(
@@ -258,7 +228,6 @@ class SenderEndpoints:
                 except Refused as error:
                     refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
                 await turn.pass_on_if_over()
-            self._require_space()
             parsed = list(valid.values())
             results = await self._outbox.enqueue(caller.tenant, project, parsed, caller.account) if parsed else []
         documents: dict[int, Struct] = {}
@@ -293,10 +262,6 @@ class SenderEndpoints:
             attempt_limit=_or_none(item.attempt_limit),
             expires_at_ms=_or_none(item.expires_at_ms),
         )
-
-    def _require_space(self) -> None:
-        if not self._service.accepting():
-            raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
 
 def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:

@@ -339,6 +339,7 @@ def _route(
             caller.projects,
             delivery_database=service.delivery,
             sender=service.sender,
+            outbox=service.outbox,
         )
         return await operation(operator, arguments)
 

@@ -10,7 +10,8 @@ OPERATION_MODULES = {
     "postseal.delivery.destinations": ("destination",),
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),
-    "postseal.delivery.deliveries": ("delivery", "intent"),
+    "postseal.delivery.deliveries": ("delivery",),
+    "postseal.delivery.relay": ("intent",),
     "postseal.delivery.pending": ("delivery",),
     "postseal.delivery.dead_letters": ("dead-letter",),
 }

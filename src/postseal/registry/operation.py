@@ -204,6 +204,7 @@ class Operator:
         *,
         delivery_database: Database | None = None,
         sender: Any = None,
+        outbox: Any = None,
     ) -> None:
         self.database = database
         self.settings = settings
@@ -214,6 +215,8 @@ class Operator:
         """The pool of the delivery role, for operations that declare `sends`."""
         self.sender = sender
         """The service's shared push sender. A command has none."""
+        self.outbox = outbox
+        """The service's outbox. A command has none."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []

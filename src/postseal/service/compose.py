@@ -6,7 +6,7 @@ A custom credential verifier, key store or sender is passed as an argument (docs
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from postseal.database.access import Access
@@ -98,7 +98,7 @@ async def running_service(
         admin=pools[Pool.ADMIN],
         reads=pools[Pool.READS],
         delivery=delivery,
-        outbox=outbox,
+        outbox=replace(outbox, has_space=access.accepting),
         pulling=pulling,
         sender=sender or default_sender,
         waiting=waiting,
@@ -160,7 +160,7 @@ def _outbound(
         for each in new:
             pulling.wake(tenant, each.destination)
 
-    return outbox_of(settings, database, signing_keys, on_commit=on_commit), pulling
+    return replace(outbox_of(settings, database, signing_keys), on_commit=on_commit), pulling
 
 
 def connections_per_process(settings: Settings) -> int:

@@ -18,7 +18,8 @@ from postseal.database.access import Access
 from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
 from postseal.database.pool import Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.destinations import FAILING, deployment_key, read_fingerprint
+from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
+from postseal.delivery.destinations import FAILING
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable

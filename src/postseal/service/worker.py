@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.destinations import deployment_key, deployment_key_file, read_fingerprint
+from postseal.delivery.destination_secrets import deployment_key, deployment_key_file, read_fingerprint
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.push.http import Sender, http_sender
 from postseal.delivery.push.secrets import load_deployment_key

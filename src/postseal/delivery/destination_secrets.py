@@ -1,0 +1,151 @@
+"""Storage of the secrets that sign requests to destinations.
+
+Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
+fingerprint, so that a process with the wrong key file notices.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import LiteralString, NamedTuple
+from uuid import uuid4
+
+import psycopg
+import structlog
+from psycopg import sql
+
+from postseal.database.embedded import home_of
+from postseal.database.pool import Connection
+from postseal.delivery.push.secrets import (
+    DeploymentKey,
+    Scheme,
+    for_receiver,
+    load_deployment_key,
+    make_secret,
+)
+from postseal.errors import StartupError, Unavailable
+from postseal.registry.operation import (
+    Operator,
+    SecretResult,
+)
+from postseal.settings import Settings
+
+_log = structlog.get_logger("postseal.destinations")
+
+READ_FINGERPRINT: LiteralString = "SELECT fingerprint FROM postseal.deployment_key"
+INSERT_FINGERPRINT: LiteralString = """
+INSERT INTO postseal.deployment_key (fingerprint) VALUES (%s) ON CONFLICT DO NOTHING
+"""
+
+
+async def read_fingerprint(connection: Connection) -> bytes | None:
+    """Return the deployment key's fingerprint, or None before the first secret is created."""
+    row = await (await connection.execute(READ_FINGERPRINT)).fetchone()
+    return row[0] if row else None
+
+
+def migrate_fingerprint(owner: psycopg.Connection, prefix: str, *, replacement: bytes | None) -> bytes | None:
+    """Read the fingerprint as the schema's owner, after replacing it if a replacement is given."""
+    with owner.transaction():
+        owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
+        if replacement is not None:
+            owner.execute("DELETE FROM postseal.deployment_key")
+            owner.execute(INSERT_FINGERPRINT, [replacement])
+        row = owner.execute(READ_FINGERPRINT).fetchone()
+    return row[0] if row else None
+
+
+def deployment_key_file(settings: Settings) -> Path:
+    """Return the configured key file, or the default one."""
+    return Path(settings.deployment_key_file) if settings.deployment_key_file else home_of(settings) / "deployment.key"
+
+
+def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentKey:
+    """Load the deployment key. Raises StartupError if it is missing or does not match `fingerprint`.
+
+    An embedded database without a fingerprint gets a new key if needed. Otherwise `postseal migrate` creates the key.
+    """
+    return load_deployment_key(
+        deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
+    )
+
+
+async def load_key(operator: Operator) -> DeploymentKey:
+    """Load the deployment key in an operation. Raises StartupError locally, and Unavailable over HTTP."""
+    try:
+        return deployment_key(operator.settings, await read_fingerprint(operator.connection))
+    except StartupError as error:
+        if operator.is_local:
+            raise
+        # The message names files of the server, which a tenant must not see.
+        _log.error("deployment_key_not_used", why=str(error))
+        raise Unavailable("the deployment key cannot be used") from None
+
+
+class DestinationSecret(SecretResult):
+    """`secret` is an id. `receiver` verifies requests: the shared `whsec_…` of v1, or the public `whpk_…` of v1a."""
+
+    secret: str
+    scheme: Scheme
+    receiver: str
+
+
+INSERT_ENCRYPTED: LiteralString = """
+INSERT INTO destination_secrets (tenant, stream, secret, scheme, encrypted)
+VALUES (%(tenant)s, %(stream)s, %(secret)s, %(scheme)s, %(encrypted)s)
+"""
+
+
+async def add_secrets(operator: Operator, stream: int, schemes: Sequence[Scheme]) -> list[DestinationSecret]:
+    """Generate and store one secret per scheme."""
+    if not schemes:
+        return []  # The fingerprint is only stored with a secret.
+    key = await load_key(operator)
+    # Two processes with different keys can race to store the first fingerprint.
+    await operator.connection.execute(INSERT_FINGERPRINT, [key.fingerprint])
+    if await read_fingerprint(operator.connection) != key.fingerprint:
+        raise Unavailable("the deployment key does not match the database")
+    added: list[DestinationSecret] = []
+    for scheme in schemes:
+        name, secret = uuid4(), make_secret(scheme)
+        encrypted = key.encrypt(operator.tenant, stream, secret)
+        await operator.execute(INSERT_ENCRYPTED, stream=stream, secret=name, scheme=scheme.value, encrypted=encrypted)
+        added.append(DestinationSecret(str(name), scheme, for_receiver(secret)))
+    return added
+
+
+class EncryptedSecret(NamedTuple):
+    """A secret as it is stored."""
+
+    scheme: str
+    encrypted: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TargetRow:
+    """A destination as the worker needs it, with its valid secrets, newest first."""
+
+    url: str | None
+    disabled: bool
+    secrets: list[EncryptedSecret] = field(repr=False)
+
+
+READ_TARGETS: LiteralString = """
+SELECT d.stream, d.url, d.disabled_at IS NOT NULL, s.scheme, s.encrypted
+FROM unnest(%(streams)s::bigint[]) AS w (stream)
+JOIN destinations d ON d.tenant = %(tenant)s AND d.stream = w.stream
+LEFT JOIN destination_secrets s ON s.tenant = d.tenant AND s.stream = d.stream
+                                AND (s.sign_until IS NULL OR clock_timestamp() < s.sign_until)
+ORDER BY d.stream, s.created_at DESC, s.secret
+"""
+
+
+async def read_targets(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, TargetRow]:
+    """Read a tenant's destinations by stream. Needs the delivery role."""
+    cursor = await connection.execute(READ_TARGETS, {"tenant": tenant, "streams": list(streams)})
+    targets: dict[int, TargetRow] = {}
+    for stream, url, disabled, scheme, encrypted in await cursor.fetchall():
+        target = targets.setdefault(stream, TargetRow(url, disabled, []))
+        if scheme is not None:
+            target.secrets.append(EncryptedSecret(scheme, encrypted))
+    return targets

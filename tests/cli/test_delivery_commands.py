@@ -1,0 +1,55 @@
+"""Commands for deliveries and intents, on the database and on a remote service."""
+
+import json
+from pathlib import Path
+
+import pytest
+from ran import Cli, Ran
+from running import on, started
+
+from fleet import issue
+from outgoing import decision, insert_intent, new_destination, require_whole, signing_key
+from postseal.database.access import Access
+from postseal.wire import ed25519
+
+
+def test_local_and_remote_commands_agree(
+    on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    destination, keys, file = new_destination(access), tmp_path / "keys", tmp_path / "envelope.json"
+    seed = signing_key(access, keys)
+    [key] = (keys / "acme").iterdir()
+    monkeypatch.setenv("POSTSEAL_SIGNING_KEYS_DIR", str(keys))
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(access, "acme", None, ["apollo"], "operator").reveal())
+    orders, enqueue = ("acme", "apollo", "orders"), ("delivery", "enqueue-signed", "acme", "apollo", file, "--json")
+    with started("serve", "--port", "0", "--json", "--no-worker", **on(access)) as (_, out, _):
+        url = json.loads(out.next())["url"]
+
+        def remote(*words: object) -> Ran:
+            return on_database(*words, "--url", url, "--database-url", "postgresql://127.0.0.1:1/none")
+
+        for run in (on_database, remote):
+            assert run("delivery", "enqueue", *orders, "--data", json.dumps(decision()), "--json").document["new"]
+            seal = ("envelope", "seal", *orders, int(run("delivery", "next-sequence", *orders).text), "--key", key)
+            file.write_text(on_database(*seal).text)
+            assert "--delivery" in run(*enqueue).why
+            file.write_text(on_database(*seal, "--delivery").text)
+            assert [run(*enqueue).document["new"] for _ in range(2)] == [True, False]
+        for line in ("delivery list acme apollo", f"delivery show acme {insert_intent(access)}", "intent list"):
+            assert remote(*line.split()).text == on_database(*line.split()).text
+        assert remote("intent", "cancel", "acme", "--yes").text == "1 cancelled\n"
+        assert "new.example" in remote("destination", "change", *orders, "--webhook-url", "https://new.example/").text
+        monkeypatch.setenv("ECHO_SECRET", "whsec_" + "A" * 32)
+        assert "ECHO_AUTHORIZATION" in on_database("echo", "--keys", f"{url}/v1/keys").why
+    file.write_text(" " * 8193)
+    assert "larger than" in on_database(*enqueue).why
+    assert len(require_whole(destination, ed25519.public_key(seed))) == 4
+
+
+def test_a_service_url_is_not_mistaken_for_the_webhook(on_database: Cli, access: Access):
+    new_destination(access)
+    change, url = ("destination", "change", "acme", "apollo", "orders"), "https://new.example/"
+    assert "--url is ambiguous" in on_database(*change, "--max-pending", 7, "--url", url).err
+    assert url not in on_database("destination", "list").text
+    assert url in on_database(*change, "--url", url).text
+    assert "maxPending   7" in on_database(*change, "--max-pending", 7, "--webhook-url", url).text
