@@ -49,8 +49,13 @@ def configure(level: str) -> None:
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=False,
     )
+    renderers: list[structlog.typing.Processor] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
+    if sys.stderr.isatty():
+        renderers += [structlog.dev.ConsoleRenderer(repr_native_str=True)]  # `repr` escapes control characters.
+    else:
+        renderers += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=_renderers()))
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
     handler.addFilter(_ThrottlePsycopg())
@@ -63,10 +68,3 @@ def where(error: Exception) -> list[str]:
     """Return an error's innermost frames. Log them instead of its message, which may quote request data."""
     frames = traceback.extract_tb(error.__traceback__)[-TRACED_FRAMES:]
     return [f"{frame.filename.rpartition('/')[2]}:{frame.lineno} {frame.name}" for frame in frames]
-
-
-def _renderers() -> list[structlog.typing.Processor]:
-    strip = structlog.stdlib.ProcessorFormatter.remove_processors_meta
-    if sys.stderr.isatty():
-        return [strip, structlog.dev.ConsoleRenderer(repr_native_str=True)]  # `repr` escapes control characters.
-    return [strip, structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]

@@ -16,7 +16,7 @@ OTHER_VARIABLES = {"CONFIG", "CREDENTIAL", "DEVICE_CODE", "DEVICE_HOME", "PG_BIN
 """Variables that share the prefix but are not settings. `POSTSEAL_TEST_*` is ignored too."""
 
 MAX_PORT = 65_535
-SECONDS_A_MINUTE, SECONDS_AN_HOUR, SECONDS_A_DAY = 60, 3_600, 86_400
+SECONDS_AN_HOUR, SECONDS_A_DAY = 3_600, 86_400
 MAX_RETENTION_DAYS = 36_500
 MAX_ATTEMPTS = 100
 PATHS = {"data_dir", "roles_file", "kinds_dir", "signing_keys_dir", "deployment_key_file", "ca_file"}
@@ -144,11 +144,6 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def credential_lifetime_s(self) -> int:
         """The lifetime of a new credential."""
         return self.credential_days * SECONDS_A_DAY
-
-    @property
-    def invitation_lifetime_s(self) -> int:
-        """The lifetime of a new enrolment code."""
-        return self.invitation_minutes * SECONDS_A_MINUTE
 
     def __repr__(self) -> str:
         """Hide the values, because a database URL may contain a password."""

@@ -71,13 +71,9 @@ class Session:
 def open_session(
     *,
     as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
-    data_dir: Annotated[
-        str | None,
-        Option(metavar="FOLDER", help="Data directory of the embedded database."),
-    ] = None,
+    data_dir: Annotated[str | None, Option(metavar="FOLDER", help="Data directory of the embedded database.")] = None,
     database_url: Annotated[
-        str | None,
-        Option(metavar="URL", help="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password."),
+        str | None, Option(metavar="URL", help="External PostgreSQL. Use POSTSEAL_DATABASE_URL if it has a password.")
     ] = None,
     config: Annotated[Path | None, Option(metavar="FILE", help="Settings in a TOML file.")] = None,
 ) -> Session:

@@ -140,12 +140,8 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         if operation.failure and (message := operation.failure(inputs | result)):
             fail(message)
 
-    callback.__doc__ = "\n\n".join(
-        [
-            usages[0].operation.description,
-            *(f"{each.operation.command}: {each.operation.description}" for each in usages[1:]),
-        ]
-    )
+    variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
+    callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
     session = Parameter("session", Parameter.POSITIONAL_ONLY)
     callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
     return callback
@@ -261,16 +257,7 @@ def _runner(
         return lambda operation, request: _run_locally(session, tenant, operation, request)
     if not operation.paths:
         fail(f"`{operation.command}` needs direct access to the database: run it without --url")
-
-    service = RemoteService(url, credential_file, tenant)
-
-    def run(operation: AnyOperation, request: Request) -> Any:
-        pager = Pager(operation, request)
-        while pager.request is not None:
-            pager.add(service.run(operation, pager.request))
-        return pager.result
-
-    return run
+    return RemoteService(url, credential_file, tenant).run
 
 
 def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
@@ -406,8 +393,14 @@ class RemoteService:
                 fail(f"there is no tenant {tenant!r}")
             self._headers[TENANT_HEADER] = tenant
 
-    def run(self, operation: Operation[Any, Any], request: Request) -> Any:
-        """Return the operation's result. Raises Unavailable if the outcome is unknown."""
+    def run(self, operation: AnyOperation, request: Request) -> Any:
+        """Return the operation's result with all its pages. Raises Unavailable if the outcome is unknown."""
+        pager = Pager(operation, request)
+        while pager.request is not None:
+            pager.add(self._call(operation, pager.request))
+        return pager.result
+
+    def _call(self, operation: AnyOperation, request: Request) -> Any:
         target, body = _encode(operation, request)
         status, content = self._send(operation.method, target, body)
         for _ in range(RATE_LIMIT_RETRIES):
@@ -446,7 +439,7 @@ class RemoteService:
                 raise Unavailable(f"no response from the service at {self._address}") from None
 
 
-def _encode(operation: Operation[Any, Any], request: Request) -> tuple[str, bytes | None]:
+def _encode(operation: AnyOperation, request: Request) -> tuple[str, bytes | None]:
     """Return the request target and the body."""
     values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(request))
     in_path = {name: value for name in operation.path_fields if (value := values.pop(name)) is not None}

@@ -69,22 +69,12 @@ def program(arguments: Sequence[str]) -> Typer:
         else:
             app.command(name, help=text)(_only_listed)
     for name, text in NOUNS.items():
-        if name != named:
-            commands = Typer()
-        elif name == "device":
-            commands = _device()
-        else:
-            commands = _commands(name)
+        commands = _commands(name) if name == named else Typer()
+        if name == "device":
+            for verb, purpose in ON_DEVICE.items():
+                commands.command(verb, help=purpose)(_only_listed)
         app.add_typer(commands, name=name, help=text, no_args_is_help=True)
     return app
-
-
-def _device() -> Typer:
-    """Load the operator's device commands, and list the device's own commands in the help."""
-    commands = _commands("device")
-    for name, text in ON_DEVICE.items():
-        commands.command(name, help=text)(_only_listed)
-    return commands
 
 
 def _commands(name: str) -> Typer:
@@ -115,8 +105,5 @@ def _only_listed() -> None:
     """Stand in for a command that appears only in the help."""
 
 
-def _program_options(
-    *,
-    _version: Annotated[bool, Option("--version", help="Print the version and exit.")] = False,
-) -> None:
+def _program_options(*, _version: Annotated[bool, Option("--version", help="Print the version.")] = False) -> None:
     """Declare the top-level options."""

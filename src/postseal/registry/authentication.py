@@ -19,7 +19,7 @@ from typing import LiteralString, Protocol
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import Reason, Refused
-from postseal.limits import Cache, Lookups, Quota, Rate, RateLimiter, peer_key
+from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
@@ -115,7 +115,7 @@ class RateLimited(Refused):
     """Whether the refusal has its audit event already."""
 
     def __init__(self, reason: Reason, quota: Quota, correlation_id: bytes) -> None:
-        super().__init__(reason, "too many requests; come again later")
+        super().__init__(reason, "too many requests; retry later")
         self.quota = quota
         self.correlation_id = correlation_id
 
@@ -125,33 +125,24 @@ class Authenticator:
 
     def __init__(self, verifier: CredentialVerifier, peer_rate: Rate, clock: Callable[[], float]) -> None:
         self._verifier = verifier
-        self._peers = RateLimiter(peer_rate, clock)
+        self.limiter = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
         self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self.lookups = self._verified.lookups
         self._once_valid: Cache[bytes, bool] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
-
-    @property
-    def limiter(self) -> RateLimiter:
-        """The peer limiter, for metrics."""
-        return self._peers
-
-    @property
-    def lookups(self) -> Lookups:
-        """Hits and misses of the credential cache."""
-        return self._verified.lookups
 
     async def charge(self, peer: str) -> str:
         """Take one of the peer's permits and return the key for `give_back`. Raises RateLimited."""
         key = peer_key(peer)
-        quota = self._peers.take(key, within_s=PEER_WAIT_S)
+        quota = self.limiter.take(key, within_s=PEER_WAIT_S)
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
         if quota.retry_after_s:
             try:
                 await asyncio.sleep(quota.retry_after_s)
             except asyncio.CancelledError:
-                self._peers.give_back(key)
+                self.limiter.give_back(key)
                 raise
         return key
 
@@ -168,7 +159,7 @@ class Authenticator:
     def give_back(self, charged: str | None) -> None:
         """Refund the permit that `charge` took, if any."""
         if charged is not None:
-            self._peers.give_back(charged)
+            self.limiter.give_back(charged)
 
     def peek(self, credential: str | None) -> VerifiedIdentity | None:
         """Return a cached identity, without verifying or charging."""
@@ -244,16 +235,15 @@ async def verify(
     except ValueError as error:
         why = f"this call needs the device's signature (protocol section 8): {error}"
         raise Refused(Reason.SIGNATURE_INVALID, why) from None
-    found = await database.transact(
-        lambda connection: keys.find_of_device(connection, caller.tenant, caller.device or "", signature.keyid),
+    key = await database.transact(
+        lambda connection: keys.find(connection, caller.tenant, caller.device or "", signature.keyid),
         tenant=caller.tenant,
     )
-    if found is None:
+    if key is None:
         raise Refused(Reason.KEY_UNKNOWN, "this device has no such key")
-    public_key, state = found
-    if not signature.verify(public_key, method=method, path=path, body=body):
+    if not signature.verify(key.public_key, method=method, path=path, body=body):
         raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match this request")
     reasons = {"verify-only": Reason.KEY_RETIRED, "revoked": Reason.KEY_REVOKED, "removed": Reason.KEY_UNKNOWN}
-    if state in reasons:
-        raise Refused(reasons[state], f"the key that signed the request is {state}")
+    if key.state in reasons:
+        raise Refused(reasons[key.state], f"the key that signed the request is {key.state}")
     return signature.keyid

@@ -4,13 +4,14 @@ Operators create the credentials of consumers, senders and operators. Devices ge
 """
 
 from contextlib import suppress
+from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
-from postseal.registry.authentication import Role
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -32,7 +33,7 @@ from postseal.wire.identity import generate_credential
 
 INSERT: LiteralString = """
 INSERT INTO credentials (credential_id, secret_hash, tenant, account, device, role, projects, expires_at, renewed_from)
-VALUES (%(id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
+VALUES (%(credential_id)s, %(secret_hash)s, %(tenant)s, %(account)s, %(device)s, %(role)s, %(projects)s,
         clock_timestamp() + make_interval(secs => %(lifetime_s)s), %(renewed_from)s)
 ON CONFLICT DO NOTHING
 RETURNING expires_at
@@ -40,33 +41,14 @@ RETURNING expires_at
 
 
 async def insert(
-    connection: Connection,
-    *,
-    credential_id: UUID,
-    secret_hash: bytes,
-    tenant: str,
-    account: str,
-    device: str | None,
-    role: str,
-    projects: list[str],
-    lifetime_s: int,
-    renewed_from: UUID | None = None,
+    connection: Connection, identity: VerifiedIdentity, secret_hash: bytes, lifetime_s: int, renewed_from: UUID | None
 ) -> datetime:
-    """Store a credential and return its expiry.
+    """Store the credential of `identity` and return its expiry.
 
     Raises Refused `conflict` if the id is taken. This can happen because a renewing device chooses the id.
     """
-    parameters = {
-        "id": credential_id,
-        "secret_hash": secret_hash,
-        "tenant": tenant,
-        "account": account,
-        "device": device,
-        "role": role,
-        "projects": projects,
-        "lifetime_s": lifetime_s,
-        "renewed_from": renewed_from,
-    }
+    parameters = asdict(identity) | {"projects": sorted(identity.projects), "secret_hash": secret_hash}
+    parameters |= {"lifetime_s": lifetime_s, "renewed_from": renewed_from}
     row = await (await connection.execute(INSERT, parameters)).fetchone()
     if row is None:
         raise Refused(Reason.CONFLICT, "the id of the credential is taken: make another credential")
@@ -116,18 +98,9 @@ async def create_credential(operator: Operator, request: NewCredential) -> Creat
     if role is Role.OPERATOR and not operator.is_local:
         raise AdminError(Reason.REQUEST_INVALID, "role: this role can only be given with direct access to the database")
     token = generate_credential()
-    expires_at = await insert(
-        operator.connection,
-        credential_id=token.credential_id,
-        secret_hash=token.secret_hash,
-        tenant=operator.tenant,
-        account=account,
-        device=None,
-        role=role,
-        projects=projects,
-        lifetime_s=operator.settings.credential_lifetime_s,
-    )
-    credential_id = str(token.credential_id)
+    credential_id, lifetime_s = str(token.credential_id), operator.settings.credential_lifetime_s
+    identity = VerifiedIdentity(operator.tenant, account, None, role, credential_id, frozenset(projects))
+    expires_at = await insert(operator.connection, identity, token.secret_hash, lifetime_s, renewed_from=None)
     await operator.audit("credential.create", credentialId=credential_id, account=account, role=role, projects=projects)
     return CreatedCredential(credential_id, role, account, projects, token.reveal(), milliseconds(expires_at))
 

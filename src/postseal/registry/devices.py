@@ -39,32 +39,20 @@ class StoredDevice:
     retired: bool
 
 
-FIND: LiteralString = "SELECT account, retired_at IS NOT NULL FROM devices WHERE tenant = %s AND device = %s"
+EXISTS: LiteralString = "SELECT FROM devices WHERE tenant = %(tenant)s AND device = %(device)s"
+LOCK: LiteralString = """
+SELECT account, retired_at IS NOT NULL FROM devices WHERE tenant = %s AND device = %s FOR NO KEY UPDATE
+"""
 # In the same order as group commits, to avoid deadlocks.
 LOCK_STREAMS: LiteralString = """
 SELECT stream FROM streams WHERE tenant = %s AND producer = %s ORDER BY stream FOR NO KEY UPDATE
 """
 
 
-async def find(connection: Connection, tenant: str, device: str) -> StoredDevice | None:
-    """Read a device, even if it is retired."""
-    row = await (await connection.execute(FIND, (tenant, device))).fetchone()
-    return StoredDevice(*row) if row else None
-
-
 async def lock(connection: Connection, tenant: str, device: str) -> StoredDevice | None:
     """Read a device and lock it until the transaction ends."""
-    row = await (await connection.execute(FIND + " FOR NO KEY UPDATE", (tenant, device))).fetchone()
+    row = await (await connection.execute(LOCK, (tenant, device))).fetchone()
     return StoredDevice(*row) if row else None
-
-
-async def lock_with_streams(connection: Connection, tenant: str, device: str) -> StoredDevice:
-    """Lock a device so that none of its envelopes is accepted until the transaction ends. Raises `not_found`."""
-    found = await lock(connection, tenant, device)
-    if found is None:
-        raise _not_found(tenant, device)
-    await connection.execute(LOCK_STREAMS, (tenant, device))
-    return found
 
 
 async def projects_of(connection: Connection, tenant: str, device: str) -> list[str]:
@@ -78,7 +66,7 @@ async def projects_of(connection: Connection, tenant: str, device: str) -> list[
 async def require_visible(operator: Operator, device: str) -> None:
     """Raise `not_found` unless the device exists in one of the operator's projects."""
     operator.require_any(await projects_of(operator.connection, operator.tenant, device))
-    if await find(operator.connection, operator.tenant, device) is None:
+    if not await operator.execute(EXISTS, device=device):
         raise _not_found(operator.tenant, device)
 
 
@@ -92,13 +80,15 @@ async def require_owned(operator: Operator, device: str) -> StoredDevice:
     return found
 
 
+async def lock_with_streams(operator: Operator, device: str) -> StoredDevice:
+    """Like `require_owned`, and accept none of the device's envelopes until the transaction ends."""
+    found = await require_owned(operator, device)
+    await operator.connection.execute(LOCK_STREAMS, (operator.tenant, device))
+    return found
+
+
 def _not_found(tenant: str, device: str) -> AdminError:
     return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: see `postseal device list`")
-
-
-def new_code() -> str:
-    """Generate an enrolment code. It is a secret: show it once and never log it."""
-    return "pse_" + secrets.token_urlsafe(32)
 
 
 def code_hash(code: str) -> bytes | None:
@@ -139,7 +129,7 @@ class OpenInvitation(Result):
 INSERT_INVITATION: LiteralString = """
 INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at)
 VALUES (%(code_hash)s, %(tenant)s, %(device)s, %(account)s, %(projects)s, %(adds_key)s, %(reach)s,
-        clock_timestamp() + make_interval(secs => %(lifetime_s)s))
+        clock_timestamp() + make_interval(mins => %(minutes)s))
 RETURNING device, account, projects, adds_key, expires_at
 """
 
@@ -173,13 +163,13 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
             )
     else:
         account = request.account or device
-        if await find(operator.connection, operator.tenant, device):
+        if await operator.execute(EXISTS, request):
             raise AdminError(
                 Reason.CONFLICT,
                 f"device {device!r} exists or existed already, and ids are never used again: choose another, "
                 "or add a key to it with --add-key (`addsKey` over HTTP)",
             )
-    code = new_code()
+    code = "pse_" + secrets.token_urlsafe(32)
     [invitation] = await operator.fetch(
         OpenInvitation,
         INSERT_INVITATION,
@@ -188,7 +178,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
         account=account,
         projects=projects,
         reach=sorted({*projects, *await projects_of(operator.connection, operator.tenant, device)}),
-        lifetime_s=operator.settings.invitation_lifetime_s,
+        minutes=operator.settings.invitation_minutes,
     )
     await operator.audit("device.invite", device=device, account=account, projects=projects, addsKey=request.adds_key)
     return DeviceInvitation(device, projects, code, invitation.expires_at_ms)
@@ -320,10 +310,8 @@ DISABLE_DESTINATION: LiteralString = """
 UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = 'retired'
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
-RETIRE_STREAMS: LiteralString = """
-UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s AND NOT retired
-"""
 RETIRE: LiteralString = """
+WITH retired AS (UPDATE streams SET retired = true WHERE tenant = %(tenant)s AND producer = %(device)s)
 UPDATE devices SET retired_at = clock_timestamp() WHERE tenant = %(tenant)s AND device = %(device)s
 """
 
@@ -343,10 +331,8 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     valid, so duplicates are still acknowledged.
     """
     device = request.device
-    if (await require_owned(operator, device)).retired:
+    if (await lock_with_streams(operator, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired already: nothing is left to do")
-    await operator.connection.execute(LOCK_STREAMS, (operator.tenant, device))
-    await operator.execute(RETIRE_STREAMS, request)
     await operator.execute(RETIRE, request)
     await operator.audit("device.retire", device=device)
     cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, device))

@@ -4,7 +4,7 @@ A device can repeat each request if the response is lost. All functions need the
 """
 
 import hashlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, LiteralString, NoReturn
 from uuid import UUID
@@ -112,29 +112,12 @@ async def enrol(
         # The credential covers only the invitation's projects. An earlier credential stays valid, or else a replayed
         # request could lock the device out.
         token = generate_credential()
-        expires_at = await credentials.insert(
-            connection,
-            credential_id=token.credential_id,
-            secret_hash=token.secret_hash,
-            tenant=tenant,
-            account=invitation.account,
-            device=device,
-            role=Role.DEVICE,
-            projects=projects,
-            lifetime_s=credential_lifetime_s,
-            renewed_from=invitation.credential_id,
-        )
-        await connection.execute(SPEND_INVITATION, (keyid, proof_hash, token.credential_id, hash_of_code))
-        await _audit(
-            connection,
-            invitation,
-            "device.enrol",
-            keyid=keyid,
-            projects=projects,
-            credentialId=str(token.credential_id),
-            addsKey=invitation.adds_key,
-            again=is_repeat,
-        )
+        new_id, earlier = str(token.credential_id), invitation.credential_id
+        identity = VerifiedIdentity(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
+        expires_at = await credentials.insert(connection, identity, token.secret_hash, credential_lifetime_s, earlier)
+        await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, hash_of_code))
+        detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
+        await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
     return await database.transact(work, tenant=UNKNOWN_TENANT)
@@ -172,8 +155,8 @@ async def _check_repeat(connection: Connection, invitation: Invitation, keyid: s
 
 
 async def _require_active_key(connection: Connection, invitation: Invitation, keyid: str) -> None:
-    key = await keys.find(connection, invitation.tenant, keyid)
-    if key is None or key.device != invitation.device or key.state is not KeyState.ACTIVE:
+    key = await keys.find(connection, invitation.tenant, invitation.device, keyid)
+    if key is None or key.state is not KeyState.ACTIVE:
         _refuse()
 
 
@@ -200,7 +183,7 @@ async def add_key(
     async def work(connection: Connection) -> RenewedKey:
         if not await _lock_if_active(connection, tenant, device):
             _refuse("the device is retired")
-        known = await keys.find_of_device(connection, tenant, device, keyid)
+        known = await keys.find(connection, tenant, device, keyid)
         if known is None:
             if await keys.count(connection, tenant, device) >= MAX_KEYS:
                 raise Refused(Reason.CONFLICT, "the device has too many keys: an operator has to revoke some")
@@ -209,9 +192,9 @@ async def add_key(
             if not await keys.insert_if_new(connection, tenant, device, public_key):
                 _refuse("the key was used before: generate a new one")
             await _audit(connection, caller, "device.rotate-key", keyid=keyid, retiring=signer, overlapS=overlap_s)
-        elif known[1] is not KeyState.ACTIVE:
-            _refuse(f"the new key is {known[1]}")
-        previous = await keys.find(connection, tenant, signer)
+        elif known.state is not KeyState.ACTIVE:
+            _refuse(f"the new key is {known.state}")
+        previous = await keys.find(connection, tenant, device, signer)
         return RenewedKey(keyid, signer, previous.accept_until if previous else None)
 
     return await database.transact(work, tenant=tenant)
@@ -239,18 +222,8 @@ async def renew_credential(
             raise not_renewable
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
             return expires_at
-        expires_at = await credentials.insert(
-            connection,
-            credential_id=new_id,
-            secret_hash=secret_hash,
-            tenant=tenant,
-            account=caller.account,
-            device=device,
-            role=Role.DEVICE,
-            projects=sorted(caller.projects),
-            lifetime_s=lifetime_s,
-            renewed_from=current_id,
-        )
+        renewed = replace(caller, credential_id=str(new_id))
+        expires_at = await credentials.insert(connection, renewed, secret_hash, lifetime_s, renewed_from=current_id)
         await _audit(
             connection, caller, "device.renew-credential", credentialId=str(new_id), renewedFrom=str(current_id)
         )
@@ -264,7 +237,7 @@ async def _lock_if_active(connection: Connection, tenant: str, device: str) -> b
     return found is not None and not found.retired
 
 
-async def _audit(connection: Connection, by: Invitation | VerifiedIdentity, action: str, **detail: Any) -> None:
+async def _audit(connection: Connection, by: VerifiedIdentity, action: str, **detail: Any) -> None:
     await record_event(connection, tenant=by.tenant, account=by.account, device=by.device, action=action, detail=detail)
 
 

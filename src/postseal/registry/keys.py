@@ -1,6 +1,6 @@
 """Devices' public keys, and the lifecycle that they share with signing keys (protocol section 8).
 
-A change to a device's key locks the device's streams, so each envelope is judged entirely before or after it.
+A change to a device's key locks the device's streams, so each envelope is checked entirely before or after it.
 Only local operators can change a signing key.
 """
 
@@ -63,27 +63,9 @@ WHERE k.tenant = %(tenant)s AND k.keyid = %(keyid)s AND k.device = %(device)s AN
 
 async def find_signer(connection: Connection, *, tenant: str, device: str, project: str, keyid: str) -> Signer | None:
     """Return None if the device has no such key or is not enrolled in the project."""
-    cursor = await connection.execute(
-        FIND_SIGNER, {"tenant": tenant, "device": device, "project": project, "keyid": keyid}
-    )
-    row = await cursor.fetchone()
-    if row is None:
-        return None
-    public_key, stream = row
-    return Signer(keyid, bytes(public_key), StreamKey(tenant, stream))
-
-
-FIND_OF_DEVICE: LiteralString = """
-SELECT k.public_key, {state} FROM keys k
-WHERE k.tenant = %(tenant)s AND k.keyid = %(keyid)s AND k.device = %(device)s
-""".replace("{state}", STATE_NOW)
-
-
-async def find_of_device(connection: Connection, tenant: str, device: str, keyid: str) -> tuple[bytes, KeyState] | None:
-    """Return a device's public key and its current state."""
-    cursor = await connection.execute(FIND_OF_DEVICE, {"tenant": tenant, "device": device, "keyid": keyid})
-    row = await cursor.fetchone()
-    return (bytes(row[0]), KeyState(row[1])) if row else None
+    names = {"tenant": tenant, "device": device, "project": project, "keyid": keyid}
+    row = await (await connection.execute(FIND_SIGNER, names)).fetchone()
+    return Signer(keyid, bytes(row[0]), StreamKey(tenant, row[1])) if row else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +74,7 @@ class StoredKey:
 
     state: KeyState
     keyid: str
+    public_key: bytes
     device: str | None
     accept_until: datetime | None
     registered_at: datetime
@@ -102,7 +85,7 @@ class StoredKey:
 
 
 _SELECT: LiteralString = """
-SELECT {state}, k.keyid, {device}, {accept_until}, k.registered_at, k.changed_at,
+SELECT {state}, k.keyid, k.public_key, {device}, {accept_until}, k.registered_at, k.changed_at,
        CASE WHEN k.state IN ('next', 'active') OR k.accept_until > clock_timestamp() THEN NULL
             ELSE coalesce(k.accept_until, k.changed_at) END,
        clock_timestamp()
@@ -110,6 +93,7 @@ FROM {table} k WHERE k.tenant = %(tenant)s
 """.replace("{state}", STATE_NOW).replace("{accept_until}", ACCEPT_UNTIL_NOW)
 DEVICE_KEYS: LiteralString = _SELECT.format(table="keys", device="k.device")
 SIGNING_KEYS: LiteralString = _SELECT.format(table="signing_keys", device="NULL")
+BY_ID: LiteralString = "AND k.keyid = %(keyid)s"
 
 
 async def select(connection: Connection, query: LiteralString, tenant: str, **parameters: Any) -> list[StoredKey]:
@@ -118,10 +102,10 @@ async def select(connection: Connection, query: LiteralString, tenant: str, **pa
     return [StoredKey(KeyState(state), *others) for state, *others in await cursor.fetchall()]
 
 
-async def find(connection: Connection, tenant: str, keyid: str, among: LiteralString = DEVICE_KEYS) -> StoredKey | None:
-    """Read a key in any state."""
-    found = await select(connection, among + "AND k.keyid = %(keyid)s", tenant, keyid=keyid)
-    return found[0] if found else None
+async def find(connection: Connection, tenant: str, device: str, keyid: str) -> StoredKey | None:
+    """Read a device's key in any state."""
+    found = await select(connection, DEVICE_KEYS + BY_ID, tenant, keyid=keyid)
+    return found[0] if found and found[0].device == device else None
 
 
 INSERT: LiteralString = """
@@ -317,16 +301,15 @@ def checked_keyid(public_key: bytes) -> str:
 async def register_key(operator: Operator, request: NewKey) -> AddedKey:
     """Add an active key to a device. No proof of possession is required. With an overlap, the other keys retire."""
     connection, tenant, device, overlap_s = operator.connection, operator.tenant, request.device, request.overlap_s
-    await devices.require_owned(operator, device)
     public_key = from_base64url(request.public_key)
     keyid = checked_keyid(public_key)
-    if (await devices.lock_with_streams(connection, tenant, device)).retired:
+    if (await devices.lock_with_streams(operator, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
     if await count(connection, tenant, device) >= MAX_KEYS:
         raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke those that are not needed")
     retiring = {} if overlap_s is None else await start_retiring(connection, tenant, device, overlap_s=overlap_s)
-    signing_key = await find(connection, tenant, keyid, SIGNING_KEYS)
-    if signing_key or not await insert_if_new(connection, tenant, device, public_key):
+    is_signing_key = await operator.execute(SIGNING_KEYS + BY_ID, keyid=keyid)
+    if is_signing_key or not await insert_if_new(connection, tenant, device, public_key):
         raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
     if overlap_s is None:
         await operator.audit("key.register", device=device, keyid=keyid)
@@ -414,8 +397,8 @@ async def remove_key(operator: Operator, request: KeyName) -> None:
 
 async def _require_key(operator: Operator, keyid: str) -> StoredKey:
     for among in (SIGNING_KEYS, DEVICE_KEYS) if operator.is_local else (DEVICE_KEYS,):
-        if key := await find(operator.connection, operator.tenant, keyid, among):
-            return key
+        if found := await select(operator.connection, among + BY_ID, operator.tenant, keyid=keyid):
+            return found[0]
     operator.require_any(())  # Over HTTP, a missing key gives the same error as another project's.
     raise AdminError(Reason.NOT_FOUND, f"tenant {operator.tenant!r} has no such key: see `postseal key list`")
 
@@ -426,8 +409,7 @@ async def _lock_key(operator: Operator, keyid: str) -> StoredKey:
     if device is None:
         await operator.execute(BUMP_KEYSET)
     else:
-        await devices.require_owned(operator, device)
-        await devices.lock_with_streams(operator.connection, operator.tenant, device)
+        await devices.lock_with_streams(operator, device)
     return await _require_key(operator, keyid)
 
 
@@ -520,12 +502,10 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
 
 def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
     """Return the blockers of a removal, except those of `find_retained`."""
-    if key.state is KeyState.REMOVED:
-        return []
-    until, window, now = key.accept_until, timedelta(seconds=operator.settings.key_window_s), key.read_at
-    if key.device is None:
-        return rules.find_signing_key_blockers(key.state, until, key.ended_at, on_hold=on_hold, window=window, now=now)
-    return rules.find_device_key_blockers(key.state, until, uses, on_hold=on_hold, window=window, now=now)
+    last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
+    on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
+    window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at
+    return rules.find_blockers(key.state, key.accept_until, last_used_at, uses, on_hold=on_hold, window=window, now=now)
 
 
 async def find_retained(operator: Operator, key: StoredKey) -> list[Blocker]:

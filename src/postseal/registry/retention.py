@@ -27,7 +27,6 @@ from postseal.registry.operation import (
 )
 from postseal.settings import MAX_RETENTION_DAYS
 
-HoldId = Annotated[Id, doc("The name of the legal hold.")]
 Days = Annotated[int, Meta(ge=1, le=MAX_RETENTION_DAYS)]
 
 
@@ -63,7 +62,7 @@ async def list_holds(operator: Operator, _: Request) -> HoldList:
 class NewHold(Request):
     """A legal hold to place."""
 
-    hold: HoldId
+    hold: Annotated[Id, doc("The name of the legal hold.")]
     reason: AuditReason
 
 
@@ -99,11 +98,8 @@ async def place_hold(operator: Operator, request: NewHold) -> ChangedHold:
     return ChangedHold(request.hold)
 
 
-class Release(Request):
+class Release(NewHold):
     """A legal hold to release."""
-
-    hold: HoldId
-    reason: AuditReason
 
 
 @operation(

@@ -1,4 +1,4 @@
-"""The keys with which the service signs for a tenant, and the signed key set that devices follow (protocol section 8).
+"""The keys with which the service signs for a tenant, and the signed key set that devices verify (protocol section 8).
 
 The active key signs. The next key is published in advance, so devices still trust one key if the active key is lost.
 A rotation activates the next key. Envelopes that applications signed with the previous key are accepted until the
@@ -178,18 +178,6 @@ LIST_SIGNING: LiteralString = (
 LIST_VERIFYING: LiteralString = SELECT + "AND k.state IN ('next', 'active', 'retiring', 'verify-only')" + OLDEST_FIRST
 
 
-async def find_active(connection: Connection, tenant: str) -> SigningKey | None:
-    """Return the key that signs new envelopes."""
-    row = await (await connection.execute(FIND_ACTIVE, {"tenant": tenant})).fetchone()
-    return SigningKey(*row) if row else None
-
-
-async def find_next(connection: Connection, tenant: str) -> str | None:
-    """Return the id of the key that the next rotation activates."""
-    row = await (await connection.execute(SELECT + "AND k.state = 'next'", {"tenant": tenant})).fetchone()
-    return row[0] if row else None
-
-
 async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
     """List the keys that are accepted for presigned envelopes, oldest first."""
     cursor = await connection.execute(LIST_SIGNING, {"tenant": tenant})
@@ -285,9 +273,10 @@ async def rotate_signing_key(operator: Operator, request: SigningRotation) -> Ro
     return RotatedKeyFiles(done.keyid, str(file), next_file.stem, str(next_file), done.retiring, done.accept_until_ms)
 
 
-async def _find_current(operator: Operator) -> tuple[SigningKey | None, str | None]:
-    connection, tenant = operator.connection, operator.tenant
-    return await find_active(connection, tenant), await find_next(connection, tenant)
+async def _find_current(operator: Operator) -> tuple[str | None, str | None]:
+    """Return the ids of the active and the next key."""
+    by_state = {key.state: key.keyid for key in await list_verifying(operator.connection, operator.tenant)}
+    return by_state.get(KeyState.ACTIVE), by_state.get(KeyState.NEXT)
 
 
 @contextmanager
@@ -342,7 +331,7 @@ async def rotate(operator: Operator, public_key: bytes, *, overlap_s: int) -> Ro
     `public_key` becomes the next key, or the active key if the tenant has no next key.
     """
     await operator.execute(keys.BUMP_KEYSET)
-    keyid = await find_next(operator.connection, operator.tenant)
+    _, keyid = await _find_current(operator)
     cursor = await operator.connection.execute(START_RETIRING, {"tenant": operator.tenant, "overlap_s": overlap_s})
     previous, deadline = await cursor.fetchone() or (None, None)
     if keyid is not None:
@@ -360,7 +349,7 @@ async def _insert(operator: Operator, public_key: bytes, state: KeyState) -> str
     tenant, keyid = operator.tenant, keys.checked_keyid(public_key)
     if await operator.execute(COUNT) >= MAX_KEYS:
         raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has {MAX_KEYS} signing keys: remove unused ones")
-    if await keys.find(operator.connection, tenant, keyid, keys.SIGNING_KEYS):
+    if await operator.execute(SELECT + keys.BY_ID, keyid=keyid):
         raise AdminError(Reason.CONFLICT, f"tenant {tenant!r} has or had this key: generate a new one")
     if not await operator.execute(INSERT, keyid=keyid, public_key=public_key, state=state):
         which = "a next" if state is KeyState.NEXT else "an active"

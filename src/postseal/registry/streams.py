@@ -196,8 +196,7 @@ class NewFloor(StreamName):
 
 
 SET_CURSOR: LiteralString = """
-UPDATE streams SET floor = %(floor)s, contiguous = %(contiguous)s, highest = %(highest)s, above = %(above)s
-WHERE tenant = %(tenant)s AND stream = %(stream)s
+UPDATE streams SET floor = %s, contiguous = %s, highest = %s, above = %s WHERE tenant = %s AND stream = %s
 """
 
 
@@ -223,22 +222,10 @@ async def raise_floor(operator: Operator, request: NewFloor) -> StreamStatus:
             "use --force (`force` over HTTP)",
         )
     new = old.raised_to(request.floor)
-    await operator.execute(
-        SET_CURSOR,
-        stream=stream.key.stream,
-        floor=new.floor,
-        contiguous=new.contiguous,
-        highest=new.highest,
-        above=bitmap_to_bytes(new.above),
-    )
-    await operator.audit(
-        "stream.raise-floor",
-        request.project,
-        producer=request.producer,
-        reason=request.reason,
-        forced=request.force,
-        **{"from": old.floor, "to": new.floor},
-    )
+    position = (new.floor, new.contiguous, new.highest, bitmap_to_bytes(new.above))
+    await operator.connection.execute(SET_CURSOR, (*position, operator.tenant, stream.key.stream))
+    change = {"producer": request.producer, "from": old.floor, "to": new.floor}
+    await operator.audit("stream.raise-floor", request.project, reason=request.reason, forced=request.force, **change)
     return replace(stream, cursor=new).status()
 
 

@@ -49,7 +49,7 @@ class Use(Struct, frozen=True):
     project: str
     last_at: datetime  # when its last envelope was accepted
     kept_until: datetime  # when its last payload expires
-    has_holes: bool  # whether the stream has gaps
+    has_gaps: bool
 
 
 class BlockerKind(StrEnum):
@@ -73,44 +73,31 @@ class Blocker(Struct, frozen=True):
     until: datetime | None = None
 
 
-def find_device_key_blockers(
+def find_blockers(
     state: KeyState,
     accept_until: datetime | None,
+    last_used_at: datetime | None,
     uses: Sequence[Use],
     *,
     on_hold: bool,
     window: timedelta,
     now: datetime,
 ) -> list[Blocker]:
-    """Return the blockers for removing a device key. `on_hold` means that the tenant has a legal hold."""
-    blockers = _state_blockers(state, accept_until)
-    if on_hold and uses:
-        blockers.append(Blocker(BlockerKind.ON_HOLD))
-    if uses:
-        last_at = max(use.last_at for use in uses)
-        blockers += _unless_expired(Blocker(BlockerKind.WINDOW, until=last_at + MAX_USE_LAG + window), now)
-    for use in uses:
-        blockers += _unless_expired(Blocker(BlockerKind.PAYLOAD, use.project, use.kept_until + MAX_USE_LAG), now)
-        if use.has_holes:
-            blockers.append(Blocker(BlockerKind.GAPS, use.project))
-    return blockers
-
-
-def find_signing_key_blockers(
-    state: KeyState,
-    accept_until: datetime | None,
-    ended_at: datetime | None,
-    *,
-    on_hold: bool,
-    window: timedelta,
-    now: datetime,
-) -> list[Blocker]:
-    """Return the blockers for removing a signing key, except retained deliveries. It last signed at `ended_at`."""
-    blockers = _state_blockers(state, accept_until)
+    """Return the blockers of a key's removal, except retained deliveries. Only a device's key has `uses`."""
+    if state is KeyState.REMOVED:
+        return []
+    blockers: list[Blocker] = []
+    if state in (KeyState.NEXT, KeyState.ACTIVE, KeyState.RETIRING):
+        blockers.append(Blocker(BlockerKind(state), until=accept_until))
     if on_hold:
         blockers.append(Blocker(BlockerKind.ON_HOLD))
-    if ended_at is not None:
-        blockers += _unless_expired(Blocker(BlockerKind.WINDOW, until=ended_at + MAX_USE_LAG + window), now)
+    if last_used_at and now < (until := last_used_at + MAX_USE_LAG + window):
+        blockers.append(Blocker(BlockerKind.WINDOW, until=until))
+    for use in uses:
+        if now < (until := use.kept_until + MAX_USE_LAG):
+            blockers.append(Blocker(BlockerKind.PAYLOAD, use.project, until))
+        if use.has_gaps:
+            blockers.append(Blocker(BlockerKind.GAPS, use.project))
     return blockers
 
 
@@ -118,19 +105,3 @@ def free_at(blockers: Sequence[Blocker]) -> datetime | None:
     """Return when the last blocker ends, or None if there is no blocker or an end is unknown."""
     times = [blocker.until for blocker in blockers if blocker.until is not None]
     return max(times, default=None) if len(times) == len(blockers) else None
-
-
-def _state_blockers(state: KeyState, accept_until: datetime | None) -> list[Blocker]:
-    match state:
-        case KeyState.NEXT:
-            return [Blocker(BlockerKind.NEXT)]
-        case KeyState.ACTIVE:
-            return [Blocker(BlockerKind.ACTIVE)]
-        case KeyState.RETIRING:
-            return [Blocker(BlockerKind.RETIRING, until=accept_until)]
-        case _:
-            return []
-
-
-def _unless_expired(blocker: Blocker, now: datetime) -> list[Blocker]:
-    return [blocker] if blocker.until is not None and now < blocker.until else []
