@@ -34,7 +34,7 @@ from postseal.delivery.enqueue import (
     lock_destinations,
 )
 from postseal.errors import Unavailable
-from postseal.registry.signing_keys import SigningKey, find_active, list_signing
+from postseal.registry.signing_keys import SigningKey, list_signing
 from postseal.rules.delivery import Code, State, Verdict
 
 
@@ -264,11 +264,9 @@ def test_one_key_signs_and_retiring_keys_are_still_accepted(access: Access):
             )
 
     async def work(connection: Connection) -> None:
-        active = await find_active(connection, "acme")
+        active = (await lock_destinations(connection, "acme", [("apollo", "orders")])).signing_key
         assert isinstance(active, SigningKey)
         assert (active.keyid, active.public_key, active.state) == ("0" * 43, b"\0" * 32, "active")
-        assert (await lock_destinations(connection, "acme", [("apollo", "orders")])).signing_key == active
-        assert await find_active(connection, "other") is None
         assert (await lock_destinations(connection, "other", [])).signing_key is None
         assert [key.keyid for key in await list_signing(connection, "acme")] == ["0" * 43, "1" * 43]
         assert await list_signing(connection, "other") == []

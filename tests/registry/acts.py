@@ -1,29 +1,31 @@
-"""Helpers that run admin operations and read the audit log."""
+"""Helpers that inspect the effects of operations."""
 
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, LiteralString
 
 import psycopg
 from psycopg import sql
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.pool import Connection, Database
-
-T = TypeVar("T")
-
-DEADLINE_S = 10.0
-
-Act = Callable[..., Awaitable[T]]
+from postseal.registry.keys import KeyName, check_removal
+from postseal.registry.operation import Operator
+from postseal.wire import ed25519
 
 
-async def do(database: Database, act: Act[T], *arguments: Any, **options: Any) -> T:
-    """Run an operation in its own transaction and return the result."""
+def execute(access: Access, statement: LiteralString, *parameters: Any) -> list[Any]:
+    """Run a statement as the owner and return its rows, if any."""
+    with as_owner(access) as owner:
+        cursor = owner.execute(statement, parameters)
+        return cursor.fetchall() if cursor.description else []
 
-    async def work(connection: Connection) -> T:
-        return await act(connection, *arguments, **options)
 
-    return await database.transact(work, tenant=None)
+def new_public_key() -> bytes:
+    return ed25519.public_key(ed25519.generate())
+
+
+async def blockers(operator: Operator, keyid: str) -> list[str]:
+    """Return why a key cannot be removed."""
+    return [blocker.kind for blocker in (await check_removal(operator, KeyName(keyid))).obstacles]
 
 
 def trail(access: Access, tenant: str) -> list[tuple[str, str, dict[str, Any]]]:

@@ -1,33 +1,19 @@
 """Enrolment: protocol section 8."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import Any
-from uuid import UUID
+from dataclasses import dataclass, field, replace
+from typing import Any, LiteralString
 
 import pytest
-from acts import counts, scalar, trail
+from acts import counts, execute, scalar, trail
 
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Reason, Refused
-from postseal.registry import keys
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
-from postseal.registry.credentials import (
-    CredentialName,
-    revoke_credential,
-)
-from postseal.registry.devices import (
-    DeviceName,
-    NewInvitation,
-    invite_device,
-    retire_device,
-    withdraw_invitations,
-)
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
 from postseal.registry.enrolment import Enrolled, enrol
-from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator
 from postseal.registry.tenants import NewProject, NewTenant, create_project, create_tenant
 from postseal.rules.keys import MAX_KEYS
@@ -46,10 +32,14 @@ SMALL_ORDER = bytes.fromhex("010000000000000000000000000000000000000000000000000
 class Applicant:
     """An enrolling device, with its key and default request values."""
 
-    database: Database
-    seed: bytes
-    tenant: str = "acme"
+    operator: Operator
+    access: Access
     device: str = "d1"
+    seed: bytes = field(default_factory=ed25519.generate)
+
+    def with_new_key(self) -> "Applicant":
+        """Return the same device with another key."""
+        return Applicant(self.operator, self.access, self.device)
 
     @property
     def public_key(self) -> bytes:
@@ -63,7 +53,7 @@ class Applicant:
 
     def proof(self, code: str) -> bytes:
         """Sign the code and the device's identifiers."""
-        return sign_proof(self.seed, code=code, device=self.device, keyid=self.keyid, tenant=self.tenant)
+        return sign_proof(self.seed, code=code, device=self.device, keyid=self.keyid, tenant="acme")
 
     async def send(self, code: str, **changes: Any) -> Enrolled:
         """Enrol, with `changes` as overrides."""
@@ -71,25 +61,33 @@ class Applicant:
         if "proof" not in request:
             request["proof"] = self.proof(code)
         return await enrol(
-            self.database, code=code, credential_lifetime_s=LIFETIME_S, max_pending=MAX_PENDING, **request
+            self.operator.database, code=code, credential_lifetime_s=LIFETIME_S, max_pending=MAX_PENDING, **request
         )
+
+    async def assert_refused(self, code: str, **changes: Any) -> None:
+        """Every cause gets the same refusal and writes nothing."""
+        before = counts(self.access)
+        with pytest.raises(Refused) as refused:
+            await self.send(code, **changes)
+        assert refused.value.reason is Reason.ENROLMENT_REFUSED
+        assert refused.value.detail == "the code, the key or the proof is not accepted; ask for a new code"
+        assert refused.value.__cause__ is None
+        assert counts(self.access) == before
 
 
 @pytest.fixture
-async def applicant(database: Database) -> Applicant:
+async def applicant(operator: Operator, access: Access) -> Applicant:
     """An unenrolled device of a tenant with two projects."""
-    await create_tenant(local_operator(database, None), NewTenant("acme"))
-    await create_project(local_operator(database), NewProject("apollo"))
-    await create_project(local_operator(database), NewProject("gemini"))
-    return Applicant(database, ed25519.generate())
+    await create_tenant(local_operator(operator.database, None), NewTenant("acme"))
+    await create_project(operator, NewProject("apollo"))
+    await create_project(operator, NewProject("gemini"))
+    return Applicant(operator, access)
 
 
-async def invited(applicant: Applicant, *projects: str, device: str = "d1", **options: Any) -> str:
-    """A code for the applicant."""
-    invitation = await invite_device(
-        local_operator(applicant.database), NewInvitation(device, list(projects or ["apollo"]), **options)
-    )
-    return invitation.code
+async def invited(applicant: Applicant, *projects: str, **options: Any) -> str:
+    """Return a code for the applicant."""
+    invitation = NewInvitation(applicant.device, list(projects or ["apollo"]), **options)
+    return (await invite_device(applicant.operator, invitation)).code
 
 
 async def identity_of(access: Access, credential: str) -> VerifiedIdentity | None:
@@ -117,7 +115,7 @@ async def test_enrolment_creates_device_key_streams_and_credential(applicant: Ap
     assert detail["keyid"] == applicant.keyid
     with as_owner(access) as owner:
         everything = scalar(owner, "SELECT string_agg(audit_events::text, ' ') FROM audit_events")
-    for secret in (code, enrolled.credential, enrolled.credential.rpartition("_")[2]):
+    for secret in (code, enrolled.credential, enrolled.credential.split("_", 2)[2]):
         assert secret not in everything
         assert secret not in repr(enrolled)
 
@@ -140,7 +138,7 @@ async def test_concurrent_enrolments_with_one_code_create_one_device(
 ) -> None:
     """Every request with the winning key gets a credential."""
     code = await invited(applicant)
-    racers = [Applicant(applicant.database, applicant.seed if same_key else ed25519.generate()) for _ in range(8)]
+    racers = [applicant if same_key else applicant.with_new_key() for _ in range(8)]
     answers = await asyncio.gather(*(racer.send(code) for racer in racers), return_exceptions=True)
 
     won = [answer for answer in answers if isinstance(answer, Enrolled)]
@@ -155,7 +153,7 @@ async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, acces
     """The new credential covers only the code's projects."""
     await applicant.send(await invited(applicant, account="ops"))
     code = await invited(applicant, "gemini", adds_key=True)
-    further = Applicant(applicant.database, ed25519.generate())
+    further = applicant.with_new_key()
     enrolled = await further.send(code)
 
     assert enrolled.projects == ["gemini"]
@@ -166,213 +164,68 @@ async def test_adds_key_code_adds_a_key_and_projects(applicant: Applicant, acces
     assert (counts(access)["devices"], counts(access)["keys"], counts(access)["streams"]) == (1, 2, 2)
 
 
-async def test_adds_key_code_with_the_current_key_only_adds_the_project(applicant: Applicant, access: Access) -> None:
-    await applicant.send(await invited(applicant))
-    enrolled = await applicant.send(await invited(applicant, "gemini", adds_key=True))
-
-    assert enrolled.projects == ["gemini"]
-    assert counts(access)["keys"] == 1
-
-
-Wrong = Callable[[Applicant, Access], Awaitable[object]]
-
-
-async def unknown_code(applicant: Applicant, access: Access) -> object:
-    return await applicant.send("pse_" + "A" * 43)
-
-
-async def no_code(applicant: Applicant, access: Access) -> object:
-    """A malformed code."""
-    return await applicant.send("\ud800", proof=bytes(64))
-
-
-async def expired_code(applicant: Applicant, access: Access) -> object:
+async def test_invalid_codes_keys_and_proofs_are_refused(applicant: Applicant) -> None:
     code = await invited(applicant)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE invitations SET expires_at = clock_timestamp()")
-    return await applicant.send(code)
-
-
-async def expired_code_that_was_used(applicant: Applicant, access: Access) -> object:
-    code = await invited(applicant)
+    await applicant.assert_refused("pse_" + "A" * 43)
+    await applicant.assert_refused("\ud800", proof=bytes(64))
+    for proof in (b"", applicant.with_new_key().proof(code), replace(applicant, device="d2").proof(code)):
+        await applicant.assert_refused(code, proof=proof)
+    for public_key in (b"", SMALL_ORDER):
+        await applicant.assert_refused(code, public_key=public_key)
     await applicant.send(code)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE invitations SET expires_at = clock_timestamp()")
-    return await applicant.send(code)
 
 
-async def spent_code(applicant: Applicant, access: Access) -> object:
-    """A code that another key has used."""
-    code = await invited(applicant)
+async def test_a_code_a_device_id_and_a_key_are_each_used_once(applicant: Applicant) -> None:
+    code, second_code = await invited(applicant), await invited(applicant)
     await applicant.send(code)
-    return await Applicant(applicant.database, ed25519.generate()).send(code)
-
-
-async def spent_code_with_the_other_key(applicant: Applicant, access: Access) -> object:
-    """A code that another key of the same device has used."""
-    code = await invited(applicant)
-    await applicant.send(code)
-    further = Applicant(applicant.database, ed25519.generate())
-    await further.send(await invited(applicant, adds_key=True))
-    return await further.send(code)
-
-
-async def proof_of_another_key(applicant: Applicant, access: Access) -> object:
-    """A signature by a key other than the submitted key."""
-    code = await invited(applicant)
-    return await applicant.send(code, proof=Applicant(applicant.database, ed25519.generate()).proof(code))
-
-
-async def proof_for_another_device(applicant: Applicant, access: Access) -> object:
-    """A signature that names another device."""
-    applicant.device = "d2"
-    return await applicant.send(await invited(applicant, device="d1"))
-
-
-async def short_proof(applicant: Applicant, access: Access) -> object:
-    """A proof that is too short to be a signature."""
-    return await applicant.send(await invited(applicant), proof=b"")
-
-
-async def key_of_small_order(applicant: Applicant, access: Access) -> object:
-    """A key under which anything verifies."""
-    return await applicant.send(await invited(applicant), public_key=SMALL_ORDER)
-
-
-async def short_key(applicant: Applicant, access: Access) -> object:
-    """A public key that is too short."""
-    return await applicant.send(await invited(applicant), public_key=b"")
-
-
-async def key_of_another_device(applicant: Applicant, access: Access) -> object:
-    """A key that the tenant knows as another device's."""
-    await applicant.send(await invited(applicant))
-    applicant.device = "d2"
-    return await applicant.send(await invited(applicant, device="d2"))
-
-
-async def device_that_exists(applicant: Applicant, access: Access) -> object:
-    """A second invitation of a device that has enrolled."""
-    first, second = await invited(applicant), await invited(applicant)
-    await Applicant(applicant.database, ed25519.generate()).send(first)
-    return await applicant.send(second)
-
-
-async def retired_device(applicant: Applicant, access: Access) -> object:
-    """A further key for a device that was retired meanwhile."""
-    await applicant.send(await invited(applicant))
-    code = await invited(applicant, adds_key=True)
-    await retire_device(local_operator(applicant.database), DeviceName("d1"))
-    return await Applicant(applicant.database, ed25519.generate()).send(code)
-
-
-async def retired_device_again(applicant: Applicant, access: Access) -> object:
-    """A retry after the device was retired."""
-    code = await invited(applicant)
-    await applicant.send(code)
-    await retire_device(local_operator(applicant.database), DeviceName("d1"))
-    return await applicant.send(code)
-
-
-async def revoked_key_of_the_device(applicant: Applicant, access: Access) -> object:
-    """A further project for a key that was revoked."""
-    await applicant.send(await invited(applicant))
-    await keys.revoke_key(local_operator(applicant.database), KeyName(applicant.keyid))
-    return await applicant.send(await invited(applicant, "gemini", adds_key=True))
-
-
-async def one_key_too_many(applicant: Applicant, access: Access) -> object:
-    """Another key for a device at its key limit."""
-    await applicant.send(await invited(applicant))
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO keys (tenant, keyid, device, public_key)"
-            " SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea) FROM generate_series(2, %s) AS n",
-            [MAX_KEYS],
-        )
-    await applicant.send(await invited(applicant, "gemini", adds_key=True))  # adds no key
-    return await Applicant(applicant.database, ed25519.generate()).send(await invited(applicant, adds_key=True))
-
-
-async def revoked_key_again(applicant: Applicant, access: Access) -> object:
-    """A retry after the key was revoked."""
-    code = await invited(applicant)
-    await applicant.send(code)
-    await keys.revoke_key(local_operator(applicant.database), KeyName(applicant.keyid))
-    return await applicant.send(code)
-
-
-async def revoked_credential_again(applicant: Applicant, access: Access) -> object:
-    """A retry after the credential was revoked."""
-    code = await invited(applicant)
-    enrolled = await applicant.send(code)
-    credential_id = str(UUID(enrolled.credential.split("_")[1]))
-    await revoke_credential(local_operator(applicant.database), CredentialName(credential_id))
-    return await applicant.send(code)
+    other_key, other_device = applicant.with_new_key(), replace(applicant, device="d2")
+    await other_key.assert_refused(code)
+    await other_key.assert_refused(second_code)
+    await other_device.assert_refused(await invited(other_device))
+    await other_key.send(await invited(applicant, adds_key=True))
+    await other_key.assert_refused(code)
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    ("change", "blocks_other_codes"),
     [
-        unknown_code,
-        no_code,
-        expired_code,
-        expired_code_that_was_used,
-        spent_code,
-        spent_code_with_the_other_key,
-        proof_of_another_key,
-        proof_for_another_device,
-        short_proof,
-        key_of_small_order,
-        short_key,
-        key_of_another_device,
-        device_that_exists,
-        retired_device,
-        retired_device_again,
-        revoked_key_of_the_device,
-        one_key_too_many,
-        revoked_key_again,
-        revoked_credential_again,
+        ("UPDATE invitations SET expires_at = clock_timestamp()", True),
+        ("UPDATE devices SET retired_at = now()", True),
+        ("UPDATE keys SET state = 'revoked'", True),
+        ("UPDATE credentials SET revoked_at = now()", False),
     ],
-    ids=lambda wrong: wrong.__name__,
 )
-async def test_all_failures_get_the_same_refusal_and_write_nothing(
-    applicant: Applicant, access: Access, wrong: Wrong, monkeypatch: pytest.MonkeyPatch
+async def test_a_retry_undoes_no_expiry_or_revocation(
+    applicant: Applicant, access: Access, change: LiteralString, blocks_other_codes: bool
 ) -> None:
-    before: list[dict[str, int]] = []
-    send = Applicant.send
-
-    async def counting(self: Applicant, code: str, **changes: Any) -> Enrolled:
-        before.append(counts(access))
-        return await send(self, code, **changes)
-
-    monkeypatch.setattr(Applicant, "send", counting)
-    with pytest.raises(Refused) as refused:
-        await wrong(applicant, access)
-    assert refused.value.reason is Reason.ENROLMENT_REFUSED
-    assert refused.value.detail == "the code, the key or the proof is not accepted; ask for a new code"
-    assert refused.value.__cause__ is None
-    assert counts(access) == before[-1]
+    await applicant.send(code := await invited(applicant))
+    unused = await invited(applicant, "gemini", adds_key=True)
+    execute(access, change)
+    await applicant.assert_refused(code)
+    await (applicant.assert_refused if blocks_other_codes else applicant.send)(unused)
 
 
-async def test_code_adds_no_key_after_the_device_gains_a_project(applicant: Applicant, access: Access) -> None:
+async def test_a_device_at_its_key_limit_can_add_a_project_but_no_key(applicant: Applicant, access: Access) -> None:
+    await applicant.send(await invited(applicant))
+    fill = """INSERT INTO keys (tenant, keyid, device, public_key)
+        SELECT 'acme', lpad(n::text, 43, 'k'), 'd1', sha256(n::text::bytea) FROM generate_series(2, %s) AS n"""
+    execute(access, fill, MAX_KEYS)
+    assert (await applicant.send(await invited(applicant, "gemini", adds_key=True))).projects == ["gemini"]
+    await applicant.with_new_key().assert_refused(await invited(applicant, adds_key=True))
+
+
+async def test_code_adds_no_key_after_the_device_gains_a_project(applicant: Applicant) -> None:
     """The code's creator did not authorise access to the new project."""
     await applicant.send(await invited(applicant))
-    kept = await invited(applicant, adds_key=True)
+    earlier = await invited(applicant, adds_key=True)
     await applicant.send(await invited(applicant, "gemini", adds_key=True))
-    further = Applicant(applicant.database, ed25519.generate())
-    with pytest.raises(Refused) as refused:
-        await further.send(kept)
-    assert refused.value.reason is Reason.ENROLMENT_REFUSED
-    assert counts(access)["keys"] == 1
-    assert (await further.send(await invited(applicant, adds_key=True))).projects == ["apollo"]
+    await applicant.with_new_key().assert_refused(earlier)
+    assert (await applicant.with_new_key().send(await invited(applicant, adds_key=True))).projects == ["apollo"]
 
 
-async def test_a_withdrawn_code_is_refused(applicant: Applicant) -> None:
+async def test_a_withdrawn_code_is_refused(applicant: Applicant, operator: Operator) -> None:
     """A caller cannot withdraw a code that covers a project outside the caller's access."""
     code, other = await invited(applicant, "apollo"), await invited(applicant, "apollo", "gemini")
-    operator = Operator(applicant.database, Settings(), "ops", "acme", ["apollo"])
-    await withdraw_invitations(operator, DeviceName("d1"))
-    with pytest.raises(Refused):
-        await applicant.send(code)
+    await withdraw_invitations(Operator(operator.database, Settings(), "ops", "acme", ["apollo"]), DeviceName("d1"))
+    await applicant.assert_refused(code)
     assert (await applicant.send(other)).device == "d1"

@@ -102,7 +102,8 @@ def demo(
         if not once:
             with suppress(KeyboardInterrupt):
                 echo(NEXT_STEPS.format(url=url, folder=folder, program=sys.argv[0], heartbeat=json.dumps(HEARTBEAT)))
-                signal.pause()
+                while True:  # `signal.pause` would miss a signal that arrives just before it.
+                    time.sleep(1)
 
 
 def send_events(device: Device) -> None:

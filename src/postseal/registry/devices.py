@@ -91,6 +91,11 @@ def _not_found(tenant: str, device: str) -> AdminError:
     return AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no device {device!r}: see `postseal device list`")
 
 
+def new_code() -> str:
+    """Generate an enrolment code. It is a secret: show it once and never log it."""
+    return "pse_" + secrets.token_urlsafe(32)
+
+
 def code_hash(code: str) -> bytes | None:
     """Return the hash under which a code's invitation is stored, or None if the code is malformed."""
     return hashlib.sha256(code.encode()).digest() if re.fullmatch(r"pse_[A-Za-z0-9_-]{43}", code) else None
@@ -169,7 +174,7 @@ async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInv
                 f"device {device!r} exists or existed already, and ids are never used again: choose another, "
                 "or add a key to it with --add-key (`addsKey` over HTTP)",
             )
-    code = "pse_" + secrets.token_urlsafe(32)
+    code = new_code()
     [invitation] = await operator.fetch(
         OpenInvitation,
         INSERT_INVITATION,
