@@ -1,6 +1,6 @@
 """postseal's outbound half as a benchmark drives it: tenants with push destinations, in a fresh database.
 
-What is measured is what a deployment runs, with the default settings: its outbox seals (real signatures, full audit),
+What is measured is what a deployment runs, with the default settings: its outbox signs (real signatures, full audit),
 its worker claims, sends and settles, its sender pushes. All of it runs in one process, under uvloop like the service.
 """
 
@@ -37,9 +37,9 @@ from postseal.wire import ed25519
 
 PROJECT = "main"
 TENANTS = [f"bench-{number}" for number in range(4)]
-"""As many as the worker has cycles."""
+"""As many as the worker runs batches at once."""
 DESTINATIONS = [f"destination-{number:02}" for number in range(16)]
-"""Of each tenant. Few enough that each has a backlog, enough that a claim of 100 has slots."""
+"""Of each tenant. Few enough that each has a backlog, enough that a claim of 100 gets its permits."""
 BATCH = 100
 CALLERS = 10
 """Of the outbox at once, so that as much is under way as in a batch of 1,000."""
@@ -49,15 +49,13 @@ CLAIMED_A_DESTINATION = 10
 CONNECTIONS = 4 * Settings().destination_concurrency
 """To the receiver: as many as the sender opens to one host, and so the bare client."""
 DEADLINE_S = 1_800
-LOOK_S = 0.01
-LEASE_S = 5.0
-"""Of the claims that are timed: the shortest that can be set, so that ends of leases pass by meanwhile."""
+POLL_S = 0.01
 FILL_ROWS = 50_000
 HOOK = "http://127.0.0.1:{}/hook"
 
-# Ids that lie beside each other in an index, as those of real mail do.
-SEAL: LiteralString = """
-WITH sealed AS (
+# Ids that lie beside each other in an index, as those of real deliveries do.
+INSERT: LiteralString = """
+WITH enqueued AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
                             event_identity, keyid, sealed_at)
     SELECT d.tenant, d.stream, d.highest + n, i.id, i.id, i.id::text, sha256(uuid_send(i.id)), sha256(uuid_send(i.id)),
@@ -69,15 +67,15 @@ WITH sealed AS (
 ), stored AS (
     INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid)
     SELECT tenant, stream, sequence, decode(repeat('7b', 600), 'hex'), decode(repeat('aa', 64), 'hex'), delivery, keyid
-    FROM sealed
+    FROM enqueued
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit)
     SELECT tenant, stream, sequence, 'push', %(stage)s, clock_timestamp() + %(due_in)s::interval,
            (%(stage)s = 'retry')::integer, 8
-    FROM sealed WHERE %(stage)s <> 'dead'
+    FROM enqueued WHERE %(stage)s <> 'dead'
 ), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
-    SELECT tenant, stream, sequence, 'dead', 'status_5xx', 'main', 8, 8 FROM sealed WHERE %(stage)s = 'dead'
+    SELECT tenant, stream, sequence, 'dead', 'status_5xx', 'main', 8, 8 FROM enqueued WHERE %(stage)s = 'dead'
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled + %(count)s
     FROM destinations d
@@ -126,9 +124,9 @@ class ReturnsAtOnce:
 
     body = b""
 
-    async def send(self, mail: PushRequest) -> AttemptResult:
+    async def send(self, request: PushRequest) -> AttemptResult:
         """See `Sender`."""
-        self.body = mail.body
+        self.body = request.body
         return AttemptResult()
 
 
@@ -180,24 +178,24 @@ class Outbound:
     # Each of these gives the seconds that it took.
 
     async def enqueue_single(self, jobs: int) -> float:
-        """One an act, each sealed and committed before the next: one caller."""
+        """One delivery per call, signed and committed before the next: one caller."""
         return await self._enqueue(jobs, 1, callers=1)
 
     async def enqueue_batch(self, jobs: int) -> float:
-        """100 an act, the most that it takes, by 10 callers beside each other."""
+        """100 deliveries per call, from 10 concurrent callers."""
         return await self._enqueue(jobs // BATCH, BATCH, callers=CALLERS)
 
-    async def _enqueue(self, acts: int, intents: int, *, callers: int) -> float:
-        places = list(itertools.product(DESTINATIONS, TENANTS))
-        todo = iter(range(acts))
+    async def _enqueue(self, calls: int, intents: int, *, callers: int) -> float:
+        destinations = list(itertools.product(DESTINATIONS, TENANTS))
+        todo = iter(range(calls))
 
         async def call(outbox: Outbox) -> None:
-            for act in todo:
-                destination, tenant = places[act % len(places)]
-                wishes = [self._wish(destination) for _ in range(intents)]
-                results = await outbox.enqueue(tenant, PROJECT, wishes, "bench")
+            for number in todo:
+                destination, tenant = destinations[number % len(destinations)]
+                requests = [self._request(destination) for _ in range(intents)]
+                results = await outbox.enqueue(tenant, PROJECT, requests, "bench")
                 if not all(isinstance(result, Enqueued) for result in results):
-                    raise RuntimeError(f"not all were sealed: {results}")
+                    raise RuntimeError(f"not all were enqueued: {results}")
 
         async with composed_worker(self._settings, self._access) as composed:
             began = time.perf_counter()
@@ -206,7 +204,7 @@ class Outbound:
                     group.create_task(call(composed.outbox))
             return time.perf_counter() - began
 
-    def _wish(self, destination: str) -> DeliveryRequest:
+    def _request(self, destination: str) -> DeliveryRequest:
         data = {
             "kind": "task-status",
             "taskId": str(uuid.uuid4()),
@@ -238,7 +236,7 @@ class Outbound:
         async with running_worker(self._settings, self._access, sender=sender) as running, asyncio.timeout(DEADLINE_S):
             collect_rarely()  # as `postseal worker` does
             while running.worker.totals.delivered < jobs:  # noqa: ASYNC110 - the worker tells nobody
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
             took = time.perf_counter() - began
         with self.owner() as owner:
             pending, delivered = self._done(owner)
@@ -256,11 +254,11 @@ class Outbound:
         """The bare client: the same body to the same receiver over as many connections, nothing else."""
         todo = iter(range(jobs))
         secrets = [Secret(Scheme.V1, bytes(32))]
-        mail = PushRequest(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
+        request = PushRequest(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
 
         async def post(sender: HttpSender) -> None:
             for _ in todo:
-                result = await sender.send(mail)
+                result = await sender.send(request)
                 assert result.code is None, result
 
         async with HttpSender(allowed=[ip_network("127.0.0.0/8")], allow_http=True) as sender:
@@ -287,15 +285,15 @@ class Outbound:
                 left = count // len(BUSY)
                 while left > 0:
                     step = min(left, FILL_ROWS // len(BUSY))
-                    self._seal(owner, step, stage, due_in)
+                    self._insert(owner, step, stage, due_in)
                     left -= step
             owner.execute("VACUUM (ANALYZE)")
             owner.execute("CHECKPOINT")
 
     @staticmethod
-    def _seal(owner: psycopg.Connection, each: int, stage: str, due_in: str) -> None:
+    def _insert(owner: psycopg.Connection, each: int, stage: str, due_in: str) -> None:
         names = {"tenant": TENANTS[0], "destinations": BUSY, "count": each, "stage": stage, "due_in": due_in}
-        owner.execute(SEAL, names)
+        owner.execute(INSERT, names)
 
     async def claims(self, count: int, *, held: bool) -> list[float]:
         """So many claims of 100, in milliseconds each until it is committed; each is settled, and 100 come for it.
@@ -315,7 +313,7 @@ class Outbound:
                 claiming = _Claiming(database, [row[0] for row in rows])
                 taken: list[float] = []
                 for _ in range(count):
-                    self._seal(owner, CLAIMED_A_DESTINATION, "fresh", "0")
+                    self._insert(owner, CLAIMED_A_DESTINATION, "fresh", "0")
                     taken.append(await claiming.claim_and_settle())
             if held:
                 holder.execute("ROLLBACK")

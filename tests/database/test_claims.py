@@ -5,18 +5,8 @@ import hashlib
 from datetime import timedelta
 
 import pytest
-from orders import (
-    Place,
-    delivered,
-    empty,
-    moment,
-    place,
-    require_whole,
-    sealed_row,
-    settled,
-    transact,
-    transact_in_loop,
-)
+from msgspec.structs import replace
+from orders import Place, empty, moment, place, require_whole, sealed_row, settled, transact, transact_in_loop
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -38,13 +28,13 @@ def access(shared_access: Access) -> Access:
     return shared_access
 
 
-LATE = timedelta(seconds=2)
+LATE = timedelta(seconds=50)
 
 
-def claim_from(access: Access, *wanted: ClaimLimit, tenant: str = "acme") -> Claimed:
+def claim_from(access: Access, *limits: ClaimLimit, tenant: str = "acme") -> Claimed:
 
     async def work(connection: Connection) -> Claimed:
-        return await claim(connection, tenant, wanted, lane="push", lease_s=60)
+        return await claim(connection, tenant, limits, lane="push", lease_s=60)
 
     return transact(access, work)
 
@@ -240,37 +230,6 @@ def test_concurrent_claims_get_different_deliveries(access: Access):
     assert sorted(lease.sequence for lease in transact(access, outer)) == [1, 2, 3, 4]
 
 
-def test_a_claim_skips_locked_rows(access: Access):
-    orders = place(access)
-    orders.seal(2)
-
-    async def outer(connection: Connection) -> Claimed:
-        await connection.execute("SELECT FROM queue WHERE sequence = 1 FOR UPDATE")
-
-        async def inner(connection: Connection) -> Claimed:
-            return await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
-
-        return await transact_in_loop(access, inner)
-
-    assert sequences(transact(access, outer)) == [2]
-
-
-def test_a_rolled_back_claim_costs_no_attempt(access: Access):
-    orders = place(access)
-    orders.seal()
-
-    class Gone(Exception):
-        pass
-
-    async def work(connection: Connection) -> None:
-        await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
-        raise Gone
-
-    with pytest.raises(Gone):
-        transact(access, work)
-    assert orders.lease().attempt == 1
-
-
 def exchange(access: Access, orders: Place) -> Claimed:
 
     async def main() -> Claimed:
@@ -283,15 +242,6 @@ def exchange(access: Access, orders: Place) -> Claimed:
             return await database.exchange(work, tenant=None)
 
     return asyncio.run(main())
-
-
-def test_one_exchange_claims_and_commits(access: Access):
-    orders = place(access)
-    orders.seal(2)
-    claimed = exchange(access, orders)
-    assert sequences(claimed) == [1, 2]
-    assert orders.claim().leases == []
-    assert orders.settle(*delivered(claimed.leases)) == set()
 
 
 def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
@@ -343,7 +293,7 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
     assert 60 <= backlog.overdue_s < 3000
 
 
-def walked(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
+def scan(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
 
     async def work(connection: Connection) -> list[Due]:
         return await find_due(connection, after=after, through=through, limit=limit)
@@ -352,7 +302,7 @@ def walked(access: Access, after: Position = START, through: Position = END, lim
 
 
 def due(access: Access) -> list[Due]:
-    return [each for each in walked(access) if each.fresh_due or each.retries_due]
+    return [replace(each, fresh_from_ms=0) for each in scan(access) if each.fresh_due or each.retries_due]
 
 
 def test_streams_with_something_due_are_found(access: Access):
@@ -378,29 +328,16 @@ def test_streams_with_something_due_are_found(access: Access):
     ]
 
 
-def test_streams_are_found_in_pages(access: Access):
-    places = [place(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(5)]
-    for each in places:
-        each.seal(2)
-    expected = sorted((each.tenant, each.stream) for each in places)
-    pages: list[tuple[str, int]] = []
-    after = START
-    while page := walked(access, after, limit=2):
-        pages += [(each.tenant, each.stream) for each in page]
-        after = pages[-1]
-    assert pages == expected
-
-
 def test_streams_are_found_within_bounds(access: Access):
     places = [place(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(6)]
     for each in places:
         each.seal()
     mine = sorted(each.stream for each in places if each.tenant == "tenant-0")
     bounds = ("tenant-0", mine[0]), ("tenant-0", LAST_STREAM)
-    assert [each.stream for each in walked(access, *bounds)] == mine[1:]
+    assert [each.stream for each in scan(access, *bounds)] == mine[1:]
     for each in places[:4]:
         each.disable()
-    assert [(each.fresh_due, each.retries_due) for each in walked(access, limit=1)] == [(False, False)]
+    assert [(each.fresh_due, each.retries_due) for each in scan(access, limit=1)] == [(False, False)]
 
 
 def test_repeated_recoveries_bring_a_retry_forward_only_once(access: Access) -> None:

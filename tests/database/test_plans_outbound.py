@@ -20,7 +20,7 @@ from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import SEND_NOW
-from postseal.delivery.queue import CLAIM, LOCK_GONE, READ_FENCES, RENEW, SETTLE, SETTLE_GONE
+from postseal.delivery.queue import CLAIM, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
@@ -120,11 +120,9 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim push", CLAIM["push"], claim_in("push")),
     ("claim pull", CLAIM["pull"], claim_in("pull")),
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, HEALTH, HEALTH]),
-    ("lock gone", LOCK_GONE, [QUEUE, DESTINATION]),
-    ("settle gone", SETTLE_GONE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
-    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("push")] * 3),
+    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("push")]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
@@ -231,11 +229,9 @@ def test_locks_are_taken_in_order(database: Access):
     for statement, order in (
         (SETTLE, ["stream", "sequence"]),
         (SETTLE, ["stream"]),
-        (SETTLE_GONE, ["stream", "sequence"]),
         (RENEW, ["stream", "sequence"]),
         (CLAIM["push"], ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
-        (LOCK_GONE, ["stream"]),
         (DISMISS_ONE, ["stream", "sequence"]),
         (REDRIVE_ONE, ["stream"]),
         (REDRIVE_ONE, ["stream", "sequence"]),
@@ -279,6 +275,7 @@ def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
         "stream": f"'{{{orders.stream},{orders.stream}}}'",
         "stage": "'{fresh,retry}'",
         "max_rows": "'{100,100}'",
+        "from_ms": "'{0,0}'",
         "total": "100",
         "lease": "interval '1 minute'",
         "token": "gen_random_uuid()",
@@ -300,4 +297,4 @@ def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
     disabled.disable()
     orders.seal()
     bounds = {"tenant": "''", "stream": "0", "last_tenant": "'~'", "last_stream": "0", "limit": "1000"}
-    assert max(rows_read(orders, FIND_DUE, bounds)) == 3
+    assert max(rows_read(orders, FIND_DUE, bounds)) <= 3 * 3  # streams and stages

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from functools import partial
 from uuid import uuid4
 
 import msgspec
@@ -11,7 +12,6 @@ from psycopg import errors
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery.queue import (
     ClaimLimit,
@@ -19,6 +19,7 @@ from postseal.delivery.queue import (
     Lease,
     Settlement,
     claim,
+    disable_gone,
     read_fences,
     renew,
     settle,
@@ -33,7 +34,7 @@ def access(shared_access: Access) -> Access:
     return shared_access
 
 
-LATE = timedelta(seconds=2)
+LATE = timedelta(seconds=120)
 NOTHING: set[tuple[int, int]] = set()
 
 
@@ -63,10 +64,10 @@ def test_a_dead_letter_keeps_its_code_and_history(access: Access):
 def test_a_retry_waits_for_its_delay(access: Access):
     orders = place(access)
     orders.seal()
-    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT, delay_s=7.25))
+    orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT, delay_s=725))
     [(stage, token, code, due_at)] = orders.rows("stage, token, code, due_at", "queue")
     assert (stage, token, code) == ("retry", None, "send_timeout")
-    assert timedelta(seconds=7.25) - LATE < due_at - moment(access) <= timedelta(seconds=7.25)
+    assert timedelta(seconds=725) - LATE < due_at - moment(access) <= timedelta(seconds=725)
     assert orders.rows("sequence, attempt, code", "attempts") == [(1, 1, "send_timeout")]
     orders.make_due()
     assert orders.lease().attempt == 2
@@ -118,27 +119,20 @@ def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code |
         msgspec.structs.replace(settled(new, verdict, code), token=old.token),
         msgspec.structs.replace(settled(new, verdict, code), attempt=old.attempt),
         msgspec.structs.replace(settled(new, verdict, code), attempt=3),
-        msgspec.structs.replace(settled(new, verdict, code, gone=True), sequence=2),
-        msgspec.structs.replace(settled(new, verdict, code, gone=True), token=old.token),
+        msgspec.structs.replace(settled(new, verdict, code), sequence=2),
     ]
     before = everything(orders)
     for each in stale:
         assert orders.settle(each) == {(each.stream, each.sequence)}
     other = Place(access, "other", "apollo", "orders", orders.stream)
-    assert other.settle(settled(new, verdict, code, gone=True)) == {(new.stream, new.sequence)}
+    assert other.settle(settled(new, verdict, code)) == {(new.stream, new.sequence)}
     assert everything(orders) == before
+    orders.end_leases()  # An expired lease can be settled, but only once.
     assert orders.settle(settled(new, verdict, code)) == NOTHING
-
-
-@pytest.mark.parametrize(("verdict", "code"), VERDICTS)
-def test_nothing_is_settled_twice(access: Access, verdict: Verdict, code: Code | None):
-    orders = place(access)
-    orders.seal()
-    settle = settled(orders.lease(), verdict, code)
-    assert orders.settle(settle) == NOTHING
     after = everything(orders)
-    assert orders.settle(settle) == {(orders.stream, 1)}
+    assert orders.settle(settled(new, verdict, code)) == {(orders.stream, 1)}
     assert everything(orders) == after
+    require_whole(access)
 
 
 def test_the_first_of_two_settlements_for_a_lease_counts(access: Access):
@@ -177,16 +171,6 @@ def test_a_fenced_settlement_does_not_affect_the_rest_of_the_call(access: Access
     ]
     assert orders.rows("sequence, state", "settlements") == [(1, "delivered"), (2, "dead")]
     assert orders.rows("sequence, code", "attempts") == [(2, "status_4xx"), (3, "tls_failed")]
-    require_whole(access)
-
-
-@pytest.mark.parametrize(("verdict", "code"), VERDICTS)
-def test_an_expired_lease_can_be_settled(access: Access, verdict: Verdict, code: Code | None):
-    orders = place(access)
-    orders.seal()
-    lease = orders.lease()
-    orders.end_leases()
-    assert orders.settle(settled(lease, verdict, code)) == NOTHING
     require_whole(access)
 
 
@@ -246,64 +230,29 @@ def test_failing_lasts_from_the_first_failure(access: Access):
     assert times[0] == times[1]
 
 
-def fail_for_days(access: Access) -> None:
+def test_a_gone_destination_is_disabled_and_audited_once(access: Access):
+    orders = place(access)
+    orders.as_owner("UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()")
+    for tenant, expected in (("other", False), ("acme", True), ("acme", False)):
+        assert transact(access, partial(disable_gone, tenant=tenant, stream=orders.stream)) == expected
     with as_owner(access) as owner:
-        owner.execute(
-            "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
-        )
+        audited = owner.execute("SELECT account, detail FROM audit_events WHERE action = 'destination.disable'")
+        assert audited.fetchall() == [("controlplane", {"destination": "orders", "reason": "gone"})]
 
 
-@pytest.mark.parametrize(("verdict", "code"), [(Verdict.RETRY, Code.GONE), (Verdict.DEAD, Code.GONE)])
-def test_a_destination_that_is_gone_is_disabled(access: Access, verdict: Verdict, code: Code):
-    orders, others = place(access), place(access, "others")
-    for each in (orders, others):
-        each.seal()
-    leases = [orders.lease(), others.lease()]
-    others.disable()
-    fail_for_days(access)
-    orders.settle(*(settled(lease, verdict, code, gone=True) for lease in leases))
-    for each, reason in ((orders, "gone"), (others, "operator")):
-        columns = "disabled_at IS NOT NULL, disabled_reason"
-        assert each.rows(columns, "destinations", "stream") == [(True, reason)]
-    assert orders.claim().leases == []
-
-
-def disabled_acts(access: Access) -> list[tuple[object, ...]]:
-    with as_owner(access) as owner:
-        return owner.execute(
-            "SELECT tenant, project, account, outcome, detail FROM audit_events WHERE action = 'destination.disable'"
-        ).fetchall()
-
-
-def test_disabling_a_gone_destination_is_audited_once(access: Access):
-    orders, others = place(access), place(access, "others")
-    for each in (orders, others):
-        each.seal(2)
-    said = [settled(lease, Verdict.RETRY, Code.GONE, gone=True) for lease in orders.claim().leases]
-    stale = settled(others.lease(fresh=1), Verdict.RETRY, Code.GONE, gone=True)
-    fail_for_days(access)
-    orders.settle(msgspec.structs.replace(stale, token=uuid4()), *said)
-    orders.settle(*said)
-    detail = {"destination": "orders", "reason": "gone"}
-    assert disabled_acts(access) == [("acme", "apollo", "controlplane", "done", detail)]
-    others.disable()
-    others.settle(stale)
-    assert len(disabled_acts(access)) == 1
-
-
-def test_a_settlement_that_races_with_a_claim_is_fenced_and_disables_nothing(access: Access):
+def test_a_settlement_that_races_with_a_claim_is_fenced(access: Access):
     orders = place(access)
     orders.seal()
-    said = settled(orders.lease(), Verdict.RETRY, Code.GONE, gone=True)
+    stale = settled(orders.lease(), Verdict.RETRY, Code.GONE)
     orders.end_leases()
 
-    async def settle_gone() -> set[tuple[int, int]]:
-        return (await transact_in_loop(access, lambda connection: settle(connection, "acme", [said]))).fenced
+    async def settle_stale() -> set[tuple[int, int]]:
+        return (await transact_in_loop(access, lambda connection: settle(connection, "acme", [stale]))).fenced
 
     async def claim_meanwhile(connection: Connection) -> asyncio.Task[set[tuple[int, int]]]:
         claimed = await claim(connection, "acme", [ClaimLimit(orders.stream, 0, 1)], lane="push", lease_s=60)
         assert [lease.attempt for lease in claimed.leases] == [2]
-        settling = asyncio.create_task(settle_gone())
+        settling = asyncio.create_task(settle_stale())
         await until_async(lambda: waits_for_lock(access))
         return settling
 
@@ -311,8 +260,6 @@ def test_a_settlement_that_races_with_a_claim_is_fenced_and_disables_nothing(acc
         return await (await transact_in_loop(access, claim_meanwhile))
 
     assert asyncio.run(main()) == {(orders.stream, 1)}
-    assert orders.rows("disabled_at", "destinations", "stream") == [(None,)]
-    assert disabled_acts(access) == []
 
 
 def test_only_leased_deliveries_have_fences(access: Access):
@@ -327,37 +274,6 @@ def test_only_leased_deliveries_have_fences(access: Access):
     fences = transact(access, work)
     assert fences == {(orders.stream, lease.sequence): Fence(lease.attempt, lease.token, lease.attempt_limit, 0)}
     assert lease.token.hex not in repr(fences)
-
-
-def settled_for_certain(orders: Place, *settles: Settlement) -> set[tuple[int, int]]:
-
-    async def main() -> set[tuple[int, int]]:
-        async def work(connection: Connection) -> set[tuple[int, int]]:
-            return (await settle(connection, orders.tenant, settles, commit=True)).fenced
-
-        async with Database(orders.access.of(Part.DELIVERY), prepare=True, size=1) as database:
-            return await database.exchange(work, tenant=None)
-
-    return asyncio.run(main())
-
-
-def test_a_stale_worker_is_fenced_in_one_exchange_too(access: Access):
-    orders = place(access)
-    orders.seal()
-    old = orders.lease()
-    orders.end_leases()
-    new = orders.lease()
-    good = settled(new, Verdict.DELIVERED)
-    before = everything(orders)
-    for stale in (
-        settled(old, Verdict.DELIVERED),
-        msgspec.structs.replace(good, token=old.token),
-        msgspec.structs.replace(good, attempt=old.attempt),
-    ):
-        assert settled_for_certain(orders, stale) == {(orders.stream, 1)}
-    assert settled_for_certain(Place(access, "other", "apollo", "orders", orders.stream), good) == {(orders.stream, 1)}
-    assert everything(orders) == before
-    assert settled_for_certain(orders, good) == NOTHING
 
 
 def test_the_schema_refuses_half_a_lease(access: Access):
@@ -375,5 +291,5 @@ def test_the_schema_refuses_half_a_lease(access: Access):
                 owner.execute(statement)
 
 
-def test_the_repr_of_a_settlement_hides_the_token(access: Access):
+def test_the_repr_of_a_settlement_hides_the_token():
     assert "token" not in repr(Settlement(1, 2, 3, uuid4(), Verdict.DELIVERED))

@@ -26,3 +26,9 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str] | Exception]:
 
     monkeypatch.setattr(addresses, "_getaddrinfo", look_up)
     return records
+
+
+@pytest.fixture(autouse=True)
+def no_system_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading the system's certificates would take longer than most tests."""
+    monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")

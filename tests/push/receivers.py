@@ -19,7 +19,7 @@ LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 PAIR = make_secret(Scheme.V1A)
-MAIL = PushRequest(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
+REQUEST = PushRequest(UUID(int=7), "acme", "apollo", "erp", "", b'{"payload":"e30="}', (SHARED, PAIR), 1)
 DELIVERED = AttemptResult()
 
 Script = bytes | Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -119,7 +119,7 @@ def local_sender(**options: Any) -> HttpSender:
 
 
 def to(url: str, **changes: Any) -> PushRequest:
-    return replace(MAIL, url=url, **changes)
+    return replace(REQUEST, url=url, **changes)
 
 
 async def push(url: str, **options: Any) -> AttemptResult:

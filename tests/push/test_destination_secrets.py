@@ -24,7 +24,7 @@ SHARED = make_secret(Scheme.V1)
 @pytest.mark.parametrize("secret", [SHARED, make_secret(Scheme.V1A), Secret(Scheme.V1, bytes(64))])
 def test_encryption_round_trip(secret: Secret) -> None:
     encrypted = KEY.encrypt("acme", 7, secret)
-    assert KEY.open("acme", 7, secret.scheme, encrypted) == secret
+    assert KEY.open_all("acme", 7, [(secret.scheme, encrypted)])[0] == secret
     assert secret.key not in encrypted
     assert KEY.encrypt("acme", 7, secret) != encrypted
 
@@ -46,7 +46,7 @@ def test_moved_or_changed_ciphertext_is_unusable() -> None:
     ]
     for key, tenant, stream, scheme, text in moved:
         with pytest.raises(SecretUnusable, match=r"\ACannot decrypt [^\n]*\Z"):
-            key.open(tenant, stream, scheme, text)
+            key.open_all(tenant, stream, [(scheme, text)])[0]
 
 
 def test_secrets_of_a_lost_key_are_skipped() -> None:
@@ -75,7 +75,7 @@ def test_missing_key_file_is_created_only_on_request(tmp_path: Path) -> None:
     assert len(file.read_bytes()) == 32
     assert list(file.parent.iterdir()) == [file]
     for make in (False, True):
-        assert load_deployment_key(file, make=make).open("acme", 7, "v1", encrypted) == SHARED
+        assert load_deployment_key(file, make=make).open_all("acme", 7, [("v1", encrypted)])[0] == SHARED
     assert load_deployment_key(tmp_path / "other.key", make=True)
     assert (tmp_path / "other.key").read_bytes() != file.read_bytes()
 
@@ -86,7 +86,7 @@ def test_concurrent_creation_yields_one_key(tmp_path: Path) -> None:
         keys = list(threads.map(lambda _: load_deployment_key(file, make=True), range(64)))
     assert list(tmp_path.iterdir()) == [file]
     encrypted = keys[0].encrypt("acme", 7, SHARED)
-    assert all(key.open("acme", 7, "v1", encrypted) == SHARED for key in keys)
+    assert all(key.open_all("acme", 7, [("v1", encrypted)])[0] == SHARED for key in keys)
 
 
 def test_key_file_open_to_others_is_refused(tmp_path: Path) -> None:

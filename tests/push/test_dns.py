@@ -96,8 +96,8 @@ async def test_dns_rebinding_is_defeated_by_one_vetted_lookup_per_connection(mon
         receiving(response(200, "Connection: close")) as receiver,
         local_sender(allowed=ONLY_LOCALHOST) as sender,
     ):
-        mail = to(f"http://rebind.example:{receiver.port}/")
-        assert [(await sender.send(mail)).code for _ in range(3)] == [None, Code.ADDRESS_REFUSED, None]
+        request = to(f"http://rebind.example:{receiver.port}/")
+        assert [(await sender.send(request)).code for _ in range(3)] == [None, Code.ADDRESS_REFUSED, None]
 
 
 async def test_second_address_is_tried(dns: dict[str, Any]):

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 from receivers import (
     DELIVERED,
-    MAIL,
     NO_CONTENT,
     PAIR,
+    REQUEST,
     SHARED,
     Script,
     attempt,
@@ -62,7 +62,7 @@ async def test_request_is_a_signed_post_of_the_unchanged_url_and_body():
     async with receiving(NO_CONTENT) as receiver:
         assert await push(f"{receiver.url}/a%2Fb/../c?d=%20e&f") == DELIVERED
     [(line, headers, body)] = receiver.requests
-    assert (line, body) == ("POST /hook/a%2Fb/../c?d=%20e&f HTTP/1.1", MAIL.body)
+    assert (line, body) == ("POST /hook/a%2Fb/../c?d=%20e&f HTTP/1.1", REQUEST.body)
     assert headers["content-type"] == "application/vnd.controlplane.envelope.v1+json"
     assert headers["user-agent"].startswith("postseal/")
     Webhook(for_receiver(SHARED)).verify(body, headers)
@@ -76,7 +76,7 @@ async def test_retry_has_the_same_id_a_new_timestamp_and_no_cookie():
             clock.return_value = number
             await sender.send(to(receiver.url, attempt=number))
             headers = receiver.requests[-1].headers
-            assert (headers["webhook-id"], headers["webhook-timestamp"]) == (str(MAIL.delivery), str(number))
+            assert (headers["webhook-id"], headers["webhook-timestamp"]) == (str(REQUEST.delivery), str(number))
             assert {"cookie", "authorization"}.isdisjoint(headers)
 
 

@@ -122,8 +122,8 @@ async def test_cancellation_closes_the_connection(scheme: str):
         task = asyncio.create_task(sender.send(to(receiver.url.replace("http", scheme))))
         await until_async(lambda: bool(receiver.requests))
         task.cancel()
-        await until_async(lambda: receiver.closed == 1)
-        assert (task.cancelled(), sender._pool.open, asyncio.all_tasks()) == (True, set(), tasks)
+        await until_async(lambda: receiver.closed == 1 and asyncio.all_tasks() <= tasks)
+        assert (task.cancelled(), sender._pool.open) == (True, set())
 
 
 @pytest.mark.parametrize("timeout", ["timeout_s", "connect_timeout_s"])

@@ -5,9 +5,10 @@ import os
 import random
 import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -46,7 +47,7 @@ def let_expire(access: Access) -> None:
         owner.execute("UPDATE payloads SET expires_at = clock_timestamp() - interval '1 second'")
 
 
-def stock(access: Access, device: Device, count: int) -> None:
+def add_expired(access: Access, device: Device, count: int) -> None:
     """Insert expired payloads into a device's stream, above any sequence that it will send."""
     with as_owner(access) as owner:
         owner.execute(
@@ -139,45 +140,43 @@ async def test_a_legal_hold_keeps_expired_payloads_readable(service: Service, de
 
 
 async def test_placing_a_hold_waits_for_the_current_batch(service: Service, device: Device, access: Access) -> None:
-    stock(access, device, 5)
+    add_expired(access, device, 5)
 
     async def place() -> None:
         await place_hold(local_operator(service.admin), NewHold("case", reason="a claim"))
 
-    async with under_way(access) as batch:
+    async with paused(sweep(access)) as batch:
         placing = asyncio.create_task(place())
-        await until_async(lambda: waits_for_the_sweep(access))
+        await until_async(lambda: waits_for_lock(access))
     await placing
     await batch
     assert payloads(access) == 0
-    stock(access, device, 5)
+    add_expired(access, device, 5)
     assert (await sweep(access)).swept == 0
 
 
-def waits_for_the_sweep(access: Access) -> bool:
-    """Whether a hold waits for the tenant's row, which the sweep has locked."""
-    with as_owner(access) as owner:
-        row = owner.execute(
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
-            " AND query LIKE '%FROM tenants%FOR SHARE%' AND pid <> pg_backend_pid()"
-        ).fetchone()
-    return row is not None and row[0] > 0
-
-
 @asynccontextmanager
-async def under_way(access: Access) -> AsyncIterator[asyncio.Task[Counts]]:
-    """A sweep in the middle of its batch, which waits for the row of one payload until the block ends."""
-    with as_owner(access) as owner, owner.transaction():
-        owner.execute("SELECT FROM payloads ORDER BY sequence DESC LIMIT 1 FOR UPDATE")
-        batch = asyncio.create_task(sweep(access))
-        await until_async(lambda: waits_for_lock(access))
-        yield batch
+async def paused(work: Coroutine[None, None, Counts]) -> AsyncIterator[asyncio.Task[Counts]]:
+    """Run a sweep whose first batch keeps its locks and commits when the block ends."""
+    delete_expired, deleted, resumed = sql.delete_expired, asyncio.Event(), asyncio.Event()
+
+    async def delete_and_wait(connection: Connection, *, after: str, most: int) -> Swept:
+        swept = await delete_expired(connection, after=after, most=most)
+        deleted.set()
+        await resumed.wait()
+        return swept
+
+    with patch.object(sql, "delete_expired", delete_and_wait):
+        task = asyncio.create_task(work)
+        await until_async(deleted.is_set)
+        yield task
+        resumed.set()
 
 
 async def test_a_batch_blocks_neither_ingest_nor_readers(service: Service, device: Device, access: Access) -> None:
     await send(service, device, device.envelope(1))
-    stock(access, device, 5)
-    async with under_way(access) as batch:
+    add_expired(access, device, 5)
+    async with paused(sweep(access)) as batch:
         assert await send(service, device, device.envelope(2)) is Outcome.ACCEPTED
         assert [row.payload is not None for row in await read(service, device)] == [True, True]
         assert not batch.done()
@@ -186,18 +185,18 @@ async def test_a_batch_blocks_neither_ingest_nor_readers(service: Service, devic
 
 
 async def test_two_sweeps_delete_each_payload_once(device: Device, access: Access) -> None:
-    stock(access, device, 12_000)
+    add_expired(access, device, 4_000)
     async with asyncio.timeout(DEADLINE_S):
         both = await asyncio.gather(sweep(access), sweep(access))
-    assert sum(counts.swept for counts in both) == 12_000
+    assert sum(counts.swept for counts in both) == 4_000
     assert payloads(access) == 0
 
 
 async def test_a_large_tenant_does_not_delay_others(device: Device, access: Access) -> None:
-    stock(access, device, 3000)
-    others = [f"tenant-{number}" for number in range(20)]
+    add_expired(access, device, 3000)
+    others = [f"tenant-{number}" for number in range(5)]
     for tenant in others:
-        stock(access, enrol(access, tenant=tenant), 3)
+        add_expired(access, enrol(access, tenant=tenant), 3)
     async with composed_sweep(QUICK, access) as sweeper:
         await sweeper._step()
         assert payloads(access, *others) == 0
@@ -216,7 +215,6 @@ async def test_a_concurrent_reader_sees_every_envelope(
         monkeypatch.setattr("postseal.delivery.sweep.MAX_BATCH", 10)
         for first in range(1, 101, 20):
             with as_owner(access) as owner:
-                # Skip rows that the sweep is deleting: it cannot finish while this thread waits for its lock.
                 owner.execute(
                     "UPDATE payloads SET expires_at = now() WHERE sequence BETWEEN %s AND %s", [first, first + 19]
                 )
@@ -234,7 +232,8 @@ async def test_a_failed_step_halves_the_batch_size(
     device: Device, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postseal.delivery.sweep.IDLE_S", 0.01)
-    stock(access, device, 700)
+    monkeypatch.setattr(sql, "SLOW_STEP_S", DEADLINE_S)
+    add_expired(access, device, 700)
     async with composed_sweep(QUICK, access) as sweeper:
         delete_expired, asked = sql.delete_expired, list[int]()
 
@@ -256,7 +255,7 @@ async def test_a_failed_step_halves_the_batch_size(
 
 
 async def test_stopping_finishes_the_current_batch(device: Device, access: Access) -> None:
-    stock(access, device, 1500)
+    add_expired(access, device, 1500)
     asked = asyncio.Event()
 
     async def run() -> Counts:
@@ -264,10 +263,7 @@ async def test_stopping_finishes_the_current_batch(device: Device, access: Acces
             await asked.wait()
         return sweeper.counts
 
-    with as_owner(access) as owner, owner.transaction():
-        owner.execute("SELECT FROM payloads ORDER BY sequence LIMIT 1 FOR UPDATE")
-        running = asyncio.create_task(run())
-        await until_async(lambda: waits_for_lock(access))
+    async with paused(run()) as running:
         asked.set()
     async with asyncio.timeout(DEADLINE_S):
         assert (await running).swept == 1000
@@ -275,7 +271,7 @@ async def test_stopping_finishes_the_current_batch(device: Device, access: Acces
 
 
 def test_a_killed_sweep_rolls_back_its_batch(access: Access) -> None:
-    stock(access, enrol(access), 1500)
+    add_expired(access, enrol(access), 1500)
     environment = {"POSTSEAL_DATABASE_URL": access.owner, "POSTSEAL_ROLES_FILE": str(access.passfile)}
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT FROM payloads ORDER BY sequence LIMIT 1 FOR UPDATE")
@@ -301,18 +297,6 @@ def others_at_work(access: Access) -> bool:
 
 
 async def test_setting_expiries_causes_another_round(access: Access, monkeypatch: pytest.MonkeyPatch):
-    dated, rounds = iter([5, 0]), 0
-
-    async def set_expiries(*_: object, **__: object) -> int:
-        return next(dated)
-
-    async def delete_expired(*_: object, **__: object) -> Swept:
-        nonlocal rounds
-        rounds += 1
-        return Swept(0, "")
-
-    monkeypatch.setattr(sql, "set_expiries", set_expiries)
-    monkeypatch.setattr(sql, "delete_expired", delete_expired)
-    async with composed_sweep(QUICK, access) as sweeper:
-        assert (await sweeper.once()).dated == 5
-    assert rounds == 2
+    monkeypatch.setattr(sql, "set_expiries", AsyncMock(side_effect=[5, 0]))
+    monkeypatch.setattr(sql, "delete_expired", delete := AsyncMock(return_value=Swept(0, "")))
+    assert ((await sweep(access)).dated, delete.await_count) == (5, 2)

@@ -11,10 +11,10 @@ from uuid import UUID
 
 LONGEST_S = 4.0
 """How late an answer may come; longer than a lease, and than a push may take."""
-DEEDS = ("hang", "late", "last", "cut", "half", "garbage", "endless", "302", "410", "429", "500")
-"""What else they do than take mail with 204."""
-TAKEN = {"204", "late", "last", "endless"}
-MET = {
+BEHAVIOURS = ("hang", "late", "last", "cut", "half", "garbage", "endless", "302", "410", "429", "500")
+"""The alternatives to a plain 204."""
+ACCEPTED = {"204", "late", "last", "endless"}
+CAUSES = {
     "status_3xx": {"302"},
     "status_410": {"410"},
     "status_429": {"429"},
@@ -22,7 +22,7 @@ MET = {
     "answer_invalid": {"cut", "half", "garbage"},
     "send_timeout": {"hang", "late"},
 }
-"""What a delivery has met where an attempt at it has failed with that code."""
+"""The behaviours that explain each failure code."""
 
 
 @dataclass
@@ -32,8 +32,8 @@ class Receivers:
     chance: random.Random
     urls: list[str] = field(default_factory=list[str])
     faulty: float = 0.0
-    """The share of requests to which they do something else than take them."""
-    met: dict[UUID, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    """The share of requests that do not get a plain 204."""
+    responses: dict[UUID, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     came_at: dict[UUID, float] = field(default_factory=dict[UUID, float])
     """When each came last, in seconds since 1970."""
 
@@ -46,15 +46,15 @@ class Receivers:
                 headers = dict(line.split(": ", 1) for line in head.split("\r\n")[1:-2])
                 await reader.readexactly(int(headers["content-length"]))
                 delivery = UUID(headers["webhook-id"])
-                deed = self.chance.choice(DEEDS) if self.chance.random() < self.faulty else "204"
+                behaviour = self.chance.choice(BEHAVIOURS) if self.chance.random() < self.faulty else "204"
                 self.came_at[delivery] = time.time()
-                self.met[delivery][deed] += 1
-                goes_on = await self._do(deed, reader, writer)
+                self.responses[delivery][behaviour] += 1
+                goes_on = await self._do(behaviour, reader, writer)
         writer.close()
 
-    async def _do(self, deed: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    async def _do(self, behaviour: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         """Return whether the connection stays open."""
-        match deed:
+        match behaviour:
             case "hang":
                 await reader.read()
             case "late":
@@ -67,12 +67,12 @@ class Receivers:
             case "half":
                 writer.write(b"HTTP/1.1 20")
             case "garbage":
-                writer.write(b"220 mail.example ESMTP\r\n\r\n")
+                writer.write(b"220 smtp.example ESMTP\r\n\r\n")
             case "endless":
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nand so on")
                 await reader.read()
             case _:
-                writer.write(f"HTTP/1.1 {deed} So\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n".encode())
+                writer.write(f"HTTP/1.1 {behaviour} So\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n".encode())
                 return True
         return False
 

@@ -16,11 +16,10 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 import psycopg
-from mailing import Box
 from worker_process import DONE_WITHIN_S, Setting
 
 from fleet import local_operator
-from outgoing import wish
+from outgoing import Destination, wish
 from own_server import OwnServer
 from postseal.database.pool import Database
 from postseal.delivery import deliveries, destinations
@@ -125,19 +124,19 @@ class Chaos:
     """One chaos run, with its confirmed deliveries, confirmed cancellations and action counts."""
 
     server: OwnServer
-    boxes: list[Box]
+    targets: list[Destination]
     outbox: Outbox
     database: Database
     admin: Database
     workers: Workers
     chance: random.Random
-    sealed: dict[UUID, Box] = field(default_factory=dict[UUID, Box])
+    enqueued: dict[UUID, Destination] = field(default_factory=dict[UUID, Destination])
     cancelled: set[UUID] = field(default_factory=set[UUID])
     acts: Counter[str] = field(default_factory=Counter[str])
 
     async def run(self, seconds: float) -> None:
         """Run random actions in sequence."""
-        often = [self.mail] * 8 + [self.kill, self.terminate, self.end_sessions, self.end_a_commit] * 2
+        often = [self.enqueue_some] * 8 + [self.kill, self.terminate, self.end_sessions, self.end_a_commit] * 2
         acts = [*often, self.freeze, self.restart, self.crash, self.disable, self.enable]
         acts += [self.enable, self.cancel]
         until_s = time.monotonic() + seconds
@@ -150,17 +149,17 @@ class Chaos:
 
     async def enqueue_much(self) -> None:
         """Enqueue enough deliveries per destination to cause back-to-back claims."""
-        for box in self.boxes:
-            await self.enqueue(box, MAX_ENQUEUED)
+        for target in self.targets:
+            await self.enqueue(target, MAX_ENQUEUED)
 
-    async def enqueue(self, box: Box, count: int) -> None:
+    async def enqueue(self, target: Destination, count: int) -> None:
         """Enqueue deliveries and make sure that they commit."""
-        wishes = [wish(box.name, **self._options()) for _ in range(count)]
-        for each in await _until_done(lambda: self.outbox.enqueue(box.tenant, box.project, wishes, "owner-1")):
+        requests = [wish(target.name, **self._options()) for _ in range(count)]
+        for each in await _until_done(lambda: self.outbox.enqueue(target.tenant, target.project, requests, "owner-1")):
             if isinstance(each, NotEnqueued):  # the database was unavailable until then
                 assert each.code is EnqueueCode.EXPIRED
             else:
-                self.sealed[each.delivery] = box
+                self.enqueued[each.delivery] = target
 
     def _options(self) -> dict[str, Any]:
         expires_at_ms = round((time.time() + self.chance.uniform(5, 12)) * 1000)
@@ -169,10 +168,10 @@ class Chaos:
             "expires_at_ms": expires_at_ms if self.chance.random() < 0.05 else None,
         }
 
-    async def mail(self) -> None:
+    async def enqueue_some(self) -> None:
         """Enqueue a large or a small batch."""
         for _ in range(self.chance.choice([1, 1, 5])):
-            await self.enqueue(self.chance.choice(self.boxes), self.chance.choice([1, 30, 100]))
+            await self.enqueue(self.chance.choice(self.targets), self.chance.choice([1, 30, 100]))
 
     async def kill(self) -> None:
         """Kill a worker."""
@@ -211,22 +210,22 @@ class Chaos:
 
     async def disable(self) -> None:
         """Disable a destination."""
-        await self._switch(self.chance.choice(self.boxes), destinations.disable_destination)
+        await self._switch(self.chance.choice(self.targets), destinations.disable_destination)
 
     async def enable(self) -> None:
         """Enable all destinations."""
-        for box in self.boxes:
-            await self._switch(box, destinations.enable_destination)
+        for target in self.targets:
+            await self._switch(target, destinations.enable_destination)
 
-    async def _switch(self, box: Box, act: Callable[..., Awaitable[object]]) -> None:
-        name = destinations.DestinationName(box.project, box.name)
-        await _until_done(lambda: act(local_operator(self.admin, box.tenant), name))
+    async def _switch(self, target: Destination, act: Callable[..., Awaitable[object]]) -> None:
+        name = destinations.DestinationName(target.project, target.name)
+        await _until_done(lambda: act(local_operator(self.admin, target.tenant), name))
 
     async def cancel(self) -> None:
         """Try to cancel pending deliveries."""
-        for delivery in self.chance.sample(sorted(self.sealed), 5):
-            box = self.sealed[delivery]
-            names = ("os:operator", box.tenant, box.project, delivery)
+        for delivery in self.chance.sample(sorted(self.enqueued), 5):
+            target = self.enqueued[delivery]
+            names = ("os:operator", target.tenant, target.project, delivery)
             with suppress(AdminError):  # in flight or already settled
                 ended = await _until_done(
                     lambda names=names: self.admin.transact(
@@ -243,9 +242,9 @@ class Chaos:
             assert time.monotonic() < began_s + within_s, waiting
             # A receiver may have reported that it is gone after the last action.
             gone = {stream for stream, disabled, *_ in waiting or () if disabled}
-            for box in self.boxes:
-                if box.stream in gone:
-                    await self._switch(box, destinations.enable_destination)
+            for target in self.targets:
+                if target.stream in gone:
+                    await self._switch(target, destinations.enable_destination)
             await asyncio.sleep(PAUSE_S)
         return time.monotonic() - began_s
 

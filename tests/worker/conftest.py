@@ -3,12 +3,11 @@
 from collections.abc import AsyncIterator
 
 import pytest
-from mailing import StillClock, delivering
+from queueing import StillClock, delivering
 
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import worker
-from until import PATIENCE_S
 
 
 @pytest.fixture
@@ -20,7 +19,7 @@ def anyio_backend() -> str:
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give an aborted batch enough time to settle on a busy machine."""
-    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 40.0)
 
 
 @pytest.fixture

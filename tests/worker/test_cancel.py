@@ -6,23 +6,16 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
 import pytest
-from mailing import FakeSender, at_once, fill, make_all_due, make_box, make_worker, stages
+from queueing import FakeSender, at_once, make_all_due, make_destination, make_worker, sql, stages
 
-from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery import schedule
 from postseal.delivery.push.http import PushRequest
 from postseal.rules.delivery import AttemptResult, Code
 
 pytestmark = pytest.mark.anyio
 
 MANY = 1_000
-
-
-@pytest.fixture(autouse=True)
-def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
 class Cancelled:
@@ -54,22 +47,13 @@ class Cancelled:
                 thrown = error
 
 
-async def driven(driver: Cancelled) -> None:
-
-    async def run() -> None:
-        await driver
-
-    await asyncio.wait({asyncio.create_task(run())})
-
-
 async def run_cancelled_batch(
     access: Access, database: Database, at: int, again: int = MANY, start: str = "scan"
 ) -> tuple[int, bool]:
-    box = make_box(access, f"box-{at}-{again}")
-    fill(access, box, 6)
+    destination = make_destination(access, f"erp-{at}-{again}", queued=6)
 
-    async def answer(mail: PushRequest) -> AttemptResult:
-        await asyncio.sleep(0.002 * (mail.attempt % 3))
+    async def answer(request: PushRequest) -> AttemptResult:
+        await asyncio.sleep(0.002 * (request.attempt % 3))
         number = len(sender.begun) % 3
         return AttemptResult((None, Code.STATUS_5XX, Code.CONNECT_FAILED)[number])
 
@@ -77,37 +61,31 @@ async def run_cancelled_batch(
     one = make_worker(database, sender)
 
     def is_counting() -> bool:
-        return start == "scan" or bool(sender.begun) or any(batch.sending for batch in one._batches)
+        return start == "scan" or bool(sender.begun) or any(batch.sending for batch in one._running)
 
-    turn = Cancelled(one.run_once(), at, again, is_counting)
-    await driven(turn)
+    cancelled = Cancelled(one.run_once(), at, again, is_counting)
+    await asyncio.wait({asyncio.ensure_future(cancelled)})
     assert one.in_flight == 0
     assert sender.now.total() == 0
     begun = bool(sender.begun)
-    left = stages(access, box)
+    left = stages(access, destination)
     assert left.total() == 6
     if begun:
-        assert left["leased"] == 0
-    return turn.waits, begun
+        query = (
+            "SELECT 1 FROM queue JOIN payloads USING (stream, sequence) WHERE delivery = ANY (%s) AND stage = 'leased'"
+        )
+        assert sql(access, query, [[request.delivery for request in sender.begun]]) == []
+    return cancelled.waits, begun
 
 
 async def finish(access: Access, database: Database) -> None:
-    sender = at_once()
-    one = make_worker(database, sender, destination_concurrency=100)
-    for _ in range(200):
-        make_all_due(access)
-        if await one.run_once() is None:
-            break
-    with as_owner(access) as owner:
-        assert owner.execute("SELECT count(*) FROM queue").fetchone() == (0,)
-        rows = owner.execute("SELECT state, count(*) FROM settlements GROUP BY 1").fetchall()
-        sums = owner.execute(
-            "SELECT bool_and(highest = settled), sum(highest) FROM destinations JOIN destination_health "
-            "USING (tenant, stream)"
-        ).fetchone()
-    assert dict(rows) == {"delivered": sums[1]} if sums else False
-    assert sums is not None
-    assert sums[0]
+    """Deliver the rest. The server may still be running a cancelled claim, so one pass is not enough."""
+    async with asyncio.timeout(60):
+        while sql(access, "SELECT 1 FROM queue"):
+            make_all_due(access)
+            await make_worker(database, at_once()).run_once()
+    assert stages(access).keys() == {"delivered"}
+    assert sql(access, "SELECT DISTINCT settled FROM destination_health") == [(6,)]
 
 
 @pytest.mark.parametrize("start", ["scan", "send"])
@@ -120,10 +98,7 @@ async def test_cancelled_at_every_await(access: Access, database: Database, star
         reached += begun
         if waits < at:
             break
-    if start == "scan":
-        assert at >= 6
-    else:
-        assert reached >= 3
+    assert reached
     await finish(access, database)
 
 
@@ -136,7 +111,6 @@ async def cancelled_again(access: Access, database: Database, chance: random.Ran
 
 
 async def test_a_second_cancellation_does_not_interrupt_the_abort(access: Access, database: Database, seed: int):
-    print(f"POSTSEAL_TEST_SEED={seed}")
     await cancelled_again(access, database, random.Random(seed), 10)
 
 

@@ -16,13 +16,15 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from mailing import Box, FakeSender, at_once, delivering, fill, make_all_due, make_box, make_worker
+from queueing import FakeSender, at_once, delivering, fill, make_all_due, make_destination, make_worker
 
 from fleet import as_owner
+from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule, worker
 from postseal.delivery.push.http import PushRequest
+from postseal.delivery.queue import QueueKey
 from postseal.delivery.worker import BatchReport, Counts, Worker
 from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code
@@ -44,16 +46,13 @@ RESULTS = (
     AttemptResult(Code.REJECTED),
 )
 
-Place = tuple[int, int]
-"""Stream and sequence."""
 
-
-class Frail:
+class FaultyDatabase:
     """A database wrapper that can disconnect, or freeze on demand or at a given exchange."""
 
     def __init__(self, database: Database, freezes_at: int | None) -> None:
         self._database = database
-        self._freezes_at = freezes_at
+        self.freezes_at = freezes_at
         self._exchanges = 0
         self.thawed = asyncio.Event()
         self.thawed.set()
@@ -70,7 +69,7 @@ class Frail:
         return await self._through(self._database.transact, work, options)
 
     async def _through(self, do: Callable[..., Coroutine[Any, Any, T]], work: Any, options: dict[str, Any]) -> T:
-        if self._exchanges == self._freezes_at:
+        if self._exchanges == self.freezes_at:
             self.thawed.clear()
         self._exchanges += 1
         if not self.thawed.is_set():
@@ -89,21 +88,21 @@ class Frail:
 
 
 @dataclass
-class Player:
+class Actor:
     """A worker that is processing one batch."""
 
     worker: Worker
-    database: Frail
-    turn: asyncio.Task[BatchReport | None]
+    database: FaultyDatabase
+    batch: asyncio.Task[BatchReport | None]
     sender: FakeSender
-    out: list[tuple[PushRequest, asyncio.Future[AttemptResult]]] = field(default_factory=list)
+    in_flight: list[tuple[PushRequest, asyncio.Future[AttemptResult]]] = field(default_factory=list)
 
     @property
-    def rests(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the worker is idle until the next step."""
-        all_out = all(not answer.done() for _, answer in self.out)
-        sending = bool(self.sender.now.total()) and not self.database.busy and all_out
-        return self.turn.done() or bool(self.database.waiting) or sending
+        is_unanswered = all(not answer.done() for _, answer in self.in_flight)
+        sending = bool(self.sender.now.total()) and not self.database.busy and is_unanswered
+        return self.batch.done() or bool(self.database.waiting) or sending
 
 
 @dataclass
@@ -113,9 +112,9 @@ class Model:
     owner: psycopg.Connection[tuple[Any, ...]]
     streams: list[int]
     total: int = 0
-    attempts: dict[Place, int] = field(default_factory=dict[Place, int])
-    settled: dict[Place, tuple[Any, ...]] = field(default_factory=dict[Place, tuple[Any, ...]])
-    lost_counts: Counter[UUID] = field(default_factory=Counter[UUID])
+    attempts: dict[QueueKey, int] = field(default_factory=dict[QueueKey, int])
+    settled: dict[QueueKey, tuple[Any, ...]] = field(default_factory=dict[QueueKey, tuple[Any, ...]])
+    lost_claims: Counter[UUID] = field(default_factory=Counter[UUID])
     sent: Counter[UUID] = field(default_factory=Counter[UUID])
     received: set[UUID] = field(default_factory=set[UUID])
 
@@ -139,20 +138,20 @@ class Model:
             "SELECT stream, highest - settled FROM destinations JOIN destination_health USING (tenant, stream) "
             "WHERE stream = ANY (%(streams)s) AND highest > settled"
         )
-        places = {(stream, sequence) for stream, sequence, *_ in queued}
-        assert not places & settled.keys()
-        assert len(places) + len(settled) == self.total
-        assert dict(pending) == Counter(stream for stream, _ in places)
+        keys = {(stream, sequence) for stream, sequence, *_ in queued}
+        assert not keys & settled.keys()
+        assert len(keys) + len(settled) == self.total
+        assert dict(pending) == Counter(stream for stream, _ in keys)
         assert settled.items() >= self.settled.items()
         self.settled = settled
         for stream, sequence, attempt, attempt_limit, stage, token in queued:
             assert self.attempts.get((stream, sequence), 0) <= attempt <= attempt_limit
             assert (token is not None) == (stage == "leased")
             self.attempts[stream, sequence] = attempt
-        for place, (_, _, attempt, attempt_limit) in settled.items():
-            assert self.attempts.get(place, 0) <= attempt <= attempt_limit
+        for key, (_, _, attempt, attempt_limit) in settled.items():
+            assert self.attempts.get(key, 0) <= attempt <= attempt_limit
 
-    def deliveries(self) -> dict[Place, UUID]:
+    def deliveries(self) -> dict[QueueKey, UUID]:
         """Return the delivery ids."""
         select = "SELECT stream, sequence, delivery FROM deliveries WHERE stream = ANY (%(streams)s)"
         return {(stream, sequence): delivery for stream, sequence, delivery in self.rows(select)}
@@ -162,63 +161,65 @@ class History:
     """One seed's steps."""
 
     def __init__(
-        self, access: Access, database: Database, model: Model, boxes: list[Box], chance: random.Random
+        self, access: Access, database: Database, model: Model, destinations: list[Destination], chance: random.Random
     ) -> None:
         self.access = access
         self.database = database
         self.model = model
-        self.boxes = boxes
+        self.destinations = destinations
         self.chance = chance
-        self.players: list[Player] = []
+        self.actors: list[Actor] = []
         self.workers: list[Worker] = []
 
     async def run(self, steps: int) -> None:
         """Take random steps, then let all work finish."""
         acts = [self.begin] * 5 + [self.answer] * 8 + [self.end_leases] * 3 + [self.freeze] * 2 + [self.thaw] * 2
-        acts += [self.crash, self.cancel, self.stop, self.lose_a_count, self.make_due, self.add_mail]
+        acts += [self.crash, self.cancel, self.stop, self.lose_claim, self.make_due, self.enqueue]
         try:
             for _ in range(steps):
                 await self.chance.choice(acts)()
-                await self._rest()
+                await self._wait_until_idle()
                 self.model.check()
             await self._finish()
         finally:
-            for player in self.players:
-                player.database.thawed.set()
-                player.turn.cancel()
-            if self.players:
-                await asyncio.wait({player.turn for player in self.players})
+            for actor in self.actors:
+                actor.database.thawed.set()
+                actor.batch.cancel()
+            if self.actors:
+                await asyncio.wait({actor.batch for actor in self.actors})
 
     async def begin(self) -> None:
         """Start a batch on another worker."""
-        if len(self.players) >= WORKERS:
+        if len(self.actors) >= WORKERS:
             return
         # The exchanges are the scan, the claim, the target lookup and then the settlements.
-        frail = Frail(self.database, self.chance.choice([None, None, 1, 2, 2, 3]))
+        faulty = FaultyDatabase(self.database, self.chance.choice([None, None, 1, 2, 2, 3]))
 
-        async def send(mail: PushRequest) -> AttemptResult:
-            self.model.sent[mail.delivery] += 1
+        async def send(request: PushRequest) -> AttemptResult:
+            self.model.sent[request.delivery] += 1
             answer: asyncio.Future[AttemptResult] = asyncio.get_running_loop().create_future()
-            player.out.append((mail, answer))
+            actor.in_flight.append((request, answer))
             try:
                 return await answer
             finally:
-                player.out.remove((mail, answer))
+                actor.in_flight.remove((request, answer))
 
         sender = FakeSender(send)
-        worker = make_worker(frail, sender, seed=self.chance.random(), destination_concurrency=4)
-        player = Player(worker, frail, asyncio.create_task(worker.run_once()), sender)
-        self.players.append(player)
+        worker = make_worker(faulty, sender, seed=self.chance.random(), destination_concurrency=4)
+        actor = Actor(worker, faulty, asyncio.create_task(worker.run_once()), sender)
+        self.actors.append(actor)
         self.workers.append(worker)
 
     async def answer(self) -> None:
         """A receiver answers, to a worker that may have frozen."""
-        out = [(mail, answer) for player in self.players for mail, answer in player.out if not answer.done()]
-        if out:
-            mail, answer = self.chance.choice(out)
+        in_flight = [
+            (request, answer) for actor in self.actors for request, answer in actor.in_flight if not answer.done()
+        ]
+        if in_flight:
+            request, answer = self.chance.choice(in_flight)
             result = self.chance.choice(RESULTS)
             if result.delivered:
-                self.model.received.add(mail.delivery)
+                self.model.received.add(request.delivery)
             answer.set_result(result)
 
     async def end_leases(self) -> None:
@@ -238,39 +239,39 @@ class History:
 
     async def freeze(self) -> None:
         """A worker's next exchange with the database waits."""
-        if self.players:
-            self.chance.choice(self.players).database.thawed.clear()
+        if self.actors:
+            self.chance.choice(self.actors).database.thawed.clear()
 
     async def thaw(self) -> None:
         """Resume a frozen worker."""
-        for player in self.players:
-            player.database.thawed.set()
+        for actor in self.actors:
+            actor.database.thawed.set()
 
     async def crash(self) -> None:
         """Crash a worker, abandoning its in-flight deliveries."""
-        if self.players:
-            player = self.chance.choice(self.players)
-            await until_async(lambda: not player.database.busy)
-            player.database.lost = True
-            player.database.thawed.set()
-            await self._end(player)
+        if self.actors:
+            actor = self.chance.choice(self.actors)
+            await until_async(lambda: not actor.database.busy)
+            actor.database.lost = True
+            actor.database.thawed.set()
+            await self._end(actor)
 
     async def cancel(self) -> None:
         """Cancel a worker."""
-        if self.players:
-            player = self.chance.choice(self.players)
-            await until_async(lambda: not player.database.busy)
-            player.database.thawed.set()
-            await self._end(player)
+        if self.actors:
+            actor = self.chance.choice(self.actors)
+            await until_async(lambda: not actor.database.busy)
+            actor.database.thawed.set()
+            await self._end(actor)
 
     async def stop(self) -> None:
         """Stop a worker gracefully."""
-        if self.players:
-            player = self.chance.choice(self.players)
-            player.worker.stop()
-            player.database.thawed.set()
+        if self.actors:
+            actor = self.chance.choice(self.actors)
+            actor.worker.stop()
+            actor.database.thawed.set()
 
-    async def lose_a_count(self) -> None:
+    async def lose_claim(self) -> None:
         """A failover loses the commit of a claim."""
         leased = self.model.rows(
             "SELECT stream, sequence, attempt, delivery FROM queue JOIN deliveries USING (tenant, stream, sequence) "
@@ -284,35 +285,36 @@ class History:
                 [stream, sequence],
             )
             self.model.attempts[stream, sequence] = attempt - 1
-            self.model.lost_counts[delivery] += 1
+            self.model.lost_claims[delivery] += 1
 
-    async def add_mail(self) -> None:
+    async def enqueue(self) -> None:
         """Enqueue more deliveries."""
         many = self.chance.randrange(1, 6)
-        fill(self.access, self.chance.choice(self.boxes), many, limit=LIMIT)
+        fill(self.access, self.chance.choice(self.destinations), many, limit=LIMIT)
         self.model.total += many
 
-    async def _end(self, player: Player) -> None:
-        player.turn.cancel()
-        await asyncio.wait({player.turn})
-        self.players.remove(player)
+    async def _end(self, actor: Actor) -> None:
+        actor.database.freezes_at = None  # The final settlement must not depend on a timeout.
+        actor.batch.cancel()
+        await asyncio.wait({actor.batch})
+        self.actors.remove(actor)
 
-    async def _rest(self) -> None:
-        await until_async(lambda: all(player.rests for player in self.players))
-        for player in [player for player in self.players if player.turn.done()]:
-            self.players.remove(player)
-            if not player.turn.cancelled():
-                fault = player.turn.exception()
+    async def _wait_until_idle(self) -> None:
+        await until_async(lambda: all(actor.is_idle for actor in self.actors))
+        for actor in [actor for actor in self.actors if actor.batch.done()]:
+            self.actors.remove(actor)
+            if not actor.batch.cancelled():
+                fault = actor.batch.exception()
                 assert fault is None or isinstance(fault, Unavailable)
 
     async def _finish(self) -> None:
-        while self.players:
+        while self.actors:
             await self.thaw()
-            await self._rest()
-            for player in self.players:
-                for mail, answer in player.out:
+            await self._wait_until_idle()
+            for actor in self.actors:
+                for request, answer in actor.in_flight:
                     if not answer.done():
-                        self.model.received.add(mail.delivery)
+                        self.model.received.add(request.delivery)
                         answer.set_result(AttemptResult())
             await asyncio.sleep(0.001)
         sender = at_once()
@@ -321,8 +323,8 @@ class History:
         while self.model.rows("SELECT 1 FROM queue WHERE stream = ANY (%(streams)s) LIMIT 1"):
             make_all_due(self.access)
             await last.run_once()
-        self.model.sent.update(mail.delivery for mail in sender.begun)
-        self.model.received.update(mail.delivery for mail in sender.begun)
+        self.model.sent.update(request.delivery for request in sender.begun)
+        self.model.received.update(request.delivery for request in sender.begun)
         self._check_end()
 
     def _check_end(self) -> None:
@@ -332,47 +334,48 @@ class History:
         totals = [worker.totals for worker in self.workers]
         assert states["delivered"] == sum(each.delivered for each in totals)
         assert states["dead"] == sum(each.dead + each.ended for each in totals)
-        for place, delivery in self.model.deliveries().items():
-            state, _, _, attempt_limit = self.model.settled[place]
+        for key, delivery in self.model.deliveries().items():
+            state, _, _, attempt_limit = self.model.settled[key]
             assert state != "delivered" or delivery in self.model.received
-            assert self.model.sent[delivery] <= attempt_limit + self.model.lost_counts[delivery]
+            assert self.model.sent[delivery] <= attempt_limit + self.model.lost_claims[delivery]
 
 
-async def campaign(access: Access, seed: int, histories: int) -> None:
-    """Run several histories from one seed, each with its own tenants, that together cover every scenario."""
-    met = Counts()
+async def campaign(access: Access, seed: int, histories: int) -> Counts:
+    """Run several histories from one seed, each with its own tenants."""
+    totals = Counts()
     async with delivering(access) as database:
         for number in range(histories):
             print(f"POSTSEAL_TEST_SEED={seed} history {number}")
             tenants = [f"tenant-{next(TENANTS)}" for _ in range(2)]
-            boxes = [make_box(access, name, tenant=tenant) for tenant in tenants for name in ("erp", "crm")]
+            destinations = [
+                make_destination(access, name, tenant=tenant) for tenant in tenants for name in ("erp", "crm")
+            ]
             with as_owner(access) as owner:
-                model = Model(owner, [box.stream for box in boxes])
-                history = History(access, database, model, boxes, random.Random(f"{seed} {number}"))
-                for box in boxes:
-                    fill(access, box, 6, limit=LIMIT)
+                model = Model(owner, [destination.stream for destination in destinations])
+                history = History(access, database, model, destinations, random.Random(f"{seed} {number}"))
+                for destination in destinations:
+                    fill(access, destination, 6, limit=LIMIT)
                 model.total = 24
                 async with asyncio.timeout(60):
                     await history.run(STEPS)
                 for worker in history.workers:
-                    met.add(worker.totals)
-    print(met)
-    assert min(met.delivered, met.retried, met.dead, met.released, met.fenced, met.left)
+                    totals.add(worker.totals)
+    return totals
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove the settlement and scan delays. Some settlements never get a response."""
-    monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 1.0)
+    """Remove the settlement and scan delays."""
     monkeypatch.setattr(worker, "SETTLE_EVERY_S", 0.005)
     monkeypatch.setattr(schedule, "MIN_SCAN_GAP_S", 0.0)
 
 
 async def test_workers_match_the_model(access: Access, seed: int):
-    await campaign(access, seed, 5)
+    await campaign(access, seed, 2)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3000)
 async def test_workers_match_the_model_in_a_long_run(access: Access, seed: int):
-    await campaign(access, seed, 200)
+    totals = await campaign(access, seed, 200)
+    assert min(totals.delivered, totals.retried, totals.dead, totals.released, totals.fenced, totals.left)

@@ -1,16 +1,12 @@
 """Log reports about destinations and dead letters, and outage detection."""
 
-import asyncio
-
 import pytest
-from mailing import FakeSender, answering, fill, make_all_due, make_box, make_worker, stages
+from queueing import answering, batch_worker, fill, make_all_due, make_destination, make_worker, run_batch, sql, stages
 from structlog.testing import capture_logs
 
-from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import worker
-from postseal.delivery.push.http import PushRequest
 from postseal.delivery.worker import OutageDetector, Reports
 from postseal.rules.delivery import AttemptResult, Code
 from until import until_async
@@ -23,7 +19,7 @@ async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.Monkey
     collected = Reports()
     with capture_logs() as logs:
         for n in range(10_000):
-            collected.add("dead", f"acme/apollo/box-{n % 30:02}", Code.STATUS_5XX)
+            collected.add("dead", f"acme/apollo/erp-{n % 30:02}", Code.STATUS_5XX)
         await until_async(lambda: bool(logs))
     assert logs == [
         {
@@ -31,23 +27,22 @@ async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.Monkey
             "log_level": "warning",
             "deliveries": 10_000,
             "destinations": 30,
-            "examples": [f"acme/apollo/box-{n:02}" for n in range(5)],
+            "examples": [f"acme/apollo/erp-{n:02}" for n in range(5)],
             "codes": {"status_5xx": 10_000},
         }
     ]
 
 
 async def test_each_change_of_a_destination_is_logged(access: Access, database: Database):
-    box = make_box(access)
-    fill(access, box, 10, limit=2)
+    destination = make_destination(access, queued=10, limit=2)
     lines: list[tuple[object, ...]] = []
     for attempted in (AttemptResult(Code.STATUS_5XX), AttemptResult(Code.STATUS_5XX), AttemptResult()):
         with capture_logs() as logs:
-            await make_worker(database, answering(attempted)).run_once()
+            await batch_worker(database, answering(attempted)).run_once()
         lines += [(entry["event"], entry.get("deliveries"), entry["examples"]) for entry in logs]
         make_all_due(access)
-        if stages(access, box)["dead"]:
-            fill(access, box, 1)
+        if stages(access)["dead"]:
+            fill(access, destination, 1)
     assert lines == [
         ("destinations_failing", None, ["acme/apollo/erp"]),
         ("deliveries_dead", 10, ["acme/apollo/erp"]),
@@ -56,61 +51,46 @@ async def test_each_change_of_a_destination_is_logged(access: Access, database: 
 
 
 async def test_dead_letters_found_by_a_claim_are_logged(access: Access, database: Database):
-    box = make_box(access)
-    fill(access, box, 3)
-    with as_owner(access) as owner:
-        owner.execute(
-            "UPDATE queue SET attempt = 5000, attempt_limit = 5000, stage = 'leased', token = gen_random_uuid()"
-        )
+    make_destination(access, queued=3)
+    sql(access, "UPDATE queue SET attempt = 5000, attempt_limit = 5000, stage = 'leased', token = gen_random_uuid()")
     with capture_logs() as logs:
-        await make_worker(database, answering(AttemptResult())).run_once()
+        await batch_worker(database, answering(AttemptResult())).run_once()
     assert [(entry["event"], entry["codes"]) for entry in logs] == [("deliveries_dead", {"attempts_exhausted": 3})]
 
 
 async def test_a_429_pauses_the_destination_and_costs_no_attempt(access: Access, database: Database):
-    box = make_box(access)
-    fill(access, box, 10, limit=1)
+    make_destination(access, queued=10, limit=1)
     throttled = answering(AttemptResult(Code.RATE_LIMITED, 3600.0))
     with capture_logs() as logs:
-        one = make_worker(database, throttled, destination_concurrency=4)
+        one = batch_worker(database, throttled, destination_concurrency=4)
         await one.run_once()
         make_all_due(access)
         assert await one.run_once() is None
     assert len(throttled.begun) == 1
     assert [entry["event"] for entry in logs] == ["destinations_paused", "destinations_failing"]
-    assert stages(access, box).total() == 10
-    assert "dead" not in stages(access, box)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE destination_health SET paused_until = NULL")
-    await make_worker(database, answering(AttemptResult())).run_once()
-    assert stages(access, box) == {"delivered": 10}
+    assert stages(access).total() == 10
+    assert "dead" not in stages(access)
+    sql(access, "UPDATE destination_health SET paused_until = NULL")
+    await batch_worker(database, answering(AttemptResult())).run_once()
+    assert stages(access) == {"delivered": 10}
 
 
 async def test_a_destination_that_recovers_gets_its_waiting_retries(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(worker, "SPREAD_S", 0.2)
-    box = make_box(access)
-    fill(access, box, 50, stage="retry", due_in_s=3600)
-    fill(access, box, 1)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE destination_health SET failing_since = clock_timestamp() - interval '2 minutes'")
+    destination = make_destination(access, queued=50, stage="retry", due_in_s=3600)
+    fill(access, destination, 1)
+    sql(access, "UPDATE destination_health SET failing_since = clock_timestamp() - interval '2 minutes'")
     async with make_worker(database, answering(AttemptResult())):
-        await until_async(lambda: stages(access, box) == {"delivered": 51})
+        await until_async(lambda: stages(access) == {"delivered": 51})
 
 
 async def test_attempts_are_free_from_the_third_unreachable_host(access: Access, database: Database):
-    boxes = [make_box(access, f"box-{n}", url=f"https://receiver-{n}.example/") for n in range(5)]
-    for box in boxes:
-        fill(access, box, 1, limit=10)
-
-    async def refuse(_mail: PushRequest) -> AttemptResult:
-        await asyncio.sleep(0)
-        return AttemptResult(Code.CONNECT_TIMEOUT)
-
-    report = await make_worker(database, FakeSender(refuse)).run_once()
-    assert report is not None
-    assert (report.counts.retried, report.counts.released) == (2, 3)
+    for n in range(5):
+        make_destination(access, f"erp-{n}", url=f"https://receiver-{n}.example/", queued=1)
+    counts = await run_batch(batch_worker(database, answering(AttemptResult(Code.CONNECT_TIMEOUT))))
+    assert (counts.retried, counts.released) == (2, 3)
 
 
 def test_any_response_ends_an_outage():

@@ -2,24 +2,17 @@
 
 import random
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from mailing import Box, StillClock, fill, make_box
+from queueing import StillClock, make_destination
 
+from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule
-from postseal.delivery.schedule import (
-    Concurrency,
-    Due,
-    FixedTenants,
-    Position,
-    RoundRobin,
-    TenantScheduler,
-    Turn,
-    find_due,
-)
+from postseal.delivery.schedule import Concurrency, Due, FixedTenants, Position, RoundRobin, TenantScheduler, find_due
 
 pytestmark = pytest.mark.anyio
 
@@ -28,20 +21,16 @@ def always(_due: Due) -> bool:
     return True
 
 
-def with_deliveries(access: Access, tenant: str, *names: str) -> list[Box]:
-    boxes = [make_box(access, name, tenant=tenant) for name in names]
-    for box in boxes:
-        fill(access, box, 1)
-    return boxes
+def with_deliveries(access: Access, tenant: str, *names: str) -> list[Destination]:
+    return [make_destination(access, name, tenant=tenant, queued=1) for name in names]
 
 
-async def turns(of: TenantScheduler, count: int) -> list[Turn]:
-    taken: list[Turn] = []
+async def batches(scheduler: TenantScheduler, count: int) -> list[Sequence[Due]]:
+    taken: list[Sequence[Due]] = []
     for _ in range(count):
-        turn = await of.next_turn(always)
-        assert turn is not None
-        taken.append(turn)
-        of.done(turn, turn.due)
+        batch = await scheduler.next_batch(always)
+        taken.append(batch)
+        scheduler.done(batch)
     return taken
 
 
@@ -51,19 +40,19 @@ async def test_tenants_alternate_regardless_of_their_number_of_destinations(
     with_deliveries(access, "acme", "a", "b", "c", "d")
     with_deliveries(access, "globex", "a")
     with_deliveries(access, "initech", "a", "b")
-    make_box(access, "silent", tenant="umbrella")
-    taken = await turns(RoundRobin(database, clock), 6)
-    assert [turn.tenant for turn in taken] == ["acme", "globex", "initech"] * 2
-    assert [len(turn.due) for turn in taken[:3]] == [4, 1, 2]
+    make_destination(access, "silent", tenant="umbrella")
+    taken = await batches(RoundRobin(database, clock), 6)
+    assert [batch[0].tenant for batch in taken] == ["acme", "globex", "initech"] * 2
+    assert [len(batch) for batch in taken[:3]] == [4, 1, 2]
 
 
-async def test_destinations_of_a_tenant_take_turns(
+async def test_destinations_of_a_tenant_rotate(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(schedule, "STREAMS_PER_TURN", 2)
-    streams = [box.stream for box in with_deliveries(access, "acme", "a", "b", "c", "d", "e")]
-    taken = await turns(RoundRobin(database, clock), 5)
-    served = [due.stream for turn in taken for due in turn.due]
+    monkeypatch.setattr(schedule, "STREAMS_PER_BATCH", 2)
+    streams = [destination.stream for destination in with_deliveries(access, "acme", "a", "b", "c", "d", "e")]
+    taken = await batches(RoundRobin(database, clock), 5)
+    served = [due.stream for batch in taken for due in batch]
     assert served == streams * 2
 
 
@@ -71,47 +60,43 @@ async def test_a_destination_without_room_is_skipped_but_not_forgotten(
     access: Access, database: Database, clock: StillClock
 ):
     acme, globex = with_deliveries(access, "acme", "a", "b"), with_deliveries(access, "globex", "a")
-    of = RoundRobin(database, clock)
-    turn = await of.next_turn(lambda due: due.stream != acme[0].stream)
-    assert turn is not None
-    assert [due.stream for due in turn.due] == [acme[1].stream]
-    turn = await of.next_turn(lambda due: due.tenant != "acme")
-    assert turn is not None
-    assert [due.stream for due in turn.due] == [globex[0].stream]
-    assert await of.next_turn(lambda _due: False) is None
-    turn = await of.next_turn(always)
-    assert turn is not None
-    assert [due.stream for due in turn.due] == [acme[0].stream]
-    assert await of.next_turn(always) is None
+    scheduler = RoundRobin(database, clock)
+    batch = await scheduler.next_batch(lambda due: due.stream != acme[0].stream)
+    assert [due.stream for due in batch] == [acme[1].stream]
+    batch = await scheduler.next_batch(lambda due: due.tenant != "acme")
+    assert [due.stream for due in batch] == [globex[0].stream]
+    assert await scheduler.next_batch(lambda _due: False) == []
+    batch = await scheduler.next_batch(always)
+    assert [due.stream for due in batch] == [acme[0].stream]
+    assert await scheduler.next_batch(always) == []
 
 
 async def test_new_deliveries_are_found_by_idle_and_periodic_scans(
     access: Access, database: Database, clock: StillClock
 ):
-    of = RoundRobin(database, clock)
-    assert await of.next_turn(always) is None
+    scheduler = RoundRobin(database, clock)
+    assert await scheduler.next_batch(always) == []
     with_deliveries(access, "globex", "a")
-    assert await of.next_turn(always) is None
+    assert await scheduler.next_batch(always) == []
     clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
-    [first] = await turns(of, 1)
-    assert first.tenant == "globex"
+    [first] = await batches(scheduler, 1)
+    assert first[0].tenant == "globex"
     with_deliveries(access, "acme", "a")
-    assert {turn.tenant for turn in await turns(of, 3)} == {"globex"}
+    assert {batch[0].tenant for batch in await batches(scheduler, 3)} == {"globex"}
     clock.now_s += schedule.SCAN_EVERY_S
-    assert {turn.tenant for turn in await turns(of, 2)} == {"globex", "acme"}
+    assert {batch[0].tenant for batch in await batches(scheduler, 2)} == {"globex", "acme"}
 
 
 async def test_a_drained_destination_returns_only_with_the_next_scan(
     access: Access, database: Database, clock: StillClock
 ):
     with_deliveries(access, "acme", "a")
-    of = RoundRobin(database, clock)
-    turn = await of.next_turn(always)
-    assert turn is not None
-    of.done(turn, ())
-    assert await of.next_turn(always) is None
+    scheduler = RoundRobin(database, clock)
+    assert await scheduler.next_batch(always)
+    scheduler.done(())
+    assert await scheduler.next_batch(always) == []
     clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
-    assert await of.next_turn(always) is not None
+    assert await scheduler.next_batch(always)
 
 
 async def test_a_tenant_with_many_destinations_hides_no_other_tenant(
@@ -119,17 +104,17 @@ async def test_a_tenant_with_many_destinations_hides_no_other_tenant(
 ):
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 4)
-    many = with_deliveries(access, "acme", *(f"box-{n:02}" for n in range(17)))
+    many = with_deliveries(access, "acme", *(f"erp-{n:02}" for n in range(17)))
     with_deliveries(access, "aaa", "a")
     with_deliveries(access, "zzz", "a")
-    of = RoundRobin(database, clock)
-    assert [turn.tenant for turn in await turns(of, 3)] == ["aaa", "acme", "zzz"]
+    scheduler = RoundRobin(database, clock)
+    assert [batch[0].tenant for batch in await batches(scheduler, 3)] == ["aaa", "acme", "zzz"]
     seen: set[int] = set()
     for _ in range(7):
-        [turn] = [turn for turn in await turns(of, 3) if turn.tenant == "acme"]
-        seen |= {due.stream for due in turn.due}
+        [batch] = [batch for batch in await batches(scheduler, 3) if batch[0].tenant == "acme"]
+        seen |= {due.stream for due in batch}
         clock.now_s += schedule.SCAN_EVERY_S
-    assert seen == {box.stream for box in many}
+    assert seen == {destination.stream for destination in many}
 
 
 async def test_the_rotation_has_a_bounded_size(
@@ -140,18 +125,18 @@ async def test_the_rotation_has_a_bounded_size(
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 1)
     for n in range(20):
         with_deliveries(access, f"tenant-{n:02}", "a")
-    of = RoundRobin(database, clock)
+    scheduler = RoundRobin(database, clock)
     for _ in range(8):
         clock.now_s += schedule.SCAN_EVERY_S
-        assert await of.next_turn(lambda _due: False) is None
-        assert of._waiting_count == 5
+        assert await scheduler.next_batch(lambda _due: False) == []
+        assert scheduler._waiting_count == 5
     served: set[str] = set()
     for _ in range(8):
         clock.now_s += schedule.SCAN_EVERY_S
-        while turn := await of.next_turn(always):
-            served.add(turn.tenant)
-            of.done(turn, ())
-        assert of._waiting_count <= 5
+        while batch := await scheduler.next_batch(always):
+            served.add(batch[0].tenant)
+            scheduler.done(())
+        assert scheduler._waiting_count <= 5
     assert len(served) == 20
 
 
@@ -159,24 +144,23 @@ async def test_a_tenant_that_fills_the_rotation_hides_no_other_tenant(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", 8)
-    with_deliveries(access, "acme", *(f"box-{n:02}" for n in range(12)))
-    of = RoundRobin(database, clock)
-    assert await of.next_turn(lambda _due: False) is None
+    with_deliveries(access, "acme", *(f"erp-{n:02}" for n in range(12)))
+    scheduler = RoundRobin(database, clock)
+    assert await scheduler.next_batch(lambda _due: False) == []
     with_deliveries(access, "globex", "a")
     clock.now_s += schedule.SCAN_EVERY_S
-    turn = await of.next_turn(lambda due: due.tenant != "acme")
-    assert turn is not None
-    assert turn.tenant == "globex"
+    batch = await scheduler.next_batch(lambda due: due.tenant != "acme")
+    assert batch[0].tenant == "globex"
 
 
 @pytest.mark.parametrize("hanging", [None, "tenant-0"])
 async def test_every_destination_is_served_despite_endless_backlogs(
-    database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, seed: int, hanging: str | None
+    database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, hanging: str | None
 ):
-    print(f"POSTSEAL_TEST_SEED={seed}")
-    chance = random.Random(seed)
+    chance = random.Random(7)  # Fixed, because the scheduler guarantees no bound on the number of rounds.
+    monkeypatch.setattr(schedule, "sample", chance.sample)
     for _ in range(20):
-        monkeypatch.setattr(schedule, "STREAMS_PER_TURN", chance.randint(1, 4))
+        monkeypatch.setattr(schedule, "STREAMS_PER_BATCH", chance.randint(1, 4))
         monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", chance.randint(2, 5))
         monkeypatch.setattr(schedule, "PAGES_PER_SCAN", chance.randint(1, 4))
         monkeypatch.setattr(schedule, "MAX_WAITING_STREAMS", chance.choice([8, 12, 20]))
@@ -187,13 +171,13 @@ async def test_every_destination_is_served_despite_endless_backlogs(
         async def read(after: Position, _through: Position, busy: list[Due] = busy) -> list[Due]:
             return [due for due in busy if (due.tenant, due.stream) > after][: schedule.STREAMS_PER_PAGE]
 
-        of = RoundRobin(database, clock)
-        monkeypatch.setattr(of, "_read_page", read)
+        scheduler = RoundRobin(database, clock)
+        monkeypatch.setattr(scheduler, "_read_page", read)
         for _ in range(10_000):
             clock.now_s += schedule.SCAN_EVERY_S / 4
-            if turn := await of.next_turn(lambda due: due.tenant != hanging):
-                waiting -= {due.stream for due in turn.due}
-                of.done(turn, turn.due)
+            if batch := await scheduler.next_batch(lambda due: due.tenant != hanging):
+                waiting -= {due.stream for due in batch}
+                scheduler.done(batch)
             if not waiting:
                 break
         assert not waiting
@@ -202,28 +186,28 @@ async def test_every_destination_is_served_despite_endless_backlogs(
 async def test_fixed_tenants_serves_only_its_list(access: Access, database: Database, clock: StillClock):
     for tenant in ("acme", "globex", "initech"):
         with_deliveries(access, tenant, "a", "b")
-    taken = await turns(FixedTenants(database, ["initech", "acme", "nobody"], clock), 4)
-    assert [turn.tenant for turn in taken] == ["initech", "acme"] * 2
-    assert [len(turn.due) for turn in taken] == [2] * 4
+    taken = await batches(FixedTenants(database, ["initech", "acme", "nobody"], clock), 4)
+    assert [batch[0].tenant for batch in taken] == ["initech", "acme"] * 2
+    assert [len(batch) for batch in taken] == [2] * 4
 
 
 async def test_fixed_tenants_pages_through_all_destinations(
     access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
-    many = with_deliveries(access, "acme", *(f"box-{n}" for n in range(8)))
-    of = FixedTenants(database, ["acme"], clock)
+    many = with_deliveries(access, "acme", *(f"erp-{n}" for n in range(8)))
+    scheduler = FixedTenants(database, ["acme"], clock)
     seen: list[int] = []
     for _ in range(3):
-        while turn := await of.next_turn(always):
-            seen += [due.stream for due in turn.due]
-            of.done(turn, ())
+        while batch := await scheduler.next_batch(always):
+            seen += [due.stream for due in batch]
+            scheduler.done(())
         clock.now_s += schedule.SCAN_EVERY_S
-    assert sorted(seen) == [box.stream for box in many]
+    assert sorted(seen) == [destination.stream for destination in many]
 
 
 @pytest.fixture
-def walked(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
+def pages(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
     pages: list[list[Due]] = []
 
     async def read(connection: Connection, **options: Any) -> list[Due]:
@@ -235,43 +219,43 @@ def walked(monkeypatch: pytest.MonkeyPatch) -> list[list[Due]]:
 
 
 async def test_a_scan_reads_a_bounded_number_of_pages(
-    access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, walked: list[list[Due]]
+    access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch, pages: list[list[Due]]
 ):
     monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
     monkeypatch.setattr(schedule, "PAGES_PER_SCAN", 2)
     for n in range(20):
-        fill(access, make_box(access, f"box-{n:02}", tenant=f"tenant-{n % 5}"), 1, stage="retry", due_in_s=3600)
+        make_destination(access, f"erp-{n:02}", tenant=f"tenant-{n % 5}", queued=1, stage="retry", due_in_s=3600)
     with_deliveries(access, "zzz", "a")
-    of = RoundRobin(database, clock)
-    turn = None
-    for looks in range(1, 6):
-        turn = await of.next_turn(always)
-        assert len(walked) == 2 * looks
-        if turn is not None:
+    scheduler = RoundRobin(database, clock)
+    for scans in range(1, 6):
+        batch = await scheduler.next_batch(always)
+        assert len(pages) == 2 * scans
+        if batch:
             break
         clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
-    assert turn is not None
-    assert turn.tenant == "zzz"
-    assert max(len(page) for page in walked) == 3
+    assert batch[0].tenant == "zzz"
+    assert max(len(page) for page in pages) == 3
 
 
-async def test_fixed_tenants_scans_no_other_tenant(
-    access: Access, database: Database, clock: StillClock, walked: list[list[Due]]
-):
-    for tenant in ("acme", "globex", "initech"):
-        with_deliveries(access, tenant, "a", "b")
-    of = FixedTenants(database, ["globex", "nobody"], clock)
-    await turns(of, 1)
-    assert {due.tenant for page in walked for due in page} == {"globex"}
-
-
-async def test_the_end_of_a_turn_keeps_retries_found_meanwhile(database: Database, clock: StillClock):
-    """The turn's older view replaced the newer one."""
-    of, fresh = RoundRobin(database, clock), Due("acme", 1, fresh_due=True, retries_due=False)
+async def test_the_end_of_a_batch_keeps_retries_found_meanwhile(database: Database, clock: StillClock):
+    """The batch's older view replaced the newer one."""
+    scheduler, fresh = RoundRobin(database, clock), Due("acme", 1, fresh_due=True, retries_due=False)
     both = Due("acme", 1, fresh_due=True, retries_due=True)
-    of._add([both])
-    of.done(Turn("acme", [fresh]), [fresh])
-    assert await of.next_turn(always) == Turn("acme", [both])
+    scheduler._add([both])
+    scheduler.done([fresh])
+    assert await scheduler.next_batch(always) == [both]
+
+
+async def test_slow_scans_are_rare_during_a_backlog(
+    access: Access, database: Database, clock: StillClock, pages: list[list[Due]]
+):
+    with_deliveries(access, "acme", "a")
+    scheduler = RoundRobin(database, lambda: clock() + 0.1 * len(pages))
+    await batches(scheduler, 1)
+    for scans in (1, 2):
+        await scheduler.next_batch(lambda _due: False)
+        assert len(pages) == scans
+        clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
 
 
 def due(stream: int, tenant: str = "acme") -> Due:
@@ -335,7 +319,6 @@ def test_a_busy_destination_has_room_once_a_quarter_is_free():
 
 
 def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
-    print(f"POSTSEAL_TEST_SEED={seed}")
     chance = random.Random(seed)
     concurrency = Concurrency(total=64, per_destination=8, clock=StillClock())
     in_flight: Counter[tuple[str, int]] = Counter()

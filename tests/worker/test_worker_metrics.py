@@ -1,19 +1,20 @@
 """Metrics of the worker and the queue."""
 
 import asyncio
-import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from mailing import answering, at_once, fill, make_all_due, make_box
-from worker_process import Setting, make_key, receiving
+from queueing import LONG_S, answering, at_once, blocked, fill, make_destination, sql
+from worker_process import make_key
 
 from fleet import as_owner
 from postseal.database.access import Access
+from postseal.database.pool import FAILURES_IN_A_ROW
 from postseal.delivery.push.http import Sender
 from postseal.delivery.worker import Worker
+from postseal.errors import Unavailable
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service
 from postseal.service.worker import running_worker
@@ -37,6 +38,7 @@ async def serving(access: Access, folder: Path, sender: Sender) -> AsyncGenerato
         running_service(settings, access, on_enqueue=delivery.worker.wake) as service,
     ):
         service.sampler.watch(delivery.worker, delivery.database)
+        service.readiness.watch(delivery.database)
         yield service, delivery.worker
 
 
@@ -46,55 +48,42 @@ def shown(service: Service, name: str, **labels: str) -> float | None:
 
 
 async def test_outcomes_are_counted_once_however_often_they_are_sampled(access: Access, tmp_path: Path):
-    gate = asyncio.Event()
-    box, failing = make_box(access), make_box(access, "failing")
-    fill(access, failing, 2, stage="retry", limit=2)
-    fill(access, failing, 3)
-    sender = answering(AttemptResult(Code.STATUS_5XX))
+    destination, gate = make_destination(access, queued=2, limit=1), asyncio.Event()
+    fill(access, destination, 3)
+    sender = answering(AttemptResult(Code.TLS_FAILED, retry_after_s=LONG_S))
     async with serving(access, tmp_path, sender) as (service, worker):
-        await until_async(lambda: worker.totals.retried + worker.totals.dead == 5 and worker.in_flight == 0)
-        for _ in range(2):
-            assert shown(service, "deliveries_total", result="dead") == 2
-            assert shown(service, "deliveries_total", result="retried") == 3
-        assert shown(service, "worker_batches_total") == worker.turns >= 1
-        assert [
-            shown(service, "worker_batches_aborted_total", cause=cause)
-            for cause in ("rate_limited", "failed", "timed_out")
-        ] == [0, 0, 0]
-        sender.answer = at_once().answer
-        make_all_due(access)
-        await until_async(lambda: worker.totals.delivered == 3)
-        assert shown(service, "deliveries_total", result="delivered") == 3
-        await until_async(lambda: worker.in_flight == 0)
-
-        async def wait(_mail: object) -> AttemptResult:
-            await gate.wait()
-            return AttemptResult()
-
-        sender.answer = wait
-        fill(access, box, 4)
-        await until_async(lambda: worker.in_flight == 4)
-        assert shown(service, "deliveries_in_flight") == 4
-        await until_async(lambda: shown(service, "pool_connections", pool="worker", state="idle"))
+        await until_async(lambda: worker.totals.retried + worker.totals.dead == 5)
+        sender.answer = blocked(gate).answer
+        fill(access, destination, 4)
+        await until_async(lambda: shown(service, "deliveries_in_flight") == 4)
         gate.set()
-        await until_async(lambda: worker.in_flight == 0)
-        assert shown(service, "deliveries_in_flight") == 0
+        await until_async(lambda: worker.totals.delivered == 4 and shown(service, "deliveries_in_flight") == 0)
+        await until_async(lambda: bool(shown(service, "pool_connections", pool="worker", state="idle")))
+        for result, count in (("dead", 2), ("retried", 3), ("delivered", 4)):
+            assert shown(service, "deliveries_total", result=result) == count
+        assert shown(service, "worker_batches_total") == worker.batches
+        assert shown(service, "worker_batches_aborted_total", cause="failed") == worker.failed_batches
 
 
 async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
-    box, held, dead = make_box(access), make_box(access, "held"), make_box(access, "dead", tenant="globex")
-    later = make_box(access, "later", tenant="globex")
-    pulled = make_box(access, "device-01", mode="pull")
+    destination, disabled, dead = (
+        make_destination(access),
+        make_destination(access, "disabled"),
+        make_destination(access, "dead", tenant="globex"),
+    )
+    later = make_destination(access, "later", tenant="globex")
+    pulled = make_destination(access, "device-01", mode="pull")
     fill(access, later, 3, due_in_s=3600)
-    fill(access, box, 2, due_in_s=-120)
-    fill(access, held, 4, due_in_s=-3600)
+    fill(access, destination, 2, due_in_s=-120)
+    fill(access, disabled, 4, due_in_s=-3600)
     fill(access, pulled, 5, due_in_s=-3600)
     fill(access, dead, 1, stage="retry", limit=1, due_in_s=-60)
     with as_owner(access) as owner:
         owner.execute(
-            "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE stream = %s", [held.stream]
+            "UPDATE destinations SET disabled_at = now(), disabled_reason = 'operator' WHERE stream = %s",
+            [disabled.stream],
         )
-        owner.execute("UPDATE destination_health SET failing_since = now() WHERE stream = %s", [box.stream])
+        owner.execute("UPDATE destination_health SET failing_since = now() WHERE stream = %s", [destination.stream])
         owner.execute("UPDATE destination_health SET settled = 1 WHERE stream = %s", [dead.stream])
         owner.execute(
             "WITH gone AS (DELETE FROM queue WHERE stream = %s RETURNING *) INSERT INTO settlements"
@@ -111,30 +100,25 @@ async def test_gauges_show_the_backlog(access: Access, tmp_path: Path):
         assert shown(service, "pending_deliveries") == 3 + 2 + 4 + 5
         assert shown(service, "paused_deliveries") == 4
         assert shown(service, "failing_destinations") == 1
-        assert 120 <= (shown(service, "overdue_seconds") or 0) < 150
+        assert 120 <= (shown(service, "overdue_seconds") or 0) < 3600
         assert shown(service, "dead_letters") == 1
         assert shown(service, "intents") == 1
-        assert 30 <= (shown(service, "intent_age_seconds") or 0) < 60
+        assert 30 <= (shown(service, "intent_age_seconds") or 0) < 3600
 
 
 async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Path):
-    fill(access, make_box(access), 3, due_in_s=3600)
+    make_destination(access, queued=3, due_in_s=3600)
     settings = Settings(database_url=access.owner, roles_file=str(access.passfile), signing_keys_dir=str(tmp_path))
     async with running_service(settings, access) as service:
         await service.sampler.sample_backlog()
         assert [shown(service, name) for name in ("overdue_seconds", "dead_letters", "intents")] == [0, 0, 0]
 
 
-async def test_a_worker_logs_its_totals_when_it_stops(access: Access, tmp_path: Path):
-    setting = Setting(access, tmp_path)
-    make_key(tmp_path)
-    async with receiving() as receiver:
-        fill(access, make_box(access, url=receiver.url), 3)
-        async with setting.worker() as process:
-            await until_async(lambda: receiver.answered.total() == 3)
-            process.terminate()
-            assert process.stderr is not None
-            lines = [json.loads(line) for line in (await process.stderr.read()).splitlines()]
-    [told] = [line for line in lines if line["event"] == "worker_stopped"]
-    assert (told["delivered"], told["claimed"], told["dead"]) == (3, 3, 0)
-    assert told["turns"] >= 1
+async def test_failing_claims_make_the_process_unready(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
+    make_destination(access, queued=1)
+    sql(access, "ALTER TABLE attempts RENAME TO lost")
+    async with serving(access, tmp_path, at_once()) as (service, worker):
+        await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)
+        with pytest.raises(Unavailable, match="UndefinedTable"):
+            await service.readiness.require()

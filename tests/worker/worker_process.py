@@ -81,8 +81,8 @@ class Setting:
             "POSTSEAL_ALLOW_HTTP": "true",
             "POSTSEAL_ALLOWED_CIDRS": "127.0.0.0/8",
             "POSTSEAL_POLL_S": "0.05",
-            "POSTSEAL_LEASE_S": "30",
-            "POSTSEAL_STOP_GRACE_S": "5",
+            "POSTSEAL_LEASE_S": "120",
+            "POSTSEAL_STOP_GRACE_S": "30",
         }
 
     @asynccontextmanager

@@ -113,9 +113,9 @@ def worker(
                 collect_rarely()
                 _announce(session, {"delivering": True}, "worker started")
                 await shutdown.requested.wait()
-                log.info("worker_stops", out=delivery.worker.in_flight)
+                log.info("worker_stops", in_flight=delivery.worker.in_flight)
         worker = delivery.worker
-        log.info("worker_stopped", turns=worker.turns, **asdict(worker.totals))
+        log.info("worker_stopped", batches=worker.batches, **asdict(worker.totals))
 
     with session.access() as access:
         access.check()

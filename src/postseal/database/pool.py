@@ -237,20 +237,7 @@ class Database:
         Raises Unavailable if the database is unreachable or too slow, or the commit is not confirmed. Other database
         errors propagate.
         """
-        function = getattr(work, "func", work)  # A partial has no name.
-        kind = kind or getattr(function, "__qualname__", type(function).__name__)
-
-        async def run(connection: Connection) -> T:
-            try:
-                return await in_transaction(connection, work)
-            except PERSISTENT_ERRORS as error:
-                self._failures.setdefault(kind, Failures()).add(error)
-                self._log_failure(error, kind)
-                raise
-
-        result = await self.exchange(run, tenant=tenant)
-        self._failures.pop(kind, None)
-        return result
+        return await self.exchange(lambda c: in_transaction(c, work), tenant=tenant, kind=kind or _name_of(work))
 
     def _log_failure(self, error: psycopg.Error, kind: str | None = None) -> None:
         now_s, name = asyncio.get_running_loop().time(), f"{kind} {type(error).__name__}"
@@ -266,8 +253,22 @@ class Database:
         """Describe a kind of request that keeps failing, if there is one."""
         return next(filter(None, map(Failures.describe, self._failures.values())), None)
 
-    async def exchange(self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None) -> T:
+    async def exchange(
+        self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None, kind: str = ""
+    ) -> T:
         """Like `transact`, but `work` begins and commits the transaction itself."""
+        kind = kind or _name_of(work)
+
+        async def run(connection: Connection) -> T:
+            try:
+                result = await work(connection)
+            except PERSISTENT_ERRORS as error:
+                self._failures.setdefault(kind, Failures()).add(error)
+                self._log_failure(error, kind)
+                raise
+            self._failures.pop(kind, None)
+            return result
+
         clock = asyncio.get_running_loop().time
         give_up_s = clock() + POOL_WAIT_S
         try:
@@ -275,7 +276,7 @@ class Database:
                 while True:
                     try:
                         async with self._borrow(give_up_s - clock()) as connection:
-                            return await within_deadline(connection, work(connection), DATABASE_DEADLINE_S)
+                            return await within_deadline(connection, run(connection), DATABASE_DEADLINE_S)
                     except NotBegun:
                         # After a failover every pooled connection may be dead, even if its socket looks open.
                         if clock() > give_up_s:
@@ -305,3 +306,8 @@ class Database:
                 # `reset` hook could check this, but it runs in a task and would delay the next caller.
                 if is_discarded(connection):
                     await connection.close()
+
+
+def _name_of(work: object) -> str:
+    function = getattr(work, "func", work)  # A partial has no name.
+    return getattr(function, "__qualname__", type(function).__name__)

@@ -137,11 +137,11 @@ END_PAUSES: LiteralString = """
 WITH paused AS MATERIALIZED (
     SELECT tenant, stream FROM destination_health WHERE paused_until > clock_timestamp()
 ), locked_rows AS MATERIALIZED (
-    SELECT h.ctid AS place FROM paused p JOIN destination_health h USING (tenant, stream)
+    SELECT h.ctid AS row_id FROM paused p JOIN destination_health h USING (tenant, stream)
     WHERE h.paused_until > clock_timestamp()
     FOR NO KEY UPDATE OF h SKIP LOCKED
 ), ended AS (
-    UPDATE destination_health h SET paused_until = NULL FROM locked_rows m WHERE h.ctid = m.place
+    UPDATE destination_health h SET paused_until = NULL FROM locked_rows m WHERE h.ctid = m.row_id
 )
 SELECT (SELECT count(*) FROM paused) - (SELECT count(*) FROM locked_rows)
 """
@@ -154,20 +154,19 @@ WITH scanned AS MATERIALIZED (
 ), late AS MATERIALIZED (
     SELECT * FROM scanned WHERE due_at > clock_timestamp() + longest AND due_at < 'infinity'
 ), locked_rows AS MATERIALIZED (
-    SELECT t.ctid AS place, l.longest
+    SELECT t.ctid AS row_id, l.longest
     FROM late l JOIN {table} t USING ({key})
     WHERE t.due_at > clock_timestamp() + l.longest
     FOR NO KEY UPDATE OF t SKIP LOCKED
 ), moved AS (
-    UPDATE {table} t SET due_at = clock_timestamp() + m.longest * {part} FROM locked_rows m WHERE t.ctid = m.place
+    UPDATE {table} t SET due_at = clock_timestamp() + m.longest * {part} FROM locked_rows m WHERE t.ctid = m.row_id
 )
 SELECT {key}, (SELECT count(*) FROM late) - (SELECT count(*) FROM locked_rows)
-FROM scanned ORDER BY {key_from_the_end} LIMIT 1
+FROM scanned ORDER BY ({key}) DESC LIMIT 1
 """
 MOVE_DELIVERIES: LiteralString = (
     _MOVE.replace("{table}", "queue")
     .replace("{key}", "tenant, stream, sequence")
-    .replace("{key_from_the_end}", "tenant DESC, stream DESC, sequence DESC")
     .replace("{after}", "%(tenant)s, %(stream)s, %(sequence)s")
     .replace(
         "{longest}",
@@ -184,7 +183,6 @@ MOVE_DELIVERIES: LiteralString = (
 MOVE_INTENTS: LiteralString = (
     _MOVE.replace("{table}", "intents")
     .replace("{key}", "tenant, delivery")
-    .replace("{key_from_the_end}", "tenant DESC, delivery DESC")
     .replace("{after}", "%(tenant)s, %(delivery)s")
     .replace("{longest}", "CASE tries WHEN 0 THEN interval '0' ELSE interval '5 minutes' END")
     .replace("{part}", "random()")
@@ -204,7 +202,7 @@ class ClockScan:
 START: Final = ClockScan()
 
 
-async def follow_clock(connection: Connection, scan: ClockScan = START, *, lease_s: float) -> ClockScan:
+async def check_clock(connection: Connection, scan: ClockScan = START, *, lease_s: float) -> ClockScan:
     """Warn about clock skew, and reschedule deliveries and intents if the database's clock was set back.
 
     Each call examines up to 1,000 rows per table. Returns the position for the next call, or START when done.
@@ -268,20 +266,18 @@ async def watched_database(database: Database, *, lease_s: float) -> AsyncGenera
         if problem not in (None, before):
             _log.error("durability_problem", why=problem)
         await detect_rollback(connection)
-        return await follow_clock(connection, scan, lease_s=lease_s)
+        return await check_clock(connection, scan, lease_s=lease_s)
 
     async def run() -> None:
         nonlocal scan
         while True:
             try:
-                scan = await database.transact(check, tenant=None)
+                if (scan := await database.transact(check, tenant=None)) != START:
+                    continue
             except Unavailable:
                 pass  # Already logged as `database_failed`.
             except Exception as fault:  # noqa: BLE001 - the monitor must survive any database failure
                 _log.warning("database_not_checked", error=type(fault).__name__, at=where(fault))
-            else:
-                if scan != START:
-                    continue
             await asyncio.sleep(CHECK_EVERY_S)
 
     task = asyncio.create_task(run())

@@ -18,17 +18,8 @@ from msgspec import Struct
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
-from postseal.delivery.queue import (
-    MAX_CLAIMED,
-    Claimed,
-    ClaimLimit,
-    Fence,
-    Lease,
-    Settlement,
-    claim,
-    read_fences,
-    settle,
-)
+from postseal.delivery import queue
+from postseal.delivery.queue import MAX_CLAIMED, Claimed, ClaimLimit, Fence, Lease, Settlement
 from postseal.delivery.worker import Reports
 from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Rate, RateLimiter
@@ -42,6 +33,8 @@ MAX_WAIT_S = 60.0
 MAX_WAITING_PER_DEVICE = 4
 CACHE_TTL_S = 5.0
 CACHE_ENTRIES = 10_000
+
+_random = random.SystemRandom()
 
 DESTINATIONS: LiteralString = """
 SELECT project, stream, disabled_at IS NOT NULL FROM destinations
@@ -121,17 +114,13 @@ class PullQueue:
         *,
         lease_s: float,
         max_waiting: int,
-        backoff: Backoff | None = None,
         clock: Callable[[], float] = time.monotonic,
-        chance: Callable[[], float] = random.random,
     ) -> None:
-        self.limiter = RateLimiter(rate, clock)
+        self._limiter = RateLimiter(rate, clock)
         self._database = database
         self._lease_s = lease_s
         self._max_waiting = max_waiting
-        self._backoff = backoff or Backoff()
         self._clock = clock
-        self._chance = chance
         self._reports = Reports()
         self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
         self._waiting_by_tenant: Counter[str] = Counter()
@@ -149,15 +138,12 @@ class PullQueue:
         """Prevent replays of a claim. Raises ClaimRepeated unless `number` is the highest so far for the key."""
         parameters = {"tenant": caller.tenant, "device": caller.device, "keyid": keyid, "number": number}
 
-        async def advance(connection: Connection) -> int | None:
-            if (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount == 1:
-                return None
-            row = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchone()
-            return row[0] if row else None
+        async def advance(connection: Connection) -> None:
+            if not (await connection.execute(ADVANCE_NUMBER, parameters)).rowcount:
+                [[highest]] = await (await connection.execute(HIGHEST_NUMBER, parameters)).fetchall()
+                raise ClaimRepeated(highest)
 
-        highest = await self._database.transact(advance, tenant=caller.tenant)
-        if highest is not None:
-            raise ClaimRepeated(highest)
+        await self._database.transact(advance, tenant=caller.tenant)
 
     async def find_destinations(self, caller: VerifiedIdentity) -> PullDestinations:
         """Return the device's destinations. The result can be CACHE_TTL_S old."""
@@ -179,7 +165,7 @@ class PullQueue:
     async def claim(self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0) -> list[Lease]:
         """Lease up to `limit` deliveries, waiting up to `wait_s` for the first. Raises RateLimited."""
         device = caller.device or ""
-        quota = self.limiter.take(f"{caller.tenant}/{device}/sync-delivery")
+        quota = self._limiter.take(f"{caller.tenant}/{device}/sync-delivery")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
@@ -194,7 +180,7 @@ class PullQueue:
                     return leases
                 _raise_if_cancelled()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S * (1 - self._chance() / 4))):
+                    async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1))):
                         await wakeup.wait()
 
     async def settle(self, caller: VerifiedIdentity, items: Sequence[PullSettlement]) -> list[bool]:
@@ -206,7 +192,7 @@ class PullQueue:
         keys = {i: (streams[item.project], item.sequence) for i, item in enumerate(items) if item.project in streams}
 
         async def write(connection: Connection) -> dict[int, Settlement]:
-            fences = await read_fences(connection, caller.tenant, set(keys.values()))
+            fences = await queue.read_fences(connection, caller.tenant, set(keys.values()))
             valid: dict[int, Settlement] = {}
             for index, key in keys.items():
                 item, fence = items[index], fences.get(key)
@@ -214,7 +200,7 @@ class PullQueue:
                     valid[index] = self._decide(streams[item.project], item, fences.pop(key))
             if not valid:
                 return {}
-            fenced = (await settle(connection, caller.tenant, list(valid.values()))).fenced
+            fenced = (await queue.settle(connection, caller.tenant, list(valid.values()))).fenced
             return {index: settlement for index, settlement in valid.items() if keys[index] not in fenced}
 
         settled = await self._database.transact(write, tenant=caller.tenant) if keys else {}
@@ -228,7 +214,7 @@ class PullQueue:
         released = [
             Settlement(each.stream, each.sequence, each.attempt, each.token, Verdict.RELEASE) for each in leases
         ]
-        await self._database.transact(lambda connection: settle(connection, tenant, released), tenant=tenant)
+        await self._database.transact(lambda connection: queue.settle(connection, tenant, released), tenant=tenant)
 
     def wake(self, tenant: str, device: str) -> None:
         """Make the device's waiting claims poll now."""
@@ -269,7 +255,7 @@ class PullQueue:
         streams = list((await self.find_destinations(caller)).streams.values())
         if not streams:
             return []
-        first = int(self._chance() * len(streams))  # A random start keeps one project from starving the others.
+        first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
             claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit)
             self._reports.add_exhausted(claimed.dead)
@@ -279,16 +265,16 @@ class PullQueue:
 
     async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
-        fresh = (limit + 1) // 2 if limit > 1 else round(self._chance())
+        fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
 
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
-            claimed = await claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=limit)
+            claimed = await queue.claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=limit)
             unused = limit - len(claimed.leases)
             if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
                 return claimed
             limits = [ClaimLimit(stream, unused, unused) for stream in streams]
-            more = await claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=unused)
+            more = await queue.claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=unused)
             return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)
@@ -299,8 +285,8 @@ class PullQueue:
             attempt=item.attempt,
             attempt_limit=fence.attempt_limit,
             schedule_attempt=fence.schedule_attempt,
-            backoff=self._backoff,
-            random=self._chance(),
+            backoff=Backoff(),
+            random=_random.random(),
         )
         return Settlement(
             stream, item.sequence, item.attempt, item.token, decision.verdict, decision.code, decision.delay_s

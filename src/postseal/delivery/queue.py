@@ -28,7 +28,6 @@ from uuid import UUID, uuid4
 from msgspec import Struct
 from psycopg.rows import TupleRow
 
-from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.transaction import SET_PLANS, Connection, in_one_exchange
@@ -90,6 +89,8 @@ class ClaimLimit(Struct, frozen=True):
     stream: int
     fresh: int
     retries: int
+    fresh_from_ms: int = 0
+    """The scan position: first attempts that were due before this Unix time are skipped."""
 
 
 class Claimed(Struct, frozen=True):
@@ -100,6 +101,8 @@ class Claimed(Struct, frozen=True):
     """Deliveries that the claim settled because they had expired or had no attempt left."""
     dead: Counter[str]
     """The dead letters among them, by destination path."""
+    positions: dict[int, int] = {}
+    """The next `fresh_from_ms`, by stream."""
 
 
 # Expiry takes precedence over exhausted attempts, because an expired delivery cannot be redriven.
@@ -110,8 +113,8 @@ class Claimed(Struct, frozen=True):
 _CLAIM: LiteralString = """
 WITH limits AS MATERIALIZED (
     SELECT w.*
-    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[])
-         AS w (tenant, stream, stage, max_rows)
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
+                %(from_ms)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_ms)
 ), picked AS MATERIALIZED (
     SELECT w.tenant, w.stream, d.project, d.destination, h.failing_long, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
@@ -131,7 +134,7 @@ WITH limits AS MATERIALIZED (
     ) AS h
     CROSS JOIN LATERAL (
         SELECT * FROM (
-            SELECT q.ctid AS row_id, q.sequence, q.stage, q.attempt,
+            SELECT q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt,
                    q.attempt_limit + ({free} AND q.attempt < 5000)::integer AS attempt_limit, q.expires_at,
                    q.schedule_attempt + ({free} AND q.attempt < 5000)::integer AS schedule_attempt
             FROM queue q
@@ -143,11 +146,11 @@ WITH limits AS MATERIALIZED (
         ) AS expired_leases
         UNION ALL
         SELECT * FROM (
-            SELECT q.ctid AS row_id, q.sequence, q.stage, q.attempt, q.attempt_limit, q.expires_at,
+            SELECT q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt, q.attempt_limit, q.expires_at,
                    q.schedule_attempt
             FROM queue q
             WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = w.stage
-              AND q.due_at <= statement_timestamp()
+              AND q.due_at BETWEEN to_timestamp(w.from_ms / 1000.0) AND statement_timestamp()
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS others
         LIMIT w.max_rows
@@ -175,12 +178,7 @@ WITH limits AS MATERIALIZED (
 ), tried AS (
     INSERT INTO attempts (tenant, stream, sequence, attempt, code)
     SELECT tenant, stream, sequence, attempt, 'lease_expired'
-    FROM (
-        SELECT tenant, stream, sequence, attempt, stage FROM claimed
-        UNION ALL
-        SELECT tenant, stream, sequence, attempt, stage FROM ended
-    ) AS p
-    WHERE p.stage = 'leased'
+    FROM (TABLE claimed UNION ALL TABLE ended) AS p WHERE p.stage = 'leased'
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, e.number
     FROM (SELECT tenant, stream, count(*) AS number FROM ended GROUP BY tenant, stream) AS e
@@ -191,6 +189,7 @@ WITH limits AS MATERIALIZED (
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
+       CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, b.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
        c.project, c.destination, b.keyid, b.payload, b.signature, c.failing_long
 FROM claimed c
@@ -198,7 +197,7 @@ JOIN payloads b ON (b.tenant, b.stream, b.sequence)
                    BETWEEN (c.tenant, c.stream, c.sequence) AND (c.tenant, c.stream, c.sequence)
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """.replace("{ongoing_since}", _ONGOING_SINCE)
 CLAIM: dict[Lane, LiteralString] = {
@@ -224,23 +223,25 @@ async def claim(
     """
     token = uuid4()
     ranges = [
-        (limit.stream, stage, count)
+        (limit.stream, stage, count, from_ms)
         for limit in limits
-        for stage, count in (("fresh", limit.fresh), ("retry", limit.retries))
+        for stage, count, from_ms in (("fresh", limit.fresh, limit.fresh_from_ms), ("retry", limit.retries, 0))
         if count > 0
     ]
     parameters = {
         "tenant": arrays.repeated(tenant, len(ranges)),
-        "stream": arrays.int8s([stream for stream, _, _ in ranges]),
-        "stage": arrays.texts([stage for _, stage, _ in ranges]),
-        "max_rows": arrays.int8s([count for _, _, count in ranges]),
+        "stream": arrays.int8s([stream for stream, _, _, _ in ranges]),
+        "stage": arrays.texts([stage for _, stage, _, _ in ranges]),
+        "max_rows": arrays.int8s([count for _, _, count, _ in ranges]),
+        "from_ms": arrays.int8s([from_ms for _, _, _, from_ms in ranges]),
         "total": arrays.int8(total),
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }
-    rows = await _execute(connection, (CLAIM[lane], parameters), commit=commit)
-    leases = [Lease(tenant, *row[2:], token=token, lease_ends=row[1]) for row in rows if row[1] is not None]
-    return Claimed(leases, len(rows) - len(leases), Counter(row[0] for row in rows if row[0] is not None))
+    rows = await _execute(connection, CLAIM[lane], parameters, commit=commit)
+    leases = [Lease(tenant, *row[3:], token=token, lease_ends=row[1]) for row in rows if row[1] is not None]
+    dead = Counter(row[0] for row in rows if row[0] is not None)
+    return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
 
 
 class Settlement(Struct, frozen=True, gc=False):
@@ -254,8 +255,6 @@ class Settlement(Struct, frozen=True, gc=False):
     code: Code | None = None
     delay_s: float = 0.0
     """The wait before a retried or released delivery is due again."""
-    gone: bool = False
-    """Disables the destination if it has been failing for three days."""
     pause_s: float = 0.0
     """Pauses the destination for all workers."""
 
@@ -267,7 +266,7 @@ class StateChange(Struct, frozen=True, gc=False):
     """A destination's new state, and how long it had been failing."""
 
     stream: int
-    state: Literal["failing", "recovered", "disabled"]
+    state: Literal["failing", "recovered"]
     lasted_s: float | None
 
 
@@ -280,13 +279,13 @@ class Settled(Struct, frozen=True, gc=False):
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
-_SETTLE: LiteralString = """
+SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
     SELECT a.*
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
-                %(gone)s::bool[], %(pause_ms)s::bigint[])
-         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, gone, pause_ms)
+                %(pause_ms)s::bigint[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms)
 ), owned AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
     FROM presented a
@@ -309,7 +308,7 @@ WITH presented AS MATERIALIZED (
     FROM owned m
     WHERE m.verdict IN ('retry', 'release')
       AND (q.tenant, q.stream, q.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
-){disable}, settled AS (
+), settled AS (
     INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
     SELECT m.tenant, m.stream, m.sequence, m.verdict, m.code,
            CASE WHEN m.verdict = 'dead' THEN (
@@ -353,58 +352,7 @@ SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
 FROM health f
 WHERE CASE WHEN f.delivered THEN f.was_failing_since IS NOT NULL ELSE f.failing AND f.ongoing_since IS NULL END
-{disabled}
 """.replace("{ongoing_since}", _ONGOING_SINCE)
-SETTLE: LiteralString = _SETTLE.replace("{disable}", "").replace("{disabled}", "")
-
-# A gateway may answer 410 for a while, so a receiver must fail for three days before its destination is disabled.
-_DISABLED: LiteralString = """gone AS MATERIALIZED (
-    SELECT d.ctid AS row_id
-    FROM (SELECT DISTINCT tenant, stream FROM owned WHERE gone) AS m
-    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (m.tenant, m.stream) AND (m.tenant, m.stream)
-                             AND {ongoing_since} <= clock_timestamp() - interval '3 days'
-    CROSS JOIN LATERAL (
-        SELECT d.ctid FROM destinations d
-        WHERE d.tenant = m.tenant AND d.stream BETWEEN m.stream AND m.stream AND d.disabled_at IS NULL
-        ORDER BY d.stream LIMIT 1
-    ) AS d
-), disabled AS (
-    UPDATE destinations d SET disabled_at = clock_timestamp(), disabled_reason = 'gone'
-    FROM gone g WHERE d.ctid = g.row_id
-    RETURNING d.tenant, d.stream, d.project, d.destination
-), audited AS (
-    INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
-    SELECT tenant, project, 'controlplane', 'destination.disable', 'done',
-           jsonb_build_object('destination', destination, 'reason', 'gone'), %(correlation_id)s::uuid
-    FROM disabled
-)""".replace("{ongoing_since}", _ONGOING_SINCE)
-SETTLE_GONE: LiteralString = _SETTLE.replace("{disable}", f", {_DISABLED}").replace(
-    "{disabled}", "UNION ALL SELECT stream, NULL, 'disabled', NULL FROM disabled"
-)
-
-_PRESENTED: LiteralString = """presented AS MATERIALIZED (
-    SELECT a.*
-    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
-                %(token)s::uuid[]) AS a (tenant, stream, sequence, attempt, token)
-)"""
-
-# Destinations come first in the lock order, so this checks the fences without a lock. SETTLE_GONE checks them again.
-LOCK_GONE: LiteralString = """
-WITH {presented}, gone AS MATERIALIZED (
-    SELECT DISTINCT a.tenant, a.stream
-    FROM presented a
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
-                AND q.attempt = a.attempt AND q.token = a.token
-    ORDER BY a.stream
-)
-SELECT FROM gone g
-CROSS JOIN LATERAL (
-    SELECT FROM destinations d
-    WHERE d.tenant = g.tenant AND d.stream BETWEEN g.stream AND g.stream
-    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
-) AS locked
-""".replace("{presented}", _PRESENTED)
 
 
 async def settle(
@@ -415,33 +363,46 @@ async def settle(
     An expired lease can be settled until the delivery is claimed again. Of two settlements for one lease, the first
     counts. `commit` is as for `claim`. After an uncertain commit it is safe to repeat the call.
     """
-    if len({(each.stream, each.sequence) for each in settlements}) < len(settlements):
-        first = {(each.stream, each.sequence, each.attempt, each.token): each for each in reversed(settlements)}
-        settlements = list(first.values())
-    settlements = sorted(settlements, key=attrgetter("stream", "sequence"))
+    first = {(each.stream, each.sequence, each.attempt, each.token): each for each in reversed(settlements)}
+    settlements = sorted(first.values(), key=attrgetter("stream", "sequence"))
     parameters = _pack_fences(tenant, settlements) | {
         "verdict": arrays.texts([each.verdict for each in settlements]),
         "code": arrays.texts([each.code for each in settlements]),
         "delay_ms": arrays.int8s([round(each.delay_s * 1000) for each in settlements]),
-        "gone": arrays.bools([each.gone for each in settlements]),
         "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
     }
-    if gone := [each for each in settlements if each.gone]:
-        parameters["correlation_id"] = arrays.uuid(new_correlation_id())
-        fences = _pack_fences(tenant, gone)
-        rows = await _execute(connection, (LOCK_GONE, fences), (SETTLE_GONE, parameters), commit=commit)
-    else:
-        rows = await _execute(connection, (SETTLE, parameters), commit=commit)
+    rows = await _execute(connection, SETTLE, parameters, commit=commit)
     return Settled(
         fenced={(each.stream, each.sequence) for each in settlements}.difference(row[:2] for row in rows),
         changes=[StateChange(stream, state, lasted_s) for stream, _, state, lasted_s in rows if state is not None],
     )
 
 
+DISABLE_GONE: LiteralString = """
+WITH disabled AS (
+    UPDATE destinations d SET disabled_at = clock_timestamp(), disabled_reason = 'gone'
+    FROM destination_health h
+    WHERE (d.tenant, d.stream) = (%(tenant)s, %(stream)s) AND (h.tenant, h.stream) = (d.tenant, d.stream)
+      AND d.disabled_at IS NULL AND {ongoing_since} <= clock_timestamp() - interval '3 days'
+    RETURNING d.tenant, d.project, d.destination
+)
+INSERT INTO audit_events (tenant, project, account, action, outcome, detail, correlation_id)
+SELECT tenant, project, 'controlplane', 'destination.disable', 'done',
+       jsonb_build_object('destination', destination, 'reason', 'gone'), gen_random_uuid()
+FROM disabled
+""".replace("{ongoing_since}", _ONGOING_SINCE)
+
+
+async def disable_gone(connection: Connection, tenant: str, stream: int) -> bool:
+    """Disable a destination that answered 410, if it has been failing for three days. Returns whether it changed."""
+    return (await connection.execute(DISABLE_GONE, {"tenant": tenant, "stream": stream})).rowcount == 1
+
+
 RENEW: LiteralString = """
-WITH {presented}, owned AS MATERIALIZED (
+WITH owned AS MATERIALIZED (
     SELECT q.tenant, q.stream, q.sequence
-    FROM presented a
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
+                %(token)s::uuid[]) AS a (tenant, stream, sequence, attempt, token)
     JOIN queue q ON (q.tenant, q.stream, q.sequence)
                     BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
                 AND q.attempt = a.attempt AND q.token = a.token
@@ -452,13 +413,13 @@ UPDATE queue q SET due_at = clock_timestamp() + %(lease)s::interval
 FROM owned m WHERE (q.tenant, q.stream, q.sequence)
                   BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
 RETURNING q.stream, q.sequence
-""".replace("{presented}", _PRESENTED)
+"""
 
 
 async def renew(connection: Connection, tenant: str, leases: Sequence[Lease], *, lease_s: float) -> set[QueueKey]:
     """Extend leases to `lease_s` seconds from now. Returns the fenced leases, which the caller has lost."""
     parameters = _pack_fences(tenant, leases) | {"lease": arrays.interval(timedelta(seconds=lease_s))}
-    renewed = await _execute(connection, (RENEW, parameters))
+    renewed = await _execute(connection, RENEW, parameters)
     return {(lease.stream, lease.sequence) for lease in leases}.difference(renewed)
 
 
@@ -490,41 +451,22 @@ async def read_fences(connection: Connection, tenant: str, keys: Collection[Queu
         "stream": arrays.int8s([stream for stream, _ in keys]),
         "sequence": arrays.int8s([sequence for _, sequence in keys]),
     }
-    rows = await _execute(connection, (READ_FENCES, parameters))
+    rows = await _execute(connection, READ_FENCES, parameters)
     return {(stream, sequence): Fence(*fence) for stream, sequence, *fence in rows}
 
 
-# Each lane has its own partial index. A destination has rows in only one of them.
-BRING_FORWARD: LiteralString = """
+_BRING_FORWARD: LiteralString = """
 WITH found AS MATERIALIZED (
-    (
-        SELECT q.tenant, q.stream, q.sequence FROM queue q
-        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'push' AND q.stage = 'retry'
-          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
-        ORDER BY q.due_at LIMIT %(limit)s
-    )
-    UNION ALL
-    (
-        SELECT q.tenant, q.stream, q.sequence FROM queue q
-        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = 'pull' AND q.stage = 'retry'
-          AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
-        ORDER BY q.due_at LIMIT %(limit)s
-    )
-), owned AS MATERIALIZED (
-    SELECT q.tenant, q.stream, q.sequence
-    FROM found f
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
-                AND q.stage = 'retry'
-    ORDER BY q.sequence FOR NO KEY UPDATE OF q SKIP LOCKED
-), moved AS (
-    UPDATE queue q
-    SET due_at = clock_timestamp() + make_interval(secs => %(from_s)s + random() * (%(to_s)s - %(from_s)s)),
-        expedited = true
-    FROM owned m WHERE (q.tenant, q.stream, q.sequence)
-                      BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
+    SELECT q.ctid AS row_id FROM queue q
+    WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = '{lane}' AND q.stage = 'retry'
+      AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
+    ORDER BY q.due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 )
-SELECT count(*) FROM found
+UPDATE queue q
+SET due_at = clock_timestamp() + make_interval(secs => %(from_s)s + random() * (%(to_s)s - %(from_s)s)),
+    expedited = true
+FROM found f WHERE q.ctid = f.row_id
+RETURNING q.sequence
 """
 
 
@@ -533,12 +475,14 @@ async def bring_forward(
 ) -> int:
     """Move a destination's later retries to random times between `from_s` and `to_s` seconds from now.
 
-    Returns the number found, at most MAX_BROUGHT_FORWARD. Skips locked rows. With `once`, also skips retries that were
+    Returns the number moved, at most MAX_BROUGHT_FORWARD. Skips locked rows. With `once`, also skips retries that were
     moved before: a receiver that fails only some deliveries recovers again and again, and would use up their attempts.
     """
     parameters = {"tenant": tenant, "stream": stream, "from_s": from_s, "to_s": to_s, "limit": MAX_BROUGHT_FORWARD}
-    [(found,)] = await _execute(connection, (BRING_FORWARD, parameters | {"once": once}))
-    return found
+    moved = 0
+    for lane in ("push", "pull"):  # Each has its own partial index.
+        moved += len(await _execute(connection, _BRING_FORWARD.replace("{lane}", lane), parameters | {"once": once}))
+    return moved
 
 
 def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:
@@ -555,13 +499,12 @@ _parse_statement = cache(Statement)
 
 
 async def _execute(
-    connection: Connection, *statements: tuple[LiteralString, dict[str, Any]], commit: bool = False
+    connection: Connection, sql: LiteralString, parameters: dict[str, Any], *, commit: bool = False
 ) -> list[TupleRow]:
-    """Run statements in one round trip, with BEGIN and COMMIT if `commit`. Returns the last statement's rows."""
+    """Run a statement in one round trip, with BEGIN and COMMIT if `commit`."""
     if commit:
-        calls = [_parse_statement(sql)(**parameters) for sql, parameters in statements]
-        return (await in_one_exchange(connection, calls))[-1].rows
+        return (await in_one_exchange(connection, [_parse_statement(sql)(**parameters)]))[-1].rows
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
-        cursors = [await connection.execute(sql, parameters, binary=True) for sql, parameters in statements]
-    return await cursors[-1].fetchall()
+        cursor = await connection.execute(sql, parameters, binary=True)
+    return await cursor.fetchall()

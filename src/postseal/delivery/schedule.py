@@ -16,12 +16,14 @@ from postseal.database.pool import Connection, Database
 from postseal.database.transaction import SET_PLANS
 from postseal.rules.delivery import Flow
 
-STREAMS_PER_TURN = 100
+STREAMS_PER_BATCH = 100
 STREAMS_PER_PAGE = 1_000
 PAGES_PER_SCAN = 8
 SCAN_EVERY_S = 1.0
 """How often a busy worker scans for newly due deliveries."""
 MIN_SCAN_GAP_S = 0.05
+MAX_SCAN_SHARE = 0.05
+"""The share of its time that a worker with a backlog spends on additional scans."""
 MAX_WAITING_STREAMS = 20_000
 MAX_FLOWS = 20_000
 MIN_FREE_SHARE = 0.25
@@ -41,6 +43,11 @@ class Due(Struct, frozen=True, gc=False):
     stream: int
     fresh_due: bool
     retries_due: bool
+    fresh_from_ms: int = 0
+    """The scan position among first attempts. Claims advance it, and each scan resets it to the oldest one.
+
+    While an old snapshot is open, the index keeps an entry for every finished delivery. The position skips them.
+    """
 
 
 # A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
@@ -62,38 +69,26 @@ WITH RECURSIVE streams AS (
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
 )
-SELECT s.tenant, s.stream, (enabled.yes AND ready.yes AND fresh.due) IS TRUE,
-       (enabled.yes AND ready.yes AND (retry.due OR lease.due)) IS TRUE
+SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
+       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
-    SELECT true AS yes FROM destinations d
-    WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
-    ORDER BY d.stream LIMIT 1
-) AS enabled ON true
-LEFT JOIN LATERAL (
-    SELECT true AS yes FROM destination_health h
-    WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream
-      AND h.paused_until > statement_timestamp() IS NOT TRUE
-    ORDER BY h.stream LIMIT 1
-) AS ready ON true
-LEFT JOIN LATERAL (
-    SELECT true AS due FROM queue q
-    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'fresh'
-      AND q.due_at <= statement_timestamp()
-    ORDER BY q.due_at LIMIT 1
-) AS fresh ON true
-LEFT JOIN LATERAL (
-    SELECT true AS due FROM queue q
-    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'retry'
-      AND q.due_at <= statement_timestamp()
-    ORDER BY q.due_at LIMIT 1
-) AS retry ON true
-LEFT JOIN LATERAL (
-    SELECT true AS due FROM queue q
-    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = 'leased'
-      AND q.due_at <= statement_timestamp()
-    ORDER BY q.due_at LIMIT 1
-) AS lease ON true
+    SELECT min(q.due_at) FILTER (WHERE g.stage = 'fresh') AS fresh, bool_or(g.stage <> 'fresh') AS retries
+    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
+    CROSS JOIN LATERAL (
+        SELECT q.due_at FROM queue q
+        WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = g.stage
+          AND q.due_at <= statement_timestamp()
+        ORDER BY q.due_at LIMIT 1
+    ) AS q
+    WHERE (
+        SELECT d.disabled_at IS NULL FROM destinations d
+        WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream ORDER BY d.stream LIMIT 1
+    ) AND (
+        SELECT h.paused_until > statement_timestamp() IS NOT TRUE FROM destination_health h
+        WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
+    )
+) AS due ON true
 """
 
 
@@ -109,26 +104,19 @@ async def find_due(connection: Connection, *, after: Position, through: Position
     return [Due(*row) for row in await cursor.fetchall()]
 
 
-class Turn(Struct, frozen=True):
-    """The destinations of one tenant that the worker's next batch may claim from."""
-
-    tenant: str
-    due: Sequence[Due]
-
-
 HasRoom = Callable[[Due], bool]
 """Whether the worker could push to a destination now."""
 
 
 class TenantScheduler(Protocol):
-    """Picks the next tenant for one worker. Calls of `next_turn` do not overlap."""
+    """Picks the next tenant for one worker. Calls of `next_batch` do not overlap."""
 
-    async def next_turn(self, has_room: HasRoom) -> Turn | None:
-        """Return a tenant's due destinations that have room, or None if there are none. Raises Unavailable."""
+    async def next_batch(self, has_room: HasRoom) -> Sequence[Due]:
+        """Return one tenant's due destinations that have room, or an empty list. Raises Unavailable."""
         ...
 
-    def done(self, turn: Turn, again: Iterable[Due], /) -> None:
-        """Called after the turn's claim. `again` lists the destinations that may have more deliveries due."""
+    def done(self, again: Iterable[Due], /) -> None:
+        """Called after the batch's claim. `again` lists the destinations that may have more deliveries due."""
         ...
 
 
@@ -140,37 +128,43 @@ class RoundRobin:
         self._clock = clock
         self._waiting: OrderedDict[str, OrderedDict[int, Due]] = OrderedDict()
         self._waiting_count = 0
-        self._scanned_s = -inf
+        self._scanned_s = self._backlog_seen_s = -inf
+        self._scan_took_s = 0.0
         self._position: Position = START
         self._resume_after: dict[str, int] = {}
         """The last stream scanned, for tenants with too many destinations for one pass."""
 
-    async def next_turn(self, has_room: HasRoom) -> Turn | None:
+    async def next_batch(self, has_room: HasRoom) -> Sequence[Due]:
         """Serve from the last scan. Scan again when its results are used up or old."""
         age_s = self._clock() - self._scanned_s
-        if age_s < SCAN_EVERY_S and (turn := self._pop_turn(has_room)):
-            return turn
+        if age_s < SCAN_EVERY_S and (batch := self._pop_batch(has_room)):
+            return batch
+        has_backlog = self._clock() - self._backlog_seen_s < MIN_SCAN_GAP_S
+        if has_backlog and age_s < min(self._scan_took_s / MAX_SCAN_SHARE, SCAN_EVERY_S):
+            return []
         if age_s >= MIN_SCAN_GAP_S and self._make_space():
             self._scanned_s = self._clock()
             await self._scan()
-        return self._pop_turn(has_room)
+            self._scan_took_s = self._clock() - self._scanned_s
+        return self._pop_batch(has_room)
 
-    def done(self, _turn: Turn, again: Iterable[Due], /) -> None:
+    def done(self, again: Iterable[Due], /) -> None:
         """Put `again` back into the rotation, unless the space is needed for destinations not yet served."""
-        if self._waiting_count >= MAX_WAITING_STREAMS - STREAMS_PER_TURN:
+        if self._waiting_count >= MAX_WAITING_STREAMS - STREAMS_PER_BATCH:
             return
         for due in again:
-            # Keep what a scan found during the turn. Otherwise a backlog of first attempts hides due retries.
+            # Keep what a scan found during the claim. Otherwise a backlog of first attempts hides due retries.
             seen = self._waiting[due.tenant].get(due.stream, due) if due.tenant in self._waiting else due
             fresh_due, retries_due = due.fresh_due or seen.fresh_due, due.retries_due or seen.retries_due
-            self._add([Due(due.tenant, due.stream, fresh_due, retries_due)])
+            self._add([Due(due.tenant, due.stream, fresh_due, retries_due, seen.fresh_from_ms)])
+            self._backlog_seen_s = self._clock()
 
-    def _pop_turn(self, has_room: HasRoom) -> Turn | None:
+    def _pop_batch(self, has_room: HasRoom) -> Sequence[Due]:
         for _ in range(len(self._waiting)):
             tenant, streams = self._waiting.popitem(last=False)
             ready: list[Due] = []
             # Bounded, because checking thousands of blocked destinations would delay the other tenants.
-            for due in list(islice(streams.values(), STREAMS_PER_TURN)):
+            for due in list(islice(streams.values(), STREAMS_PER_BATCH)):
                 if has_room(due):
                     ready.append(streams.pop(due.stream))
                 else:
@@ -179,8 +173,8 @@ class RoundRobin:
             if streams:
                 self._waiting[tenant] = streams
             if ready:
-                return Turn(tenant, ready)
-        return None
+                return ready
+        return []
 
     def _add(self, page: Iterable[Due]) -> bool:
         """Add the due destinations to the rotation. Returns whether there were any."""

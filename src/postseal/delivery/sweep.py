@@ -33,7 +33,7 @@ MIN_BATCH = 10
 MAX_BATCH = 1_000
 MAX_TENANTS = 100
 """Tenants that share one batch."""
-MAX_WALKED = 500
+MAX_SCANNED = 500
 """Tenants that one batch checks for expired payloads."""
 MAX_COUNTED = 1_000_000
 IDLE_S = 10.0
@@ -98,11 +98,11 @@ class Swept:
 
 # Locking is a separate statement, so that the deletion sees every legal hold committed before the locks were granted.
 LOCK_TENANTS: LiteralString = """
-WITH walked AS MATERIALIZED (
-    SELECT t.tenant FROM tenants t WHERE t.tenant > %(after)s ORDER BY t.tenant LIMIT %(walked)s
-), sharing AS MATERIALIZED (
+WITH scanned AS MATERIALIZED (
+    SELECT t.tenant FROM tenants t WHERE t.tenant > %(after)s ORDER BY t.tenant LIMIT %(scanned)s
+), candidates AS MATERIALIZED (
     SELECT w.tenant
-    FROM walked w
+    FROM scanned w
     CROSS JOIN LATERAL (
         SELECT FROM payloads p WHERE p.tenant = w.tenant AND p.expires_at <= statement_timestamp()
         ORDER BY p.expires_at LIMIT 1
@@ -110,12 +110,12 @@ WITH walked AS MATERIALIZED (
     WHERE (SELECT true FROM holds h WHERE h.tenant = w.tenant ORDER BY h.hold LIMIT 1) IS NULL
     ORDER BY w.tenant LIMIT %(tenants)s
 ), locked AS MATERIALIZED (
-    SELECT t.tenant FROM sharing s JOIN tenants t ON t.tenant BETWEEN s.tenant AND s.tenant
+    SELECT t.tenant FROM candidates s JOIN tenants t ON t.tenant BETWEEN s.tenant AND s.tenant
     FOR NO KEY UPDATE OF t SKIP LOCKED
 )
-SELECT ARRAY(SELECT tenant FROM locked), (SELECT count(*) FROM sharing),
-       CASE WHEN (SELECT count(*) FROM sharing) = %(tenants)s THEN (SELECT max(tenant) FROM sharing)
-            WHEN (SELECT count(*) FROM walked) = %(walked)s THEN (SELECT max(tenant) FROM walked)
+SELECT ARRAY(SELECT tenant FROM locked), (SELECT count(*) FROM candidates),
+       CASE WHEN (SELECT count(*) FROM candidates) = %(tenants)s THEN (SELECT max(tenant) FROM candidates)
+            WHEN (SELECT count(*) FROM scanned) = %(scanned)s THEN (SELECT max(tenant) FROM scanned)
             ELSE '' END
 """
 
@@ -142,7 +142,7 @@ async def delete_expired(connection: Connection, *, after: str, most: int = MAX_
     """Delete expired payloads of the tenants after `after`, except tenants that are locked or have a legal hold."""
     most = min(most, MAX_BATCH)
     await connection.execute(f"SELECT {SET_PLANS}")
-    bounds = {"after": after, "tenants": min(most, MAX_TENANTS), "walked": MAX_WALKED}
+    bounds = {"after": after, "tenants": min(most, MAX_TENANTS), "scanned": MAX_SCANNED}
     [[locked, candidates, through]] = await (await connection.execute(LOCK_TENANTS, bounds)).fetchall()
     deleted = (await connection.execute(DELETE_EXPIRED, {"tenants": locked, "most": most})).rowcount if locked else 0
     return Swept(deleted, through, has_skipped=len(locked) < candidates)
@@ -191,11 +191,7 @@ async def next_expired(connection: Connection, *, after: str) -> Expired | None:
 async def survey(database: Database) -> list[Expired]:
     """Count expired payloads by tenant. Payloads whose expiry is not set yet are left out. Raises Unavailable."""
     found: list[Expired] = []
-
-    async def count_next(connection: Connection) -> Expired | None:
-        return await next_expired(connection, after=found[-1].tenant if found else "")
-
-    while row := await database.transact(count_next, tenant=None):
+    while row := await database.transact(partial(next_expired, after=found[-1].tenant if found else ""), tenant=None):
         found.append(row)
     return found
 
@@ -257,18 +253,12 @@ class Sweeper:
         clock, batch = asyncio.get_running_loop().time, self._batch
         started_s = clock()
         self._batch = max(batch // 2, MIN_BATCH)
-
-        async def expire(connection: Connection) -> int:
-            return await set_expiries(connection, default_retention_s=self._default_retention_s, most=batch)
-
-        async def delete(connection: Connection) -> Swept:
-            return await delete_expired(connection, after=self._after, most=batch)
-
+        expire = partial(set_expiries, default_retention_s=self._default_retention_s, most=batch)
         try:
             expiries = await self._admin.transact(expire, tenant=None)
             self.counts.dated += expiries
             self._changed_in_round += expiries  # They can belong to tenants that this round has already passed.
-            swept = await self._sweep.transact(delete, tenant=None)
+            swept = await self._sweep.transact(partial(delete_expired, after=self._after, most=batch), tenant=None)
         except (Unavailable, psycopg.Error):
             self.counts.failed += 1
             raise

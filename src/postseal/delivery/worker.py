@@ -28,17 +28,17 @@ from postseal.delivery.pending import expire, find_expired
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
-from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler, Turn
+from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler
 from postseal.errors import StartupError, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.wire.envelope import wrap
 
-PUSHES_PER_CYCLE = 256
+PUSHES_PER_BATCH = 256
 """More than two full claims, so that one tenant, which gets half of all permits, can keep the worker busy."""
 SLOW_BATCH_S = 0.05
-"""After this time a batch no longer counts against `cycles`, so receivers that hang do not delay other tenants."""
+"""After this time a batch no longer counts against `max_batches`, so receivers that hang do not delay other tenants."""
 SETTLE_EVERY_S = 0.2
 """The longest that a result waits for the slower pushes of its batch."""
 RENEWALS_PER_LEASE = 3
@@ -64,8 +64,7 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
 class WorkerConfig:
     """A worker's limits and timeouts. The defaults match those of the settings."""
 
-    cycles: int = 4
-    """The number of concurrent batches."""
+    max_batches: int = 4
     lease_s: float = 60.0
     destination_concurrency: int = 16
     batch_timeout_s: float = 120.0
@@ -130,6 +129,8 @@ class _Batch:
     all_sent: asyncio.Event = field(default_factory=asyncio.Event)
     renewed_s: float = 0.0
     recovered_streams: set[int] = field(default_factory=set[int])
+    gone: dict[int, str] = field(default_factory=dict[int, str])
+    """The paths of destinations that answered 410 after failing for three days, by stream."""
 
 
 class Worker:
@@ -146,9 +147,9 @@ class Worker:
         clock: Callable[[], float] = time.monotonic,
         chance: Callable[[], float] = random.random,
     ) -> None:
-        self.turns = 0
-        self.failed_turns = 0
-        self.timed_out_turns = 0
+        self.batches = 0
+        self.failed_batches = 0
+        self.timed_out_batches = 0
         self._database = database
         self._scheduler = scheduler
         self._sender = sender
@@ -157,14 +158,14 @@ class Worker:
         self._clock = clock
         self._chance = chance
         self._concurrency = Concurrency(
-            total=PUSHES_PER_CYCLE * config.cycles, per_destination=config.destination_concurrency, clock=clock
+            total=PUSHES_PER_BATCH * config.max_batches, per_destination=config.destination_concurrency, clock=clock
         )
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}
         self._outage = OutageDetector()
         self._reports = Reports()
-        self._cycles = asyncio.Semaphore(config.cycles)
-        self._batches: set[_Batch] = set()
+        self._batch_permits = asyncio.Semaphore(config.max_batches)
+        self._running: set[_Batch] = set()
         self._finished = Counts()
         self._loop_tasks: set[asyncio.Task[None]] = set()
         self._batch_tasks: set[asyncio.Task[None]] = set()
@@ -177,7 +178,7 @@ class Worker:
     def totals(self) -> Counts:
         """The counts of all batches so far, including running batches."""
         totals = replace(self._finished)
-        for batch in self._batches:
+        for batch in self._running:
             totals.add(batch.counts)
         return totals
 
@@ -204,16 +205,11 @@ class Worker:
                 _done, tasks = await asyncio.wait(tasks, timeout=min(left_s, CANCEL_TIMEOUT_S))
             self._reports.flush()
 
-    async def run(self, stop: asyncio.Event) -> None:
-        """Deliver until `stop` is set, then stop gracefully."""
-        async with self:
-            await stop.wait()
-
     async def run_once(self) -> BatchReport | None:
         """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""
-        turn = await self._scheduler.next_turn(self._has_room)
+        dues = await self._scheduler.next_batch(self._has_room)
         try:
-            return None if turn is None else await self._run_batch(turn)
+            return await self._run_batch(dues) if dues else None
         finally:
             self._reports.flush()
 
@@ -231,27 +227,27 @@ class Worker:
 
     async def _dispatch(self) -> None:
         while not self._is_stopping:
-            await self._cycles.acquire()
-            if turn := await self._wait_for_turn():
-                task = asyncio.create_task(self._run_in_background(turn))
+            await self._batch_permits.acquire()
+            if dues := await self._wait_for_batch():
+                task = asyncio.create_task(self._run_in_background(dues))
                 self._batch_tasks.add(task)
                 task.add_done_callback(self._batch_tasks.discard)
 
-    async def _wait_for_turn(self) -> Turn | None:
+    async def _wait_for_batch(self) -> Sequence[Due]:
         was_woken = False
         while not self._is_stopping:
             self._woken.clear()
             self._is_waiting_for_room = False
             try:
-                if turn := await self._scheduler.next_turn(self._has_room):
-                    return turn
+                if dues := await self._scheduler.next_batch(self._has_room):
+                    return dues
             except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
-                _log_error("turns_not_read", error)
+                _log_error("queue_scan_failed", error)
                 await asyncio.sleep(DATABASE_RETRY_S)
             # After a wake-up the scheduler may have skipped its scan because the last one was too recent.
             pause_s = MIN_SCAN_GAP_S if was_woken else self._config.poll_s * (1 - self._chance() / 2)
             was_woken = await _wait(self._woken, pause_s)
-        return None
+        return []
 
     def _has_room(self, due: Due) -> bool:
         until_s = self._limited_until_s.get(due.tenant)
@@ -264,33 +260,33 @@ class Worker:
         if self._is_waiting_for_room:
             self.wake()
 
-    async def _run_in_background(self, turn: Turn) -> None:
-        # The stack releases the semaphore exactly once: when the batch is sent, turns out to be slow, or fails.
-        with ExitStack() as cycle:
-            cycle.callback(self._cycles.release)
-            cycle.callback(asyncio.get_running_loop().call_later(SLOW_BATCH_S, cycle.close).cancel)
+    async def _run_in_background(self, dues: Sequence[Due]) -> None:
+        # The stack releases the semaphore exactly once: when the batch is sent, is slow, or fails.
+        with ExitStack() as permit:
+            permit.callback(self._batch_permits.release)
+            permit.callback(asyncio.get_running_loop().call_later(SLOW_BATCH_S, permit.close).cancel)
             try:
-                await self._run_batch(turn, on_sent=cycle.close)
+                await self._run_batch(dues, on_sent=permit.close)
             except TimeoutError:
-                self.timed_out_turns += 1
-                _log.warning("turn_timed_out", tenant=turn.tenant, seconds=self._config.batch_timeout_s)
+                self.timed_out_batches += 1
+                _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
-                self.failed_turns += 1
-                _log_error("turn_failed", error)
+                self.failed_batches += 1
+                _log_error("batch_failed", error)
 
-    async def _run_batch(self, turn: Turn, on_sent: Callable[[], None] = lambda: None) -> BatchReport:
+    async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:
         """Claim, send, settle."""
         began_s = self._clock()
-        batch = _Batch(turn.tenant, asyncio.timeout(self._config.batch_timeout_s))
-        self._batches.add(batch)
-        self.turns += 1
+        batch = _Batch(dues[0].tenant, asyncio.timeout(self._config.batch_timeout_s))
+        self._running.add(batch)
+        self.batches += 1
         try:
             async with batch.timeout:
                 again: Sequence[Due] = ()
                 try:
-                    again = await self._claim(batch, turn.due)
+                    again = await self._claim(batch, dues)
                 finally:
-                    self._scheduler.done(turn, again)
+                    self._scheduler.done(again)
                     self.wake()
                 await self._start_pushes(batch)
                 while batch.unsettled:
@@ -301,12 +297,16 @@ class Worker:
                     await self._renew(batch)
                 for stream in batch.recovered_streams:
                     await self._bring_retries_forward(batch.tenant, stream)
+                for stream, path in batch.gone.items():
+                    disable = partial(queue.disable_gone, tenant=batch.tenant, stream=stream)
+                    if await self._database.transact(disable, tenant=batch.tenant):
+                        self._reports.add("disabled", path, Code.GONE)
         finally:
             try:
                 if batch.unsettled:
                     await _wait_despite_cancellation(asyncio.create_task(self._abort(batch)))
             finally:
-                self._batches.discard(batch)
+                self._running.discard(batch)
                 self._finished.add(batch.counts)
         return BatchReport(batch.tenant, batch.counts, self._clock() - began_s)
 
@@ -326,11 +326,9 @@ class Worker:
             return dues
         limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
         batch.renewed_s = self._clock()
+        claim = partial(queue.claim, tenant=tenant, limits=limits, lane="push", lease_s=lease_s, commit=True)
         try:
-            claimed = await self._database.exchange(
-                lambda connection: queue.claim(connection, tenant, limits, lane="push", lease_s=lease_s, commit=True),
-                tenant=tenant,
-            )
+            claimed = await self._database.exchange(claim, tenant=tenant)
             permits -= Counter(lease.stream for lease in claimed.leases)
         finally:
             self._release_permits(tenant, permits)
@@ -400,11 +398,9 @@ class Worker:
         results = {push: self._decide(push) for push in batch.unsettled if push not in batch.sending}
         if not results:
             return
+        settle = partial(queue.settle, tenant=batch.tenant, settlements=list(results.values()), commit=True)
         try:
-            settled = await self._database.exchange(
-                lambda connection: queue.settle(connection, batch.tenant, list(results.values()), commit=True),
-                tenant=batch.tenant,
-            )
+            settled = await self._database.exchange(settle, tenant=batch.tenant)
         except Unavailable:
             expired = {push for push in results if self._clock() >= push.leased_until_s}
             batch.counts.left += len(expired)
@@ -427,15 +423,17 @@ class Worker:
             backoff=self._config.backoff,
             random=self._chance(),
         )
-        is_gone = decision.code is Code.GONE
-        return Settlement(*fence, decision.verdict, decision.code, decision.delay_s, is_gone, push.pause_s)
+        return Settlement(*fence, decision.verdict, decision.code, decision.delay_s, push.pause_s)
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
         """Count committed results, and report dead letters and the destinations whose state changed."""
         for push, result in results.items():
             if (result.stream, result.sequence) in settled.fenced:
                 batch.counts.fenced += 1
-            elif result.verdict is Verdict.DELIVERED:
+                continue
+            if result.code is Code.GONE and push.lease.failing_long:  # A gateway may answer 410 for a while.
+                batch.gone[result.stream] = push.lease.destination_path
+            if result.verdict is Verdict.DELIVERED:
                 batch.counts.delivered += 1
             elif result.verdict is Verdict.RETRY:
                 batch.counts.retried += 1
@@ -459,11 +457,9 @@ class Worker:
         if not batch.sending or now_s < batch.renewed_s + lease_s / RENEWALS_PER_LEASE:
             return
         sending = {push: task for push, task in batch.sending.items() if push in batch.unsettled}
-        leases = [push.lease for push in sending]
+        renew = partial(queue.renew, tenant=batch.tenant, leases=[push.lease for push in sending], lease_s=lease_s)
         try:
-            fenced = await self._database.transact(
-                lambda connection: queue.renew(connection, batch.tenant, leases, lease_s=lease_s), tenant=batch.tenant
-            )
+            fenced = await self._database.transact(renew, tenant=batch.tenant)
         except Unavailable:
             return  # The batch tries again after SETTLE_EVERY_S.
         batch.renewed_s = now_s
@@ -489,13 +485,9 @@ class Worker:
     async def _bring_retries_forward(self, tenant: str, stream: int) -> None:
         """Spread a recovered destination's retries over the next minutes, so that they do not overload it."""
         for step in range(MAX_SPREAD_STEPS):
-            found = await self._database.transact(
-                lambda connection, from_s=step * SPREAD_S: queue.bring_forward(
-                    connection, tenant, stream, from_s=from_s, to_s=from_s + SPREAD_S, once=True
-                ),
-                tenant=tenant,
-            )
-            if found < queue.MAX_BROUGHT_FORWARD:
+            from_s, to_s = step * SPREAD_S, (step + 1) * SPREAD_S
+            move = partial(queue.bring_forward, tenant=tenant, stream=stream, from_s=from_s, to_s=to_s, once=True)
+            if await self._database.transact(move, tenant=tenant) < queue.MAX_BROUGHT_FORWARD:
                 return
 
     async def _expire(self) -> None:
@@ -516,7 +508,7 @@ def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> Claim
     fresh = permits if due.fresh_due else 0
     if due.fresh_due and due.retries_due:
         fresh = (permits + 1) // 2 if permits > 1 else round(chance())
-    return ClaimLimit(due.stream, fresh, permits - fresh)
+    return ClaimLimit(due.stream, fresh, permits - fresh, due.fresh_from_ms)
 
 
 def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: Claimed) -> Sequence[Due]:
@@ -533,7 +525,8 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
         fresh_due = due.fresh_due and (is_full or fresh[due.stream] >= limit.fresh)
         retries_due = due.retries_due and (is_full or retries[due.stream] >= limit.retries)
         if fresh_due or retries_due:
-            served.append(Due(due.tenant, due.stream, fresh_due, retries_due))
+            position = claimed.positions.get(due.stream, due.fresh_from_ms)
+            served.append(Due(due.tenant, due.stream, fresh_due, retries_due, position))
     return [*unserved.values(), *served]
 
 

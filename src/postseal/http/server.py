@@ -234,6 +234,7 @@ async def _run(
             service.sampler.watch_sweep(sweeper)
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)
+            service.readiness.watch(delivery.database)
         collect_rarely()
         async with listening(service, listener, is_shared=is_child):
             ready()

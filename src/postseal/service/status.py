@@ -270,10 +270,10 @@ class Sampler:
         for result in DELIVERY_RESULTS:
             self._advance(metrics.deliveries[result], getattr(counts, result))
         self._advance(metrics.leases_renewed, counts.renewed)
-        self._advance(metrics.batches, worker.turns)
+        self._advance(metrics.batches, worker.batches)
         self._advance(metrics.batches_aborted["rate_limited"], counts.limited)
-        self._advance(metrics.batches_aborted["failed"], worker.failed_turns)
-        self._advance(metrics.batches_aborted["timed_out"], worker.timed_out_turns)
+        self._advance(metrics.batches_aborted["failed"], worker.failed_batches)
+        self._advance(metrics.batches_aborted["timed_out"], worker.timed_out_batches)
         metrics.in_flight.set(worker.in_flight)
 
     def _sample_sweep(self, sweeper: Sweeper) -> None:
@@ -386,12 +386,17 @@ class Readiness:
     ) -> None:
         self._check_keys = check_keys
         self._databases = databases
+        self._watched = list(databases)
         self._committer = committer
         self._accepting = accepting
         self._clock = clock
         self._probing = asyncio.Lock()
         self._probed_s: float | None = None
         self._fault: str | None = None
+
+    def watch(self, database: Database) -> None:
+        """Also report a worker pool's repeated failures. It is not probed, because a backlog may keep it busy."""
+        self._watched.append(database)
 
     async def require(self) -> None:
         """Raise Unavailable unless every kind of request would work."""
@@ -419,7 +424,7 @@ class Readiness:
             return f"no commit within {PROBE_DEADLINE_S:g} s"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
-        return next(filter(None, (each.failing() for each in self._databases)), None)
+        return next(filter(None, (each.failing() for each in self._watched)), None)
 
 
 async def _probe_writes(connection: Connection) -> None:

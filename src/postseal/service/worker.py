@@ -14,7 +14,7 @@ from postseal.delivery.push.http import Sender, http_sender
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
-from postseal.delivery.worker import PUSHES_PER_CYCLE, BatchReport, Targets, Worker, WorkerConfig
+from postseal.delivery.worker import PUSHES_PER_BATCH, BatchReport, Targets, Worker, WorkerConfig
 from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.registry.signing_keys import SigningKeys
@@ -115,7 +115,7 @@ async def _stop_with(stop: asyncio.Event, worker: Worker) -> None:
 def worker_config(settings: Settings) -> WorkerConfig:
     """Build the worker's configuration."""
     return WorkerConfig(
-        cycles=settings.worker_concurrency,
+        max_batches=settings.worker_concurrency,
         lease_s=settings.lease_s,
         destination_concurrency=settings.destination_concurrency,
         batch_timeout_s=settings.batch_timeout_s,
@@ -137,4 +137,4 @@ def worker_files(settings: Settings) -> int:
 
 def push_connections(settings: Settings) -> int:
     """Return the maximum number of connections to receivers."""
-    return 2 * PUSHES_PER_CYCLE * settings.worker_concurrency
+    return 2 * PUSHES_PER_BATCH * settings.worker_concurrency

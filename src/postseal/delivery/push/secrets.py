@@ -137,10 +137,6 @@ class DeploymentKey:
         """Encrypt a secret so that it decrypts only for the same tenant, stream and scheme."""
         return _FORMAT_VERSION + self._aead.encrypt(secret.key, _associated_data(tenant, stream, secret.scheme))
 
-    def open(self, tenant: str, stream: int, scheme: str, encrypted: bytes) -> Secret:
-        """Decrypt one secret. Raises SecretUnusable."""
-        return self.open_all(tenant, stream, [(scheme, encrypted)])[0]
-
     def open_all(self, tenant: str, stream: int, encrypted: Iterable[tuple[str, bytes]]) -> list[Secret]:
         """Decrypt (scheme, ciphertext) pairs, skipping those of a lost key. Raises SecretUnusable if all fail."""
         pairs, decrypted = list(encrypted), list[Secret]()

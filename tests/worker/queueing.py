@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -9,31 +10,24 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fleet import as_owner
+from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, Secret
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
-from postseal.delivery.worker import Targets, Worker, WorkerConfig
-from postseal.rules.delivery import AttemptResult
+from postseal.delivery.worker import Counts, Targets, Worker, WorkerConfig
+from postseal.rules.delivery import AttemptResult, Backoff
 
 KEY = DeploymentKey(bytes(range(32)))
 SHARED = Secret(Scheme.V1, bytes(range(32)))
 NOWHERE = "https://receiver.example/hook"
-NO_WAIT_S = 0.02
+LONG_S = 600.0
+"""A duration that never elapses in a test."""
+CONFIG = {"poll_s": 0.02, "stop_grace_s": 60.0, "lease_s": LONG_S, "backoff": Backoff(base_s=LONG_S)}
 
 
-@dataclass(frozen=True)
-class Box:
-    """A destination."""
-
-    tenant: str
-    project: str
-    name: str
-    stream: int
-
-
-def make_box(
+def make_destination(
     access: Access,
     name: str = "erp",
     *,
@@ -41,8 +35,10 @@ def make_box(
     project: str = "apollo",
     mode: str = "push",
     url: str = NOWHERE,
-) -> Box:
-    """A destination, and its tenant and project where they are missing."""
+    queued: int = 0,
+    **options: Any,
+) -> Destination:
+    """Create a destination with `queued` deliveries. `options` are those of `fill`."""
     scope = {"tenant": tenant, "project": project, "name": name, "mode": mode, "url": url if mode == "push" else None}
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%(tenant)s) ON CONFLICT DO NOTHING", scope)
@@ -62,9 +58,11 @@ def make_box(
                 "VALUES (%(tenant)s, %(stream)s, 'v1', %(encrypted)s)",
                 scope,
             )
-    return Box(tenant, project, name, scope["stream"])
+        owner.execute(FILL, FILL_DEFAULTS | scope | options | {"count": queued})
+    return Destination(access, scope["stream"], name, project, tenant)
 
 
+FILL_DEFAULTS = {"stage": "fresh", "limit": 8, "due_in_s": 0.0}
 FILL = """
 WITH given AS (
     UPDATE destinations SET highest = highest + %(count)s WHERE tenant = %(tenant)s AND stream = %(stream)s
@@ -72,7 +70,7 @@ WITH given AS (
 ), numbers AS (
     SELECT mode, highest - %(count)s + n AS sequence, gen_random_uuid() AS id
     FROM given, generate_series(1, %(count)s) AS n
-), sealed AS (
+), inserted AS (
     INSERT INTO deliveries
     SELECT %(tenant)s, %(stream)s, sequence, id, id, 'key:' || id, sha256(id::text::bytea), sha256(id::text::bytea),
            repeat('k', 43), now(), NULL
@@ -90,36 +88,33 @@ FROM numbers
 """
 
 
-def fill(access: Access, box: Box, count: int, *, stage: str = "fresh", limit: int = 8, due_in_s: float = 0.0) -> None:
-    """Queue deliveries for a destination, as first attempts or as retries."""
-    values = {
-        "tenant": box.tenant,
-        "stream": box.stream,
-        "count": count,
-        "stage": stage,
-        "limit": limit,
-        "due_in_s": due_in_s,
-    }
+def sql(access: Access, statement: str, parameters: Any = None) -> list[tuple[Any, ...]]:
+    """Run a statement as the schema's owner and return its rows."""
     with as_owner(access) as owner:
-        owner.execute(FILL, values)
+        cursor = owner.execute(statement.encode(), parameters)
+        return cursor.fetchall() if cursor.description is not None else []
 
 
-def stages(access: Access, *boxes: Box) -> Counter[str]:
-    """How many deliveries of the boxes are in each stage of the queue, or in each state once they left it."""
-    places = [box.stream for box in boxes]
-    with as_owner(access) as owner:
-        rows = owner.execute(
-            "SELECT stage, count(*) FROM queue WHERE stream = ANY (%(streams)s) GROUP BY 1 "
-            "UNION ALL SELECT state, count(*) FROM settlements WHERE stream = ANY (%(streams)s) GROUP BY 1",
-            {"streams": places},
-        ).fetchall()
-    return Counter(dict(rows))
+def fill(access: Access, destination: Destination, count: int, **options: Any) -> None:
+    """Queue deliveries for a destination. `options` override FILL_DEFAULTS."""
+    sql(
+        access,
+        FILL,
+        FILL_DEFAULTS | options | {"tenant": destination.tenant, "stream": destination.stream, "count": count},
+    )
+
+
+def stages(access: Access, *destinations: Destination) -> Counter[str]:
+    """Count the deliveries of these destinations, or of all, by queue stage or final state."""
+    query = """
+        SELECT stage, count(*) FROM (SELECT stream, stage FROM queue UNION ALL SELECT stream, state FROM settlements) s
+        WHERE %s OR stream = ANY (%s) GROUP BY stage"""
+    return Counter(dict(sql(access, query, [not destinations, [each.stream for each in destinations]])))
 
 
 def make_all_due(access: Access) -> None:
     """Let every wait and every lease end now."""
-    with as_owner(access) as owner:
-        owner.execute("UPDATE queue SET due_at = clock_timestamp() - interval '1 ms' WHERE due_at > clock_timestamp()")
+    sql(access, "UPDATE queue SET due_at = clock_timestamp() - interval '1 ms' WHERE due_at > clock_timestamp()")
 
 
 @dataclass
@@ -129,50 +124,47 @@ class FakeSender:
     answer: Callable[[PushRequest], Awaitable[AttemptResult]]
     begun: list[PushRequest] = field(default_factory=list[PushRequest])
     ended: list[PushRequest] = field(default_factory=list[PushRequest])
-    cut: list[PushRequest] = field(default_factory=list[PushRequest])
+    cancelled: list[PushRequest] = field(default_factory=list[PushRequest])
     now: Counter[str] = field(default_factory=Counter[str])
     """What is on its way, by destination."""
     most: Counter[str] = field(default_factory=Counter[str])
 
-    async def send(self, mail: PushRequest) -> AttemptResult:
+    async def send(self, request: PushRequest) -> AttemptResult:
         """One attempt."""
-        self.begun.append(mail)
-        self.now[mail.destination] += 1
-        self.most[mail.destination] = max(self.most[mail.destination], self.now[mail.destination])
+        self.begun.append(request)
+        self.now[request.destination] += 1
+        self.most[request.destination] = max(self.most[request.destination], self.now[request.destination])
         try:
-            attempted = await self.answer(mail)
+            attempted = await self.answer(request)
         except asyncio.CancelledError:
-            self.cut.append(mail)
+            self.cancelled.append(request)
             raise
         finally:
-            self.now[mail.destination] -= 1
-        self.ended.append(mail)
+            self.now[request.destination] -= 1
+        self.ended.append(request)
         return attempted
-
-
-async def _deliver(_mail: PushRequest) -> AttemptResult:
-    return AttemptResult()
 
 
 def at_once() -> FakeSender:
     """Delivers without a wait."""
-    return FakeSender(_deliver)
+    return answering(AttemptResult())
 
 
 def answering(attempted: AttemptResult) -> FakeSender:
     """Always return the given result."""
 
-    async def answer(_mail: PushRequest) -> AttemptResult:
+    async def answer(_request: PushRequest) -> AttemptResult:
         return attempted
 
     return FakeSender(answer)
 
 
-def while_closed(gate: asyncio.Event) -> FakeSender:
-    """Delivers once the gate is open."""
+def blocked(gate: asyncio.Event | None = None) -> FakeSender:
+    """Deliver once the gate is set. Only the destination named `healthy` does not wait."""
 
-    async def answer(_mail: PushRequest) -> AttemptResult:
-        await gate.wait()
+    async def answer(request: PushRequest) -> AttemptResult:
+        if request.destination != "healthy":
+            await (gate or asyncio.Event()).wait()
         return AttemptResult()
 
     return FakeSender(answer)
@@ -183,17 +175,6 @@ async def delivering(access: Access) -> AsyncGenerator[Database]:
     """The connection pool of the delivery role."""
     async with Database(access.of(Part.DELIVERY), prepare=True, size=6) as database:
         yield database
-
-
-@dataclass
-class Clock:
-    """The event loop's clock plus an offset that the test controls."""
-
-    ahead_s: float = 0.0
-
-    def __call__(self) -> float:
-        """The time."""
-        return asyncio.get_running_loop().time() + self.ahead_s
 
 
 class StillClock:
@@ -213,23 +194,33 @@ def make_worker(
     scheduler: TenantScheduler | None = None,
     targets: Targets | None = None,
     seed: float = 7,
-    clock: Clock | None = None,
+    clock: Callable[[], float] = time.monotonic,
     **config: Any,
 ) -> Worker:
     """A worker, not entered, with short waits."""
-    clock = clock or Clock()
     return Worker(
         database,
         scheduler or RoundRobin(database, clock),
         sender,
         targets or Targets(database, KEY, clock),
-        WorkerConfig(**({"poll_s": NO_WAIT_S, "stop_grace_s": 1.0} | config)),
+        WorkerConfig(**(CONFIG | config)),
         clock=clock,
         chance=random.Random(seed).random,
     )
 
 
-def cut_off(worker: Worker) -> None:
+def batch_worker(database: Database, sender: Sender, **options: Any) -> Worker:
+    """A worker for single batches. Its clock stands still, so the machine's speed cannot cause a scan or a renewal."""
+    return make_worker(database, sender, **({"clock": StillClock()} | options))
+
+
+async def run_batch(worker: Worker) -> Counts:
+    report = await worker.run_once()
+    assert report is not None
+    return report.counts
+
+
+def time_out_batches(worker: Worker) -> None:
     """Expire the timeouts of the worker's batches."""
-    for batch in worker._batches:
+    for batch in worker._running:
         batch.timeout.reschedule(asyncio.get_running_loop().time())
