@@ -19,7 +19,6 @@ from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
 from postseal.database.access import Access
 from postseal.http.server import SHUTDOWN_S, shutdown_timeout_s
-from postseal.process import FORCED_EXIT_CODE
 from postseal.settings import Settings
 from sender import ENVELOPE, require_each_once, sending
 from until import until, waits_for_lock
@@ -214,6 +213,6 @@ def test_unresponsive_database_does_not_block_shutdown() -> None:
                 took_s = time.monotonic() - begun_s
                 envelope.join()
             print(f"exit code {code} after {took_s:.1f} s")
-            assert took_s < shutdown_timeout_s(Settings()) + 2
-            assert code in (0, FORCED_EXIT_CODE)
+            assert took_s < 20  # One database timeout and one attempt to connect take 15 s.
+            assert code == 0
             assert "Traceback" not in "".join(err.rest())

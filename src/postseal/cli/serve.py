@@ -8,6 +8,7 @@ SIGTERM or SIGINT stops them gracefully. A second signal exits immediately, and 
 import sys
 from contextlib import ExitStack
 from dataclasses import asdict
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -32,6 +33,7 @@ SPARE_CONNECTIONS = 20
 """Database connections reserved for other commands and the superuser."""
 
 app = Typer()
+_log = structlog.get_logger()
 
 
 @command(app, "serve")
@@ -64,25 +66,21 @@ def serve(
             f"{settings.commit_connections}: lower --processes or commit_connections, or use an external database"
         )
     logs.configure(settings.log_level)
-    log = structlog.get_logger()
     folder = home_of(settings)
-    log.info("starting", data_folder=str(folder), embedded=settings.database_url is None, processes=processes)
+    _log.info("starting", data_folder=str(folder), embedded=settings.database_url is None, processes=processes)
 
     with ExitStack() as stack:
         # Bind first, so that a port conflict is reported before the database starts.
         listener = stack.enter_context(bind(settings.host, settings.port))
         url = address_of(listener)
-
-        def announce() -> None:
-            _announce(session, {"url": url}, f"postseal listens on {url}")
-
+        announce = partial(_announce, session, {"url": url}, f"postseal listens on {url}")
         access = stack.enter_context(session.access())
         access.check()
         if processes == 1:
-            run(settings, access, listener, announce)
+            uvloop.run(run(settings, access, listener, announce))
         else:
             Supervisor(settings, listener, processes).run(announce)
-    log.info("stopped")
+    _log.info("stopped")
 
 
 @command(app, "worker")
@@ -97,7 +95,6 @@ def worker(
 
     settings = session.settings
     logs.configure(settings.log_level)
-    log = structlog.get_logger()
     allow_open_files(worker_files(settings))
 
     async def run_once(access: Access) -> dict[str, Any]:
@@ -113,9 +110,9 @@ def worker(
                 collect_rarely()
                 _announce(session, {"delivering": True}, "worker started")
                 await shutdown.requested.wait()
-                log.info("worker_stops", in_flight=delivery.worker.in_flight)
+                _log.info("worker_stops", in_flight=delivery.worker.in_flight)
         worker = delivery.worker
-        log.info("worker_stopped", batches=worker.batches, **asdict(worker.totals))
+        _log.info("worker_stopped", batches=worker.batches, **asdict(worker.totals))
 
     with session.access() as access:
         access.check()
@@ -126,7 +123,7 @@ def worker(
                 fail(f"The batch timed out after {settings.batch_timeout_s:g} s. Its deliveries will be retried.")
             return
         uvloop.run(run(access))
-    log.info("stopped")
+    _log.info("stopped")
 
 
 @command(app, "sweep")
@@ -146,7 +143,6 @@ def sweep(
         return
     settings = session.settings
     logs.configure(settings.log_level)
-    log = structlog.get_logger()
 
     async def run_once(access: Access) -> Counts:
         async with composed_sweep(settings, access) as sweeper:
@@ -162,7 +158,7 @@ def sweep(
             async with running_sweep(settings, access) as sweeper:
                 _announce(session, {"sweeping": True}, "sweep started")
                 await shutdown.requested.wait()
-        log.info("sweep_stopped", **asdict(sweeper.counts))
+        _log.info("sweep_stopped", **asdict(sweeper.counts))
 
     with session.access() as access:
         access.check()
@@ -171,7 +167,7 @@ def sweep(
             session.print({"swept": counts.swept, "dated": counts.dated})
             return
         uvloop.run(run(access))
-    log.info("stopped")
+    _log.info("stopped")
 
 
 def _print_expired(session: Session, rows: list[dict[str, Any]]) -> None:

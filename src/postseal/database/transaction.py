@@ -218,6 +218,8 @@ S = TypeVar("S", bound="Session")
 Endpoint: TypeAlias = tuple[str, str, str]
 """Host, port and IP address. An empty value is left to libpq."""
 
+SET_UP_TIMEOUT_S = 5.0
+"""For the first statement of a connection, which `connect_timeout` does not cover."""
 NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
 
@@ -248,12 +250,15 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             Session.last_failure = str(error).partition("\n")[0]
             raise
         Session.last_failure = None
+        timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
         try:
             arrays.register(connection)
             row = await (await connection.execute(SET_UP, prepare=False)).fetchone()
         except BaseException:
             await connection.close()
             raise
+        finally:
+            timeout.cancel()
         # A pooler reports a made-up backend pid, because the real one changes.
         if row is None or row[0] != connection.info.backend_pid:
             connection.prepare_threshold = None

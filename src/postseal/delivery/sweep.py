@@ -287,9 +287,11 @@ async def composed_sweep(settings: Settings, access: Access) -> AsyncGenerator[S
 
 
 @asynccontextmanager
-async def running_sweep(settings: Settings, access: Access) -> AsyncGenerator[Sweeper]:
-    """Sweep in the background. On exit, the current step finishes unless the caller is cancelled."""
-    stop = asyncio.Event()
+async def running_sweep(
+    settings: Settings, access: Access, *, stop: asyncio.Event | None = None
+) -> AsyncGenerator[Sweeper]:
+    """Sweep until the block exits or `stop` is set. The current step finishes unless the caller is cancelled."""
+    stop = stop or asyncio.Event()
     async with composed_sweep(settings, access) as sweeper:
         task = asyncio.create_task(sweeper.run(stop))
         try:

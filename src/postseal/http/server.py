@@ -199,7 +199,7 @@ def shutdown_timeout_s(settings: Settings) -> float:
     return SHUTDOWN_S + (settings.stop_grace_s if settings.worker else 0.0)
 
 
-def run(
+async def run(
     settings: Settings, access: Access, listener: socket.socket, ready: Callable[[], None], *, is_child: bool = False
 ) -> None:
     """Run the service, worker and sweep in this process until SIGTERM or SIGINT, then shut down gracefully.
@@ -207,12 +207,6 @@ def run(
     A second signal forces an exit, except in a child process, where the supervisor decides.
     """
     allow_open_files(files_needed(settings))
-    uvloop.run(_run(settings, access, listener, ready, is_child=is_child))
-
-
-async def _run(
-    settings: Settings, access: Access, listener: socket.socket, ready: Callable[[], None], *, is_child: bool
-) -> None:
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         shutdown = stack.enter_context(shutdown_on_signal(shutdown_timeout_s(settings), force_on_repeat=not is_child))
@@ -224,14 +218,13 @@ async def _run(
         if is_child:
             loop.add_reader(sys.stdin.fileno(), on_pipe_closed)
         enter = stack.enter_async_context
-        sweeper = await enter(running_sweep(settings, access)) if settings.sweep else None
-        # The worker shares the stop event, so that pushes and requests drain at the same time.
+        # All parts share the stop event. Stopped one after another, their database timeouts would add up.
+        sweeper = await enter(running_sweep(settings, access, stop=shutdown.requested)) if settings.sweep else None
         delivery = await enter(running_worker(settings, access, stop=shutdown.requested)) if settings.worker else None
         service = await enter(
             running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
         )
-        if sweeper:
-            service.sampler.watch_sweep(sweeper)
+        service.sampler.sweeper = sweeper
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)
             service.readiness.watch(delivery.database)
@@ -356,7 +349,7 @@ def _run_child() -> None:
     try:
         with defer_signals(), socket.socket(fileno=descriptor) as listener, open_access(settings, log=_log) as access:
             listener.set_inheritable(False)
-            run(settings, access, listener, report_ready, is_child=True)
+            uvloop.run(run(settings, access, listener, report_ready, is_child=True))
     except StartupError as error:
         sys.exit(f"postseal: {error}")
 

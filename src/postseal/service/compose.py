@@ -3,6 +3,7 @@
 A custom credential verifier, key store or sender is passed as an argument (docs/composing.md).
 """
 
+import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -70,18 +71,37 @@ async def running_service(
     Pushes need a worker, in any process. `on_enqueue` is called after new deliveries commit, to wake a local worker.
     """
     clock, metrics = time.monotonic, Metrics()
-    pools = _pools(settings, access)
-    ingest, delivery = pools[Pool.INGEST], pools[Pool.DELIVERY]
-    outbox, pulling = _outbound(settings, delivery, signing_keys, on_enqueue)
-    notify_pool = _pool(settings, access, Part.INGEST, 1)
-    waiting = LongPolls(pools[Pool.READS], notify_pool, limit=settings.max_waiting_reads)
-    new_connection = partial(_commit_connection, settings, access, metrics, waiting)
+    sync_rate = Rate(settings.sync_permits_per_s, settings.sync_burst)
+    new_pool = partial(Database, prepare=settings.prepared_statements)
+    ingest, admin, delivery = (new_pool(access.of(part)) for part in (Part.INGEST, Part.ADMIN, Part.DELIVERY))
+    reads, notify = (new_pool(access.of(Part.INGEST), size=size) for size in (READ_POOL_SIZE, 1))
+    pools = {Pool.INGEST: ingest, Pool.ADMIN: admin, Pool.READS: reads, Pool.DELIVERY: delivery}
+
+    pulling = PullQueue(delivery, sync_rate, lease_s=settings.lease_s, max_waiting=settings.max_waiting_reads)
+
+    def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
+        if new:
+            on_enqueue()
+        for each in new:
+            pulling.wake(tenant, each.destination)
+
+    outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, has_space=access.accepting)
+
+    waiting = LongPolls(reads, notify, limit=settings.max_waiting_reads)
+    new_connection = partial(
+        CommitConnection,
+        lambda: connect(access.of(Part.INGEST), prepare=settings.prepared_statements),
+        window=settings.window,
+        default_retention_s=settings.payload_retention_s,
+        metrics=metrics,
+        on_commit=waiting.on_commit,
+    )
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
     authenticator = Authenticator(
         verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
     )
     inbox = Inbox(
-        sync_rate=Rate(settings.sync_permits_per_s, settings.sync_burst),
+        sync_rate=sync_rate,
         database=ingest,
         committer=committer,
         accepting=access.accepting,
@@ -95,10 +115,10 @@ async def running_service(
     service = Service(
         settings=settings,
         ingest=ingest,
-        admin=pools[Pool.ADMIN],
-        reads=pools[Pool.READS],
+        admin=admin,
+        reads=reads,
         delivery=delivery,
-        outbox=replace(outbox, has_space=access.accepting),
+        outbox=outbox,
         pulling=pulling,
         sender=sender or default_sender,
         waiting=waiting,
@@ -112,7 +132,7 @@ async def running_service(
         readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys),
     )
     async with AsyncExitStack() as stack:
-        for part in (*pools.values(), notify_pool, waiting, committer, *([] if sender else [default_sender])):
+        for part in (_open_pools(*pools.values(), notify), waiting, committer, *([] if sender else [default_sender])):
             await stack.enter_async_context(part)
         await stack.enter_async_context(watched_database(delivery, lease_s=settings.lease_s))
         await stack.enter_async_context(sampling(sampler))
@@ -120,47 +140,14 @@ async def running_service(
         yield service
 
 
-def _pools(settings: Settings, access: Access) -> dict[Pool, Database]:
-    return {
-        Pool.INGEST: _pool(settings, access, Part.INGEST, POOL_SIZE),
-        Pool.ADMIN: _pool(settings, access, Part.ADMIN, POOL_SIZE),
-        Pool.READS: _pool(settings, access, Part.INGEST, READ_POOL_SIZE),
-        Pool.DELIVERY: _pool(settings, access, Part.DELIVERY, POOL_SIZE),
-    }
-
-
-def _pool(settings: Settings, access: Access, part: Part, size: int) -> Database:
-    return Database(access.of(part), prepare=settings.prepared_statements, size=size)
-
-
-def _commit_connection(settings: Settings, access: Access, metrics: Metrics, waiting: LongPolls) -> CommitConnection:
-    return CommitConnection(
-        lambda: connect(access.of(Part.INGEST), prepare=settings.prepared_statements),
-        window=settings.window,
-        default_retention_s=settings.payload_retention_s,
-        metrics=metrics,
-        on_commit=waiting.on_commit,
-    )
-
-
-def _outbound(
-    settings: Settings, database: Database, signing_keys: SigningKeys | None, on_enqueue: Callable[[], None]
-) -> tuple[Outbox, PullQueue]:
-    """Build the outbox and the pull queue, so that a new delivery wakes this process's long polls."""
-    pulling = PullQueue(
-        database,
-        Rate(settings.sync_permits_per_s, settings.sync_burst),
-        lease_s=settings.lease_s,
-        max_waiting=settings.max_waiting_reads,
-    )
-
-    def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
-        if new:
-            on_enqueue()
-        for each in new:
-            pulling.wake(tenant, each.destination)
-
-    return replace(outbox_of(settings, database, signing_keys), on_commit=on_commit), pulling
+@asynccontextmanager
+async def _open_pools(*pools: Database) -> AsyncGenerator[None]:
+    """Open pools and close them concurrently, because each can wait seconds for an unresponsive database."""
+    try:
+        await asyncio.gather(*(pool.__aenter__() for pool in pools))
+        yield
+    finally:
+        await asyncio.gather(*(pool.__aexit__() for pool in pools))
 
 
 def connections_per_process(settings: Settings) -> int:

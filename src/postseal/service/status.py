@@ -190,8 +190,7 @@ async def read_outbound_backlog(connection: Connection) -> OutboundBacklog:
 
 
 async def _one_row(connection: Connection, statement: LiteralString, bounds: dict[str, int]) -> TupleRow:
-    row = await (await connection.execute(statement, bounds)).fetchone()
-    assert row is not None  # noqa: S101 - an aggregate has one row
+    [row] = await (await connection.execute(statement, bounds)).fetchall()
     return row
 
 
@@ -206,32 +205,27 @@ class Sampler:
     inbox: Inbox
     committer: Committer
     _worker: Worker | None = None
-    _sweeper: Sweeper | None = None
+    sweeper: Sweeper | None = None
     _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _read_at_s: float | None = None
-    _process_at_s: float | None = None
-
-    def __post_init__(self) -> None:
-        self.metrics.processes.set(1)
+    _read_at_s: float = -math.inf
+    _process_at_s: float = -math.inf
 
     def watch(self, worker: Worker, pool: Database) -> None:
         """Also sample a worker and its pool."""
         self._worker = worker
         self.pools = {**self.pools, Pool.WORKER: pool}
 
-    def watch_sweep(self, sweeper: Sweeper) -> None:
-        """Also sample a sweeper."""
-        self._sweeper = sweeper
-
     def sample(self) -> None:
         """Update all metrics that need no database query."""
         self._sample_ingest()
         if self._worker is not None:
             self._sample_worker(self._worker)
-        if self._sweeper is not None:
-            self._sample_sweep(self._sweeper)
+        if sweeper := self.sweeper:
+            self._advance(self.metrics.swept, sweeper.counts.swept)
+            self._advance(self.metrics.expiries_set, sweeper.counts.dated)
+            self._advance(self.metrics.sweeps_failed, sweeper.counts.failed)
         self._sample_database()
         self._sample_process()
 
@@ -239,7 +233,7 @@ class Sampler:
         """Update the backlog gauges, at most once per BACKLOG_FOR_S. After a failure they keep their values."""
         async with self._reading:
             now_s = time.monotonic()
-            if self._read_at_s is not None and now_s - self._read_at_s < BACKLOG_FOR_S:
+            if now_s - self._read_at_s < BACKLOG_FOR_S:
                 return
             self._read_at_s = now_s
             try:
@@ -276,12 +270,6 @@ class Sampler:
         self._advance(metrics.batches_aborted["timed_out"], worker.timed_out_batches)
         metrics.in_flight.set(worker.in_flight)
 
-    def _sample_sweep(self, sweeper: Sweeper) -> None:
-        metrics = self.metrics
-        self._advance(metrics.swept, sweeper.counts.swept)
-        self._advance(metrics.expiries_set, sweeper.counts.dated)
-        self._advance(metrics.sweeps_failed, sweeper.counts.failed)
-
     def _sample_limiter(self, name: Limiter, limiter: RateLimiter) -> None:
         for decision, tally in (("granted", limiter.granted), ("refused", limiter.refused)):
             self._advance(self.metrics.limiter_requests.labels(name, decision), tally.requests)
@@ -302,13 +290,14 @@ class Sampler:
 
     def _sample_process(self) -> None:
         now_s = time.monotonic()
-        if self._process_at_s is not None and now_s - self._process_at_s < PROCESS_FOR_S:
+        if now_s - self._process_at_s < PROCESS_FOR_S:
             return
         self._process_at_s = now_s
         # Empty on systems without /proc.
         known = {sample.name: sample.value for family in self._process.collect() for sample in family.samples}
         metrics = self.metrics
         self._advance(metrics.cpu_seconds, known.get("process_cpu_seconds_total", 0))
+        metrics.processes.set(1)
         metrics.resident_bytes.set(known.get("process_resident_memory_bytes", 0))
         metrics.open_files.set(known.get("process_open_fds", 0))
         metrics.max_files.set(known.get("process_max_fds", 0))
@@ -391,7 +380,7 @@ class Readiness:
         self._accepting = accepting
         self._clock = clock
         self._probing = asyncio.Lock()
-        self._probed_s: float | None = None
+        self._probed_s: float = -math.inf
         self._fault: str | None = None
 
     def watch(self, database: Database) -> None:
@@ -401,7 +390,7 @@ class Readiness:
     async def require(self) -> None:
         """Raise Unavailable unless every kind of request would work."""
         async with self._probing:
-            if self._probed_s is None or self._clock() - self._probed_s >= PROBE_CACHE_S:
+            if self._clock() - self._probed_s >= PROBE_CACHE_S:
                 before, self._fault = self._fault, await self._probe()
                 if self._fault not in (None, before):
                     _log.warning("not_ready", why=self._fault)
