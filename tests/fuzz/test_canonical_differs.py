@@ -34,7 +34,7 @@ def form(encode: Any, value: object) -> bytes | None:
         return None
 
 
-@settings(max_examples=500, deadline=None)  # tolerate a slow machine
+@settings(max_examples=500, derandomize=True, deadline=None)  # tolerate a slow machine
 @given(WITHIN | BEYOND)
 def test_the_encoders_agree(value: object):
     """Both return the same bytes, or both reject the value."""

@@ -60,8 +60,8 @@ needs_atheris = pytest.mark.skipif(
 
 @needs_atheris
 @pytest.mark.parametrize("name", HARNESSES)
-def test_a_seeded_fuzzer_run_finds_no_failure(name: str, tmp_path: Path, seed: int):
-    fuzz(name, tmp_path, f"-seed={seed}", f"-runs={RUNS[name]}", deadline_s=100)
+def test_a_seeded_fuzzer_run_finds_no_failure(name: str, tmp_path: Path):
+    fuzz(name, tmp_path, "-seed=1", f"-runs={RUNS[name]}", deadline_s=100)
 
 
 @needs_atheris

@@ -125,7 +125,7 @@ def envelope_of(payload: bytes) -> Envelope:
     return envelope
 
 
-@settings(max_examples=250, deadline=A_HANG)
+@settings(max_examples=250, derandomize=True, deadline=A_HANG)
 @given(ANY_EVENT.filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_a_mutated_event_opens_only_if_valid(raw: bytes):
     """A valid event round-trips. An invalid event is rejected with the reason of the failing step."""
@@ -134,7 +134,7 @@ def test_a_mutated_event_opens_only_if_valid(raw: bytes):
     harnesses.payload(envelope.payload)
 
 
-@settings(max_examples=100, deadline=A_HANG)
+@settings(max_examples=100, derandomize=True, deadline=A_HANG)
 @given(ANY_JSON.map(str.encode).filter(lambda raw: 1 <= len(raw) <= MAX_PAYLOAD_BYTES))
 def test_arbitrary_json_can_be_signed_but_is_not_an_event(raw: bytes):
     harnesses.payload(envelope_of(raw).payload)
@@ -150,13 +150,13 @@ def outer(kind: str) -> Any:
 OUTERS = {kind: outer(kind) for kind in DATA}
 
 
-@settings(max_examples=200, deadline=A_HANG)
+@settings(max_examples=200, derandomize=True, deadline=A_HANG)
 @given(with_any_json(st.sampled_from(list(OUTERS.values()))))
 def test_a_mutated_envelope_matches_another_library_or_is_malformed(raw: bytes):
     harnesses.body(raw)
 
 
-@settings(max_examples=100, deadline=A_HANG)
+@settings(max_examples=100, derandomize=True, deadline=A_HANG)
 @given(
     st.sampled_from(list(OUTERS)), st.permutations(["payload", "payloadType", "signatures"]), st.booleans(), st.data()
 )

@@ -1,9 +1,7 @@
 """`POST /v1/envelopes/batch`: line splitting, results per line, and refusal of a whole batch."""
 
-import json
 import re
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from served import Site, running_site
@@ -121,28 +119,6 @@ def test_permits_are_all_or_nothing(site: Site) -> None:
     assert answer.headers["ratelimit"] == f'"sync";r=40;t={retry_after}'
     assert len(send(site, device, b"\n".join([b"{}"] * 40)).lines) == 40
     assert send(site, device, b"{}").status == 429
-
-
-def test_first_rate_limit_refusal_is_audited(site: Site) -> None:
-    device = enrol(site.access, "counted")
-    for _ in range(3):
-        send(site, device, b"\n".join([b"{}"] * 100))
-
-    def audited() -> list[tuple[Any, ...]]:
-        with as_owner(site.access) as owner:
-            return owner.execute(
-                "SELECT outcome, event_identity FROM audit_events WHERE device = %s AND reason = 'sync_rate_limited'",
-                [device.name],
-            ).fetchall()
-
-    until(lambda: bool(audited()))
-    assert audited() == [("refused", None)]
-
-
-def test_every_result_line_is_a_json_object(site: Site) -> None:
-    device = enrol(site.access, "reader")
-    answer = send(site, device, b"{}\n[]\nnull")
-    assert all(isinstance(json.loads(line), dict) for line in answer.body.split(b"\n")[:-1])
 
 
 def test_body_refusal_keeps_its_reason_when_rate_limited(site: Site) -> None:

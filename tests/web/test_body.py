@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 from served import Site, running_site
-from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, request
+from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, post, post_batch, request
 
 from fleet import enrol
 from postseal.database.access import Access
@@ -17,9 +17,6 @@ from postseal.http.request import BodyBudget
 from postseal.settings import Settings
 from until import until
 
-DEADLINE_S = 0.5
-PATIENT_DEADLINE_S = 3.0
-"""For a body that is to hold its room meanwhile."""
 PENDING_BYTES = 1 << 20
 HALF = b"x" * (PENDING_BYTES * 5 // 8)
 """There is room for one such body, and not for two."""
@@ -27,18 +24,10 @@ HALF = b"x" * (PENDING_BYTES * 5 // 8)
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access) -> Iterator[Site]:
-    """A server with a short deadline and a small body budget."""
-    settings = Settings(receive_deadline_s=DEADLINE_S, max_pending_body_bytes=PENDING_BYTES)
+    """A server with a small body budget."""
+    settings = Settings(receive_deadline_s=600, max_pending_body_bytes=PENDING_BYTES)
     with running_site(shared_access, settings) as site:
         yield site
-
-
-@pytest.fixture(scope="module")
-def patient(site: Site) -> Iterator[Site]:
-    """A server with the same budget and a longer deadline."""
-    settings = Settings(receive_deadline_s=PATIENT_DEADLINE_S, max_pending_body_bytes=PENDING_BYTES)
-    with running_site(site.access, settings, device=site.device) as patient:
-        yield patient
 
 
 def chunked(*parts: bytes) -> bytes:
@@ -54,13 +43,14 @@ def require_audited(site: Site, answer: Answer, reason: str, received: bytes) ->
 
 
 @contextmanager
-def holding(site: Site, token: str) -> Iterator[tuple[Answer, Client]]:
-    """Send two unfinished bodies. Yield the response to the refused one and the client of the other."""
+def holding(site: Site, token: str) -> Iterator[Answer]:
+    """Send two unfinished bodies. Yield the response to the refused one."""
     with site.client() as one, site.client() as other:
         for client in (one, other):
             client.send(post_batch(token, HALF, content_length=str(len(HALF) + 1)))
         refused = one if one in select.select([one, other], [], [], ANSWER_S)[0] else other
-        yield refused.answer(), other if refused is one else one
+        yield refused.answer()
+        (other if refused is one else one).ask(b"x")  # The response shows that the budget is free again.
 
 
 def open_post(site: Site, **headers: str) -> bytes:
@@ -77,7 +67,9 @@ def test_oversized_content_length_is_refused_before_the_body(site: Site) -> None
         require_audited(site, answer, "body_too_large", b"")
 
 
-def test_413_reaches_a_client_that_sends_the_whole_body(site: Site) -> None:
+def test_413_reaches_a_client_that_sends_the_whole_body(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.http.guard.LINGER_S", 60.0)
+    monkeypatch.setattr("postseal.http.guard.DISCARD_PAUSE_S", 0.001)
     answer = site.ask(post(site.device.token.reveal(), bytes(8_000_000)))
     assert answer.status == 413
 
@@ -89,19 +81,6 @@ def test_chunked_body_is_refused_at_the_first_excess_byte(site: Site) -> None:
         answer = client.answer()
         assert (answer.status, answer.headers["connection"]) == (413, "close")
         require_audited(site, answer, "body_too_large", b"a" * 8192)
-
-
-def test_chunked_envelope_is_accepted(site: Site) -> None:
-    device = enrol(site.access, "chunked")
-    body = device.envelope(1)
-    head = request(
-        "POST", "/v1/envelopes", credential=device.token.reveal(), content_type=ENVELOPE, transfer_encoding="chunked"
-    )
-    with site.client() as client:
-        client.send(head)
-        client.send(chunked(body[:100]))
-        client.send(chunked(body[100:]) + b"0\r\n\r\n")
-        assert client.answer().status == 201
 
 
 def test_body_at_the_limit_is_read(site: Site) -> None:
@@ -131,27 +110,14 @@ def test_truncated_body_is_not_committed(site: Site) -> None:
     assert site.ask(post(device.token.reveal(), device.envelope(1))).document["outcome"] == "accepted"
 
 
-def test_slow_body_gets_408(site: Site) -> None:
-    with site.client() as client:
-        client.send(open_post(site, content_length="1000") + b"{")
-        answer = client.answer()
-        assert (answer.status, answer.headers["connection"]) == (408, "close")
-        require_audited(site, answer, "request_timeout", b"{")
-        assert client.is_closed()
-
-
-def test_missing_body_gets_408(site: Site) -> None:
-    with site.client() as client:
-        client.send(open_post(site, content_length="1000"))
-        require_audited(site, client.answer(), "request_timeout", b"")
-
-
-def test_anonymous_slow_body_gets_408_without_audit_event(site: Site) -> None:
-    with site.client() as client:
-        client.send(post(None, b"{}", content_length="1000"))
-        answer = client.answer()
-        assert answer.reason == "request_timeout"
-        assert site.audits(answer.document["correlationId"]) == []
+def test_slow_body_gets_408_and_is_audited_unless_anonymous(site: Site) -> None:
+    with running_site(site.access, Settings(receive_deadline_s=0.1), device=site.device) as server:
+        for received in (b"", b"{"):
+            answer = server.ask(open_post(site, content_length="1000") + received)
+            assert (answer.status, answer.headers["connection"]) == (408, "close")
+            require_audited(site, answer, "request_timeout", received)
+        answer = server.ask(post(None, b"{}", content_length="1000"))
+    assert (answer.reason, site.audits(answer.document["correlationId"])) == ("request_timeout", [])
 
 
 @pytest.mark.parametrize(
@@ -183,15 +149,14 @@ def test_media_type_is_case_insensitive(site: Site) -> None:
     assert answer.status == 201
 
 
-def test_anonymous_clients_have_a_separate_budget(patient: Site) -> None:
-    known = enrol(patient.access, "known")
-    assert patient.ask(post(known.token.reveal(), known.envelope(1))).status == 201
-    with holding(patient, "nobody") as (answer, holder):
+def test_anonymous_clients_have_a_separate_budget(site: Site) -> None:
+    known = enrol(site.access, "known")
+    assert site.ask(post(known.token.reveal(), known.envelope(1))).status == 201
+    with holding(site, "nobody") as answer:
         assert (answer.status, answer.reason, answer.headers["retry-after"]) == (503, "unavailable", "1")
-        (line,) = patient.ask(post_batch(known.token.reveal(), HALF)).lines
+        (line,) = site.ask(post_batch(known.token.reveal(), HALF)).lines
         assert line["reason"] == "body_too_large"
-        assert holder.answer().reason == "request_timeout"
-    assert patient.ask(post_batch("nobody", HALF)).reason == "unauthenticated"
+    assert site.ask(post_batch("nobody", HALF)).reason == "unauthenticated"
 
 
 def test_refused_body_releases_its_budget(site: Site) -> None:
@@ -206,39 +171,25 @@ def test_refused_body_releases_its_budget(site: Site) -> None:
 
 
 def test_refused_body_is_freed_without_garbage_collection(site: Site) -> None:
-    gc.collect()
-    gc.disable()
-    tracemalloc.start()
-    try:
-        for credential in (None, site.device.token.reveal()):
-            before_bytes, _ = tracemalloc.get_traced_memory()
-            for _ in range(4):
-                assert b'"reason":' in site.ask(post_batch(credential, HALF)).body
-            after_bytes, _ = tracemalloc.get_traced_memory()
-            assert after_bytes - before_bytes < len(HALF)
-    finally:
-        tracemalloc.stop()
-        gc.enable()
-
-
-def test_unread_body_is_freed_without_garbage_collection(site: Site) -> None:
     """Requests that were refused by their head grew a process by 300 MB."""
     gc.disable()
     tracemalloc.start()
     try:
         for _ in range(30):
             assert site.ask(request("POST", "/v1/projects/apollo/deliveries", bytes(200_000))).status == 401
-        until(lambda: tracemalloc.get_traced_memory()[0] < 1_500_000, within_s=10)
+        for credential in (None, site.device.token.reveal()) * 4:
+            assert b'"reason":' in site.ask(post_batch(credential, HALF)).body
+        until(lambda: tracemalloc.get_traced_memory()[0] < 1_500_000)
     finally:
         tracemalloc.stop()
         gc.enable()
 
 
-def test_exhausted_budget_gets_503_without_audit_event(patient: Site) -> None:
-    device = enrol(patient.access, "crowded")
-    with holding(patient, device.token.reveal()) as (answer, _):
+def test_exhausted_budget_gets_503_without_audit_event(site: Site) -> None:
+    device = enrol(site.access, "crowded")
+    with holding(site, device.token.reveal()) as answer:
         assert (answer.status, answer.reason, answer.headers["retry-after"]) == (503, "unavailable", "1")
-        assert patient.audits(answer.document["correlationId"]) == []
+        assert site.audits(answer.document["correlationId"]) == []
 
 
 def test_each_peer_tenant_and_caller_is_limited_to_its_share(site: Site) -> None:

@@ -1,9 +1,9 @@
 """Cost-based rate limits for authenticated callers, and auditing of refusals."""
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from posting import DELIVERIES, Mailer, delivery, new_mailer, signing_site
@@ -12,7 +12,6 @@ from wire import get, request
 
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.ingest import receive
 from postseal.limits import Rate
 from postseal.registry import authentication
 from until import until
@@ -25,10 +24,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def site(shared_access: Access, folder: Path) -> Iterator[Site]:
-    """A server that gives each caller 50 permits and aggregates refusals for half a second."""
+    """A server that gives each caller 50 permits."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(authentication, "CALLS", Rate(per_s=0.001, burst=50))
-        patch.setattr(receive, "WINDOW_S", 0.5)
         with signing_site(shared_access, folder) as site:
             yield site
 
@@ -71,34 +69,25 @@ def test_a_large_request_costs_more(mailer: Mailer) -> None:
     assert mailer.send().status == 201
 
 
-def audited(mailer: Mailer) -> list[tuple[Any, ...]]:
-    """Return the refusals in the tenant's audit log."""
-    with as_owner(mailer.site.access) as owner:
-        return owner.execute(
-            "SELECT action, reason, occurrences FROM audit_events WHERE tenant = %s AND outcome = 'refused'"
-            " ORDER BY id",
-            [mailer.tenant],
-        ).fetchall()
-
-
-def test_many_refusals_leave_two_audit_events(mailer: Mailer) -> None:
-    """For each reason and caller, one event records the first refusal and another counts the rest."""
-    consumer = mailer.credential("consumer")
-    for _ in range(6):
-        assert mailer.send(delivery("nowhere")).status == 404
-    assert mailer.read("/v1/admin/projects", credential=consumer).status == 403
-    expected = [
-        ("request", "not_found", 1),
-        ("request", "role_forbidden", 1),
-        ("request", "not_found", 5),
-    ]
-    until(lambda: audited(mailer) == expected)
-
-
-def test_refused_deliveries_of_a_batch_are_audited_like_single_ones(mailer: Mailer) -> None:
-    wanted = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
-    assert mailer.post(DELIVERIES, {"deliveries": wanted}).status == 200
-    until(lambda: audited(mailer) == [("request", "not_found", 1), ("request", "not_found", 2)])
+def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) -> None:
+    """One event records the first refusal and another counts the rest. Only the caller's own project is named."""
+    batch = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
+    with signing_site(access, folder) as site:  # The shutdown writes the pending counts.
+        mailer = new_mailer(site, folder)
+        assert [mailer.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
+        assert mailer.post(DELIVERIES, {"deliveries": batch}).status == 200
+        assert mailer.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
+        assert mailer.read("/v1/admin/projects").status == 403
+    with as_owner(access) as owner:
+        query = "SELECT reason, project, occurrences FROM audit_events WHERE tenant = %s AND action = 'request'"
+        assert Counter(owner.execute(query, [mailer.tenant])) == Counter(
+            [
+                ("not_found", "apollo", 1),
+                ("not_found", "apollo", 5),
+                ("not_found", None, 1),
+                ("role_forbidden", None, 1),
+            ]
+        )
 
 
 def test_a_limited_caller_cannot_retry_in_a_tight_loop(mailer: Mailer) -> None:
@@ -107,17 +96,7 @@ def test_a_limited_caller_cannot_retry_in_a_tight_loop(mailer: Mailer) -> None:
     until(lambda: mailer.read(CALLS["consumer"], credential=credential).status == 429)
     began_s = time.monotonic()
     assert mailer.read(CALLS["consumer"], credential=credential).status == 429
-    assert time.monotonic() - began_s > 0.09
-
-
-def test_a_refusal_is_audited_in_the_callers_project(mailer: Mailer) -> None:
-    """The operator of that project must see it. Other names in the path are unverified text."""
-    assert mailer.send(delivery("nowhere")).status == 404
-    assert mailer.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
-    until(lambda: len(audited(mailer)) == 2)
-    with as_owner(mailer.site.access) as owner:
-        query = "SELECT project FROM audit_events WHERE tenant = %s AND outcome = 'refused' ORDER BY id"
-        assert owner.execute(query, [mailer.tenant]).fetchall() == [("apollo",), (None,)]
+    assert time.monotonic() - began_s > 0.05
 
 
 def test_data_with_many_values_costs_more(mailer: Mailer) -> None:

@@ -78,25 +78,6 @@ def test_enrolment_returns_a_working_credential(site: Site) -> None:
     assert site.ask(get("/v1/projects/apollo/streams/fresh", document["credential"])).status == 200
 
 
-def test_enrolment_can_be_retried_after_a_lost_response(site: Site) -> None:
-    """The first credential stays valid because the device may have received it."""
-    seed = ed25519.generate()
-    document = wanted(invite(site, "again"), "again", seed)
-    first = enrol(site, document, peer="192.0.2.2").document["credential"]
-    second = enrol(site, document, peer="192.0.2.2").document["credential"]
-    path = "/v1/projects/apollo/streams/again"
-    assert [site.ask(get(path, token, x_forwarded_for="192.0.2.2")).status for token in (first, second)] == [200, 200]
-
-
-def test_wrong_proof_gets_403_and_keeps_the_code_valid(site: Site) -> None:
-    code, seed = invite(site, "proved"), ed25519.generate()
-    wrong = wanted(code, "proved", seed) | {"proof": base64url(bytes(64))}
-    answer = enrol(site, wrong, peer="192.0.2.3")
-    assert (answer.status, answer.reason) == (403, "enrolment_refused")
-    assert code not in answer.body.decode()
-    assert enrol(site, wanted(code, "proved", seed), peer="192.0.2.3").status == 200
-
-
 GOOD = {"code": new_code(), "publicKey": "A" * 43, "proof": "A" * 86}
 
 

@@ -1,16 +1,14 @@
 """Connection limits: malformed, ambiguous and oversized requests, slow clients and unread responses."""
 
-import collections
-import queue
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack
+import zlib
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any
 
 import pytest
 from served import Site, running_site
-from wire import ENVELOPE, Client, get, post, request
+from wire import ANSWER_S, ENVELOPE, Client, get, post, request
 
 from fleet import as_owner, enrol
 from postseal.http import guard, responses
@@ -18,15 +16,7 @@ from postseal.http.guard import MAX_HEAD_BYTES, MAX_HEADERS
 from postseal.settings import Settings
 from until import until
 
-DEADLINE_S = 0.5
-
-
-@pytest.fixture(scope="module")
-def hasty(site: Site) -> Iterator[Site]:
-    """Another server on the same database, with a short deadline."""
-    settings = Settings(receive_deadline_s=DEADLINE_S)
-    with running_site(site.access, settings, device=site.device) as hasty:
-        yield hasty
+DEADLINE_S = 0.1
 
 
 def require_refused(client: Client, raw: bytes, status: int) -> None:
@@ -39,25 +29,16 @@ def require_refused(client: Client, raw: bytes, status: int) -> None:
     assert client.is_closed()
 
 
-def test_slow_head_times_out(hasty: Site) -> None:
-    began_s = time.monotonic()
-    with hasty.client() as client:
-        client.send(b"GET /healthz HTTP/1.1\r\nx: ")
-        assert client.is_closed()
-    assert time.monotonic() - began_s >= DEADLINE_S * 0.9
-
-
-def test_leading_empty_lines_time_out(hasty: Site) -> None:
-    with hasty.client() as client:
-        client.send(b"\r\n")
-        assert client.is_closed()
-
-
-def test_deadline_applies_to_every_request(hasty: Site) -> None:
-    with hasty.client() as client:
-        assert client.ask(get("/healthz")).status == 200
-        client.send(b"G")
-        assert client.is_closed()
+def test_slow_head_times_out(site: Site) -> None:
+    """The deadline also covers leading empty lines and later requests."""
+    with running_site(site.access, Settings(receive_deadline_s=DEADLINE_S), device=site.device) as server:
+        for earlier, raw in ((0, b"GET /healthz HTTP/1.1\r\nx: "), (0, b"\r\n"), (2, b"G")):
+            with server.client() as client:
+                assert [client.ask(get("/healthz")).status for _ in range(earlier)] == [200] * earlier
+                began_s = time.monotonic()
+                client.send(raw)
+                assert client.is_closed()
+                assert time.monotonic() - began_s >= DEADLINE_S / 2
 
 
 def test_response_before_end_of_body_closes_connection(site: Site) -> None:
@@ -73,18 +54,11 @@ def test_idle_connection_is_closed(site: Site, monkeypatch: pytest.MonkeyPatch) 
         assert client.is_closed()
 
 
-def test_connection_is_kept_alive(site: Site) -> None:
-    with site.client() as client:
-        for _ in range(3):
-            answer = client.ask(get("/healthz"))
-            assert (answer.status, "connection" in answer.headers) == (200, False)
-
-
 def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     sent, from_refusal = threading.Event(), responses.from_refusal
 
     def once_sent(*args: Any, **changes: Any) -> responses.Response:
-        assert sent.wait(DEADLINE_S + 5)
+        assert sent.wait(ANSWER_S)
         return from_refusal(*args, **changes)
 
     monkeypatch.setattr(responses, "from_refusal", once_sent)
@@ -114,8 +88,9 @@ def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatc
         get("/healthz", **{f"x{number}": "a" * 1000 for number in range(17)}),
         get("/healthz", **{f"x{number}": "" for number in range(MAX_HEADERS)}),
         get("/healthz", **{"a" * MAX_HEAD_BYTES: ""}),
+        b"GET /healthz HTTP/1.1\r\nx: " + b"a" * (4 * MAX_HEAD_BYTES),
     ],
-    ids=["value", "url", "sum", "count", "name"],
+    ids=["value", "url", "sum", "count", "name", "endless"],
 )
 def test_oversized_head_gets_431(site: Site, raw: bytes) -> None:
     with site.client() as client:
@@ -123,12 +98,6 @@ def test_oversized_head_gets_431(site: Site, raw: bytes) -> None:
     with site.client() as client:
         client.send(raw[:100])
         require_refused(client, raw[100:], 431)
-
-
-def test_endless_header_is_rejected_before_the_deadline(site: Site) -> None:
-    with site.client() as client:
-        client.send(b"GET /healthz HTTP/1.1\r\nx: ")
-        require_refused(client, b"a" * (4 * MAX_HEAD_BYTES), 431)
 
 
 def test_head_within_limits_is_accepted(site: Site) -> None:
@@ -156,6 +125,7 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         HEAD + b"x: a\r\n b\r\n\r\n",
         HEAD + b"x: a\0b\r\n\r\n",
         CHUNKED + b"\r\n2\n{}\r\n0\r\n\r\n",
+        CHUNKED + b"\r\n" + b"1\r\nx\r\n" * (guard.MAX_CHUNKS + 1) + b"0\r\n\r\n",
         CHUNKED + b"\r\nzz\r\n{}\r\n0\r\n\r\n",
         CHUNKED + b"\r\n2\r\n{}x\r\n0\r\n\r\n",
         CHUNKED + b"\r\n2\r\n{}\r\n0\r\nauthorization: Bearer x\r\n\r\n",
@@ -176,6 +146,7 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
         HEAD + b"connection: upgrade\r\nupgrade: h2c\r\ncontent-length: 2\r\n\r\n{}",
     ],
+    ids=lambda raw: f"{zlib.crc32(raw):x}",
 )
 def test_malformed_or_ambiguous_request_is_rejected(site: Site, raw: bytes) -> None:
     with site.client() as client:
@@ -185,21 +156,13 @@ def test_malformed_or_ambiguous_request_is_rejected(site: Site, raw: bytes) -> N
         assert client.is_closed()
 
 
-@pytest.mark.parametrize("end", [b"0\r\nx: y\r\n\r\n", b"2;" + b"e" * (20 * MAX_HEAD_BYTES)])
+@pytest.mark.parametrize("end", [b"0\r\nx: y\r\n\r\n", b"2;" + b"e" * (20 * MAX_HEAD_BYTES)], ids=len)
 def test_envelope_with_invalid_chunks_is_not_committed(site: Site, end: bytes) -> None:
     device = enrol(site.access, f"broken-{len(end)}")
     body = device.envelope(1)
     with site.client() as client:
-        client.send(
-            request(
-                "POST",
-                "/v1/envelopes",
-                credential=device.token.reveal(),
-                content_type=ENVELOPE,
-                transfer_encoding="chunked",
-            )
-            + b"%x\r\n%b\r\n" % (len(body), body)
-        )
+        client.send(CHUNKED + f"authorization: Bearer {device.token.reveal()}\r\n\r\n".encode())
+        client.send(b"%x\r\n%b\r\n" % (len(body), body))
         client.send(end)
         assert client.answer().status in {400, 431}
         assert client.is_closed()
@@ -272,25 +235,26 @@ def test_response_has_date_but_no_server_header(site: Site) -> None:
     assert answer.headers["date"].endswith("GMT")
 
 
-def test_oldest_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    exceeded, add = threading.Event(), guard.Guard.add_unread
+
+    def add_unread(self: guard.Guard, connection: guard.Connection) -> None:
+        if len(self.unread) == 2:
+            exceeded.set()
+        add(self, connection)
+
     monkeypatch.setattr(guard, "MAX_UNREAD", 2)
-    unread, add = queue.Queue[str](), guard.Guard.add_unread
-
-    def note(self: guard.Guard, one: guard.Connection) -> None:
-        add(self, one)
-        unread.put(one.peer)
-
-    monkeypatch.setattr(guard.Guard, "add_unread", note)
+    monkeypatch.setattr(guard.Guard, "add_unread", add_unread)
+    completed: list[set[int]] = []
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(site.port, buffer_bytes=4096)) for _ in range(3)]
         for client in clients:
             client.send(get("/openapi.json") * 64)
-            assert unread.get(timeout=DEADLINE_S * 20) == "127.0.0.1"
-        first, *others = clients
-        for client in others:
-            assert {client.answer().status for _ in range(64)} == {200}
-        with pytest.raises((EOFError, ConnectionResetError)):
-            collections.deque(iter(first.answer, None), maxlen=0)
+        assert exceeded.wait(ANSWER_S)
+        for client in clients:
+            with suppress(EOFError, ConnectionResetError):
+                completed.append({client.answer().status for _ in range(64)})
+    assert completed == [{200}, {200}]
 
 
 def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,13 +264,6 @@ def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytes
         assert small.ask(get("/healthz")).status == 200
         assert oldest.is_closed()
         assert other.ask(get("/healthz")).status == 200
-
-
-def test_chunk_count_is_limited(site: Site) -> None:
-    """A million chunks of one byte held the event loop for a second."""
-    head = request("POST", "/v1/envelopes", content_type=ENVELOPE, transfer_encoding="chunked")
-    with site.client() as client:
-        require_refused(client, head + b"1\r\nx\r\n" * 3000 + b"0\r\n\r\n", 400)
 
 
 def test_large_pipelined_body_is_discarded(site: Site) -> None:

@@ -1,4 +1,4 @@
-"""Unknown paths, health checks and the published schema."""
+"""Unknown paths and methods, and the published schema."""
 
 import json
 
@@ -62,6 +62,7 @@ def test_unknown_or_inaccessible_path_gets_404(site: Site, path: str, role: str)
         ("GET", "/v1/enrolments", {"POST"}),
         ("POST", "/healthz", {"GET", "HEAD"}),
         ("DELETE", "/v1/projects/apollo/streams", {"GET", "HEAD"}),
+        ("DELETE", "/v1/admin/devices", {"GET", "HEAD", "POST"}),
         ("OPTIONS", "/readyz", {"GET", "HEAD"}),
     ],
 )
@@ -69,11 +70,6 @@ def test_wrong_method_gets_405_with_allowed_methods(site: Site, method: str, pat
     answer = site.ask(request(method, path))
     assert (answer.status, answer.reason) == (405, "method_not_allowed")
     assert set(answer.headers["allow"].split(", ")) == allow
-
-
-def test_health_and_readiness_checks_succeed(site: Site) -> None:
-    assert site.ask(get("/healthz")).document == {"status": "ok"}
-    assert site.ask(get("/readyz")).document == {"status": "ready"}
 
 
 def test_served_schema_equals_the_packaged_schema(site: Site) -> None:

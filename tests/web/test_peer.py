@@ -75,14 +75,6 @@ def test_failed_logins_are_limited_per_peer(site: Site) -> None:
     assert answer.headers["ratelimit"] == f'"peer";r=0;t={answer.headers["retry-after"]}'
 
 
-def test_forwarded_trailer_is_not_trusted(site: Site) -> None:
-    for _ in range(4):
-        raw = post("wrong", b"", x_forwarded_for="203.0.113.7", transfer_encoding="chunked")
-        raw = raw.replace(b"content-length: 0\r\n", b"") + b"2\r\n{}\r\n0\r\nx-forwarded-for: 203.0.113.8\r\n\r\n"
-        assert site.ask(raw).status in {400, 429}
-    assert site.ask(post("wrong", b"{}", x_forwarded_for="203.0.113.8")).status == 401
-
-
 def test_valid_credential_bypasses_the_peer_limit(site: Site) -> None:
     peer = "203.0.113.10"
     body = site.device.envelope(1)

@@ -94,7 +94,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
     with as_owner(access) as owner:
         owner.execute("RESET ROLE")
         owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET default_transaction_read_only = on'.encode())
-    lane = CommitConnection(
+    connection = CommitConnection(
         lambda: pool.connect(access.of(pool.Part.INGEST), prepare=False),
         window=1,
         default_retention_s=1,
@@ -102,7 +102,7 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
         on_commit=lambda _: None,
     )
     with capture_logs() as logged, pytest.raises(Unavailable):
-        asyncio.run(lane.commit([]))
+        asyncio.run(connection.commit([]))
     assert "read-only" in logged[0]["why"]
 
 

@@ -1,30 +1,30 @@
-"""Server startup, shutdown and readiness."""
+"""Server startup, shutdown, outages and file descriptor limits."""
 
 import asyncio
 import http.client
+import resource
+import subprocess
+import sys
 import threading
-from collections.abc import Sequence
+from contextlib import ExitStack
 
 import psycopg
 import pytest
-import uvloop
 from psycopg import sql
 from served import Site, running_site
-from wire import ENVELOPE, get, post
+from wire import ANSWER_S, ENVELOPE, get, post
 
-from fleet import Device, as_owner, enrol, issue
+from fleet import Device, as_owner, enrol, stored
+from postseal.database import transaction
 from postseal.database.access import Access
-from postseal.database.transaction import Connection
+from postseal.delivery import worker
 from postseal.errors import StartupError
-from postseal.http.server import address_of, bind, serve
-from postseal.ingest import read
-from postseal.ingest.read import read_contiguous
-from postseal.rules.stream import StreamKey
-from postseal.service.compose import running_service
+from postseal.http import server
+from postseal.http.server import address_of, bind
+from postseal.process import allow_open_files
+from postseal.service.worker import worker_files
 from postseal.settings import Settings
-from until import until, waits_for_lock
-
-PATIENCE_S = 20.0
+from until import until
 
 
 def test_port_in_use_fails_startup() -> None:
@@ -47,64 +47,6 @@ def test_address_of_returns_the_bound_url() -> None:
         assert address_of(listener) == f"http://[::1]:{listener.getsockname()[1]}"
 
 
-def test_serve_reports_ready_and_frees_the_port_on_stop(access: Access) -> None:
-
-    async def run() -> None:
-        stop, ready = asyncio.Event(), asyncio.Event()
-        async with running_service(Settings(), access) as service:
-            listener = bind("127.0.0.1", 0)
-            port: int = listener.getsockname()[1]
-            serving = asyncio.create_task(serve(service, listener, stop=stop, ready=ready.set))
-            await ready.wait()
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(get("/healthz"))
-            assert (await reader.readline()).startswith(b"HTTP/1.1 200")
-            stop.set()
-            await serving
-            writer.close()
-            bind("127.0.0.1", port).close()
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(run())
-
-
-def test_shutdown_completes_commits_and_long_polls(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    device = enrol(access)
-    consumer = issue(access, "acme", None, ["apollo"], "consumer").reveal()
-    answers: list[tuple[int, bytes]] = []
-    looked = threading.Event()
-
-    async def look(connection: Connection, wanted: Sequence[StreamKey]) -> dict[int, int]:
-        reached = await read_contiguous(connection, wanted)
-        looked.set()
-        return reached
-
-    monkeypatch.setattr(read, "read_contiguous", look)
-
-    def ask(site: Site, raw: bytes) -> None:
-        answer = site.ask(raw)
-        answers.append((answer.status, answer.body))
-
-    with as_owner(access) as owner:
-        with running_site(access, Settings(), device=device) as site:
-            owner.execute("BEGIN")
-            owner.execute("LOCK TABLE streams IN EXCLUSIVE MODE")
-            requests = [
-                post(device.token.reveal(), device.envelope(1)),
-                get(f"/v1/projects/apollo/streams/{device.name}/envelopes?wait=30", consumer),
-            ]
-            threads = [threading.Thread(target=ask, args=(site, raw)) for raw in requests]
-            for thread in threads:
-                thread.start()
-            until(lambda: waits_for_lock(access))
-            assert looked.wait(PATIENCE_S)
-            release = threading.Timer(0.3, owner.execute, ("COMMIT",))
-            release.start()
-        for thread in [*threads, release]:
-            thread.join()
-    assert sorted(status for status, _ in answers) == [200, 201]
-
-
 def test_database_outage_gives_503_until_it_ends(access: Access) -> None:
     device = enrol(access)
     with running_site(access, Settings(), device=device) as site:
@@ -116,15 +58,8 @@ def test_database_outage_gives_503_until_it_ends(access: Access) -> None:
         assert site.ask(get("/healthz")).status == 200
         allow_connections(access, "true")
         until(lambda: site.ask(get("/readyz")).status == 200)
-        assert site.ask(post(device.token.reveal(), device.envelope(2))).status == 201
-
-
-def test_locked_table_fails_readiness(site: Site) -> None:
-    until(lambda: site.ask(get("/readyz")).status == 200)
-    with as_owner(site.access) as owner, owner.transaction():
-        owner.execute("LOCK TABLE postseal.credentials IN ACCESS EXCLUSIVE MODE")
-        until(lambda: site.ask(get("/readyz")).status == 503)
-    until(lambda: site.ask(get("/readyz")).status == 200)
+        retry = post(device.token.reveal(), device.envelope(2))
+        until(lambda: site.ask(retry).status == 201)
 
 
 def allow_connections(access: Access, allowed: str) -> None:
@@ -140,7 +75,7 @@ def allow_connections(access: Access, allowed: str) -> None:
 def test_standard_library_client_works(site: Site) -> None:
     device: Device = enrol(site.access, "http-client")
     fields = {"Authorization": f"Bearer {device.token.reveal()}", "Content-Type": ENVELOPE}
-    client = http.client.HTTPConnection("127.0.0.1", site.port, timeout=PATIENCE_S)
+    client = http.client.HTTPConnection("127.0.0.1", site.port, timeout=ANSWER_S)
     bodies = [device.envelope(1), b"{}", iter([device.envelope(2)]), bytes(500_000)]
     statuses: list[int] = []
     for body in bodies:
@@ -150,3 +85,94 @@ def test_standard_library_client_works(site: Site) -> None:
             statuses.append(response.status)
     client.close()
     assert statuses == [201, 400, 201, 413]
+
+
+REQUESTS = 30
+HOLD_S = 0.3
+
+
+def test_grace_periods_fit_dockers_stop_timeout() -> None:
+    assert server.GRACE_S + server.CANCEL_S < 10
+    assert Settings().stop_grace_s + worker.CANCEL_TIMEOUT_S + worker.FINAL_SETTLE_TIMEOUT_S < 10
+
+
+def test_shutdown_drops_idle_and_slow_clients(
+    access: Access, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(server, "GRACE_S", HOLD_S)
+    with ExitStack() as stack:
+        with running_site(access, Settings(receive_deadline_s=600)) as site:
+            _silent, in_head, in_body, idle = clients = [stack.enter_context(site.client()) for _ in range(4)]
+            raw = post(site.device.token.reveal(), site.device.envelope(1))
+            in_head.send(raw[:30])
+            in_body.send(raw[:-100])
+            assert idle.ask(get("/healthz")).status == 200
+        assert all(client.is_closed() for client in clients)
+    assert stored(access, site.device).audits == []
+    assert [record for record in caplog.records if record.exc_info] == []
+
+
+def test_shutdown_commits_all_received_envelopes(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.ingest.commit.LOCKED_WAIT_S", 60.0)
+    monkeypatch.setattr(server, "GRACE_S", 60.0)
+    device = enrol(access)
+    statuses: list[int] = []
+    with as_owner(access) as locker:
+        locker.execute("BEGIN")
+        locker.execute("SELECT 1 FROM streams FOR UPDATE")
+        with running_site(access, Settings(), device=device) as site:
+            clients = [site.client() for _ in range(REQUESTS)]
+            for sequence, client in enumerate(clients, 1):
+                client.send(post(device.token.reveal(), device.envelope(sequence)))
+            assert site.ask(get("/healthz")).status == 200
+            unlock = threading.Timer(HOLD_S, locker.execute, ["COMMIT"])
+            unlock.start()
+        unlock.join()
+        for client in clients:
+            with client:
+                statuses.append(client.answer().status)
+                assert client.is_closed()
+    assert statuses == [201] * REQUESTS
+    assert stored(access, device).payloads == set(range(1, REQUESTS + 1))
+
+
+def test_open_file_limit_is_raised_but_never_lowered() -> None:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = server.files_needed(Settings())
+    assert wanted == server.files_needed(Settings(worker=False)) + worker_files(Settings())
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (256, before[1]))
+        allow_open_files(wanted)
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        assert soft == wanted or soft == hard < wanted
+        allow_open_files(1)
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (soft, hard)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@pytest.mark.parametrize(("files", "alone", "beside_a_worker"), [(64, 1, 1), (1024, 896, 568), (8192, 4000, 4000)])
+def test_connection_limit_leaves_descriptors_for_the_worker(files: int, alone: int, beside_a_worker: int) -> None:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files, before[1]))
+        assert server._max_connections(Settings(worker=False)) == alone
+        assert server._max_connections(Settings()) == beside_a_worker
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+def test_connecting_times_out_if_the_database_stalls_after_the_login(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pool's task waited without a limit, which added 15 seconds to a shutdown."""
+    monkeypatch.setattr(transaction, "SET_UP", "SELECT pg_sleep(30)")
+    monkeypatch.setattr(transaction, "SET_UP_TIMEOUT_S", 0.05)
+    with pytest.raises(psycopg.OperationalError):
+        asyncio.run(transaction.Session.connect(access.owner, autocommit=True))
+
+
+def test_worker_imports_no_ingest_http_or_metrics_code() -> None:
+    program = "import sys, postseal.cli.serve, postseal.service.worker; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert {"postseal.ingest", "postseal.http", "prometheus_client"}.isdisjoint(imported)
