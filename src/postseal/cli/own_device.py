@@ -47,7 +47,7 @@ def run(words: Sequence[str]) -> None:
     try:
         with one_line_errors():
             try:
-                COMMANDS[args.command](args)
+                args.handler(args)
             except Unreachable as error:
                 # This process exits, so there may be no automatic retry.
                 advice = "Run the same command again" + (": the code is still valid" if args.command == "init" else "")
@@ -65,19 +65,19 @@ def parser() -> ArgumentParser:
     root = ArgumentParser("postseal device", description="Use this machine as a device.", formatter_class=wide)
     groups = {"": root.add_subparsers(title="commands", metavar="COMMAND", required=True)}
 
-    def add(command: str, text: str = "") -> Callable[..., object]:
+    def add(command: str, handler: Callable[[Namespace], None] | None, text: str = "") -> Callable[..., object]:
         group, _, name = command.rpartition(" ")
         text = text or ON_DEVICE[command]
         added = groups[group].add_parser(name, help=text, description=text, allow_abbrev=False, formatter_class=wide)
-        if command in COMMANDS:
+        if handler:
             added.add_argument("--home", metavar="FOLDER", help="The device's home. Default: POSTSEAL_DEVICE_HOME.")
             added.add_argument("--json", action="store_true", dest="as_json", help="Print JSON.")
-            added.set_defaults(command=command, usage_error=added.error)
+            added.set_defaults(command=command, handler=handler, usage_error=added.error)
         else:
             groups[command] = added.add_subparsers(title="commands", metavar="COMMAND", required=True)
         return added.add_argument
 
-    option = add("init")
+    option = add("init", _init)
     option("tenant", metavar="TENANT", nargs="?", help="Default: the current tenant.")
     option("device", metavar="DEVICE", nargs="?", help="Default: the current device name.")
     option("--url", help="The service's https:// URL. Default: the current URL.")
@@ -86,28 +86,30 @@ def parser() -> ArgumentParser:
     option("--skip-sync", action="store_true", help="Take a new name without sending under the old name first.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
 
-    option = add("send")
+    option = add("send", _send)
     option("kind", metavar="KIND", help="heartbeat, task-status, … or a custom kind.")
     option("data", metavar="JSON", help="The event's data as an object, or - to read one object per line from stdin.")
     option("--project", help="Required if the device has several projects.")
     option("--idempotency-key", metavar="KEY", help="Repeating a key does not create a second event.")
 
-    option = add("sync")
+    option = add("sync", _sync)
     option("--follow", action="store_true", help="Keep sending until interrupted.")
     option("--retry-for", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
-    option = add("receive")
+    option = add("receive", _receive)
     option("--exec", metavar="PROGRAM", help="Pass each event to a program on stdin. Exit code 65 rejects the event.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
     option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for the first event.")
 
-    for command in ("status", "rotate-key", "outbox"):
-        add(command)
-    option = add("outbox list", "List rejected events, or the events in another state.")
+    add("status", _status)
+    add("rotate-key", _rotate_key)
+    add("outbox", None)
+    option = add("outbox list", _list, "List rejected events, or the events in another state.")
     option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
     option("--after", metavar="NUMBER", type=int, default=0, help="Start after this event.")
     option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
-    for option in (add("outbox retry", "Queue rejected events again."), add("outbox drop", "Delete rejected events.")):
+    retry = add("outbox retry", _retry, "Queue rejected events again.")
+    for option in (retry, add("outbox drop", _drop, "Delete rejected events.")):
         option("numbers", metavar="NUMBER", type=int, nargs="+", help="An event number from `outbox list`.")
     return root
 
@@ -172,7 +174,7 @@ def _send(args: Namespace) -> None:
 def _sync(args: Namespace) -> None:
     with Device(args.home) as device:
         if args.follow:
-            _follow(device, None)
+            _stay_connected(device, None)
             return
         try:
             report = device.sync(retry_for_s=args.retry_for)
@@ -196,13 +198,15 @@ def _receive(args: Namespace) -> None:
     handler = _program_handler(args.exec) if args.exec else partial(_print_received, args)
     with Device(args.home) as device:
         if args.follow:
-            _follow(device, handler)
+            _stay_connected(device, handler)
             return
         report = device.receive(handler, wait_s=args.wait)
         deferred = report.deferred
         while report.claimed:
             report = device.receive(handler)
             deferred += report.deferred
+    if condition := Home(args.home).conditions.get("signing keys"):
+        say(str(condition))
     if deferred:
         fail(f"deliveries to be retried later: {deferred}")
 
@@ -233,7 +237,7 @@ def _program_handler(line: str) -> Handler:
     return handle
 
 
-def _follow(device: Device, handler: Handler | None) -> None:
+def _stay_connected(device: Device, handler: Handler | None) -> None:
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda _number, _frame: stop.set())
@@ -309,19 +313,6 @@ def _drop(args: Namespace) -> None:
         for number in args.numbers:
             device.outbox.drop(number)
             _print(args, {"number": number}, f"event {number} deleted")
-
-
-COMMANDS = {
-    "init": _init,
-    "send": _send,
-    "sync": _sync,
-    "receive": _receive,
-    "status": _status,
-    "rotate-key": _rotate_key,
-    "outbox list": _list,
-    "outbox retry": _retry,
-    "outbox drop": _drop,
-}
 
 
 def _print(args: Namespace, document: Any, text: str) -> None:

@@ -85,7 +85,7 @@ class Device:
         """Sign an event and store it durably, without using the network. `project` is optional if there is only one.
 
         Repeating an `idempotency_key` returns the earlier event, or raises EventConflict if the data differs. The
-        device remembers a key for a week. After that, the service detects the repeat or the conflict.
+        device keeps a key for a week. After that, the service detects the repeat or the conflict.
         Also raises EventInvalid, OutboxFull, NotEnrolled and HomeUnusable. Nothing is stored after an error.
         """
         return self.send_all([Event(kind, data, idempotency_key, project)])[0]

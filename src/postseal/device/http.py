@@ -228,10 +228,17 @@ class HttpClient:
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise
-            cause = "clock and CA certificates" if isinstance(error, ssl.SSLCertVerificationError) else "network"
             problem = f"{target.hostname} cannot be reached: {_describe(error)}"
+            remedy = "check this machine's network"
+            if isinstance(error, ssl.SSLCertVerificationError):
+                remedy = "check this machine's clock and CA certificates"
+            elif type(error) is ssl.SSLError and connection is None:
+                problem = f"{target.hostname} cannot be reached: the TLS handshake failed ({error.reason})"
+                remedy = (
+                    "the port may serve plain HTTP: use the URL of the service's TLS proxy, or http:// for localhost"
+                )
             failure = RequestLost if connection else Unreachable
-            raise failure(problem, advice=f"{RETRIES} check this machine's {cause}.") from None
+            raise failure(problem, advice=f"{RETRIES} {remedy}.") from None
         finally:
             self._is_long_poll = False
 

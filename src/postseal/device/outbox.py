@@ -25,8 +25,8 @@ from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
 from postseal.rules.sending import RefusalAction, choose_action
-from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, wrap
-from postseal.wire.payload import IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, open_payload
+from postseal.wire.envelope import canonical_json, wrap
+from postseal.wire.payload import IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, encode_payload
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
 RETENTION_S: Final = 7 * 86_400
@@ -367,11 +367,10 @@ class _Writer:
         payload, is_filler, is_overtaken = row
         is_current = event.keyid == self._keyid
         action = choose_action(
-            refused.reason, key_is_current=is_current, is_overtaken=bool(is_overtaken), is_filler=bool(is_filler)
+            refused.reason, key_is_current=is_current, is_overtaken=is_overtaken, is_filler=is_filler
         )
-        if action in (RefusalAction.BLOCK, RefusalAction.SIGN_AGAIN, RefusalAction.RENUMBER) and self.is_damaged(
-            event.number
-        ):
+        needs_intact_data = action in (RefusalAction.BLOCK, RefusalAction.SIGN_AGAIN, RefusalAction.RENUMBER)
+        if needs_intact_data and self.is_damaged(event.number):
             action = RefusalAction.REJECT  # Damaged data must neither be signed nor block other events.
         if action is RefusalAction.SIGN_AGAIN:
             update = "UPDATE events SET payload = ?, keyid = ?, signature = ? WHERE id = ?"
@@ -438,15 +437,9 @@ def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str
 
 def _encode(payload: dict[str, Any]) -> bytes:
     try:
-        raw = canonical_json(payload)
-        if len(raw) > MAX_PAYLOAD_BYTES:
-            raise EventInvalid(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
-        open_payload(raw, ANY_KIND)
-    except Refused as refused:
-        raise EventInvalid(f"the event cannot be sent: {refused.detail}") from None
+        return encode_payload(payload, ANY_KIND)
     except ValueError as error:
         raise EventInvalid(f"the event cannot be sent: {error}") from None
-    return raw
 
 
 def _read_member(payload: bytes, name: str) -> Any:

@@ -156,8 +156,12 @@ class Receiver:
             self._keys_replaced = True
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
             self._conditions.report("signing keys", "signing_keys_replaced", problem, NEW_CODE)
-        except keyset.KeysetRefused as refused:  # For example the older key set of a restored service.
-            _log.warning("ignoring the key set of %s: %s", identity.tenant, refused)
+        except keyset.KeysetRefused as refused:
+            problem = f"this device ignores the service's signing keys, and may miss a revocation: {refused}"
+            advice = (
+                f"If the service was restored, its operator must repeat the lost key changes. Otherwise: {NEW_CODE}"
+            )
+            self._conditions.report("signing keys", "keyset_refused", problem, advice)
         else:
             if latest is None:
                 return

@@ -1,7 +1,6 @@
 """How callers prove their identity: credentials, enrolment proofs and signed requests (protocol section 8)."""
 
 import base64
-import binascii
 import hashlib
 import re
 import secrets
@@ -22,11 +21,8 @@ class PlainCredential:
     """A credential with its plain text, which `repr` hides."""
 
     credential_id: UUID
-    secret_hash: bytes
-    _token: str
-
-    def __repr__(self) -> str:
-        return f"PlainCredential({self.credential_id})"
+    secret_hash: bytes = field(repr=False)
+    _token: str = field(repr=False)
 
     def reveal(self) -> str:
         """Return the plain text."""
@@ -122,10 +118,7 @@ def parse_signature(headers: Mapping[str, str]) -> RequestSignature:
     keyid = parameters.get("keyid", "").strip('"')
     if not keyid or not parameters.keys() <= _ALLOWED_PARAMETERS or parameters.get("alg", '"ed25519"') != '"ed25519"':
         raise ValueError("the signature needs the parameter keyid, and may have alg (ed25519), created, nonce and tag")
-    try:
-        return RequestSignature(keyid, digest_field, given[2], base64.b64decode(signature[2], validate=True))
-    except binascii.Error:
-        raise ValueError("the signature is not in base64") from None
+    return RequestSignature(keyid, digest_field, given[2], base64.b64decode(signature[2]))
 
 
 def _digest(body: bytes) -> str:

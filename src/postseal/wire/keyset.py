@@ -5,6 +5,7 @@ same payload. A retiring key therefore keeps its `state` after `acceptUntilMs` h
 """
 
 import binascii
+from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from typing import Annotated
 
@@ -76,9 +77,8 @@ def signed_bytes(payload: bytes) -> bytes:
 
 def wrap(payload: bytes, signatures: Sequence[tuple[str, bytes]]) -> SignedKeyset:
     """Build the envelope from a payload and (key id, signature) pairs."""
-    return SignedKeyset(
-        _base64(payload), KEYSET_PAYLOAD_TYPE, [KeysetSignature(keyid, _base64(sig)) for keyid, sig in signatures]
-    )
+    encoded = [KeysetSignature(keyid, b64encode(sig).decode()) for keyid, sig in signatures]
+    return SignedKeyset(b64encode(payload).decode(), KEYSET_PAYLOAD_TYPE, encoded)
 
 
 def verify_update(raw: bytes, *, tenant: str, trusted: Mapping[str, bytes], version: int) -> Keyset:
@@ -131,7 +131,3 @@ def _decode_keyset(payload: bytes) -> Keyset:
     if not is_canonical(payload, keyset):
         raise KeysetRefused("the key set is not in canonical form")
     return keyset
-
-
-def _base64(raw: bytes) -> str:
-    return binascii.b2a_base64(raw, newline=False).decode("ascii")

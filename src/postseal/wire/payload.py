@@ -157,7 +157,7 @@ def _reject_float(_token: str) -> float:
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _PAYLOAD = msgspec.json.Decoder(Payload)
 # JSON Schema counts 1.0 as an integer. All other values that a closed schema accepts have a canonical form.
-_DEPLOYMENT_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=_reject_float)
+_CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=_reject_float)
 _KIND = re.compile(rb'"kind":"([^"]*)"')
 
 
@@ -215,11 +215,8 @@ def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
 
 def open_claims(claims: Claims) -> Payload | CustomPayload:
     """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`)."""
-    opened = claims.event
-    if opened is None:
-        opened = _open(claims.payload, claims.kinds)
-    else:
-        _require_schema(opened, claims.kinds)
+    opened = claims.event or _open(claims.payload, claims.kinds)
+    _require_schema(opened, claims.kinds)
     if opened.route.audience is not UNSET:
         raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
     return opened
@@ -238,7 +235,7 @@ def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPa
     return opened
 
 
-def encode_payload(payload: Payload | CustomPayload, kinds: Kinds = NO_KINDS) -> bytes:
+def encode_payload(payload: Payload | CustomPayload | dict[str, Any], kinds: Kinds = NO_KINDS) -> bytes:
     """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds 4,096 bytes."""
     raw = canonical_json(payload)
     if len(raw) > MAX_PAYLOAD_BYTES:
@@ -270,18 +267,14 @@ def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
 
 
 def _decode(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
-    if not (kinds and _has_custom_kind(payload, kinds)):
+    # A search finds a custom kind without parsing: a valid payload of a built-in kind cannot contain that text.
+    if not (kinds and any(name.decode("utf-8", "replace") in kinds for name in _KIND.findall(payload))):
         return _PAYLOAD.decode(payload)
-    opened = _DEPLOYMENT_PAYLOAD.decode(payload)
+    opened = _CUSTOM_PAYLOAD.decode(payload)
     kind = opened.data.get("kind")
     if not isinstance(kind, str) or kind not in kinds:
         raise ValueError("unknown custom kind")
     return opened
-
-
-def _has_custom_kind(payload: bytes, kinds: Kinds) -> bool:
-    """Detect a custom kind without parsing. A valid payload of a built-in kind cannot contain this text."""
-    return any(name.decode("utf-8", "replace") in kinds for name in _KIND.findall(payload))
 
 
 def _require_schema(opened: Payload | CustomPayload, kinds: Kinds) -> None:
