@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import hypothesis
 import psycopg
 import pytest
 import structlog
@@ -22,6 +23,10 @@ from postseal.database.access import Access
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives, start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.delivery.push.secrets import load_deployment_key
+
+# By default, Hypothesis fails a test whose examples are slow, which depends on the machine's load.
+hypothesis.settings.register_profile("postseal", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("postseal")
 
 TEMPLATE = "template_postseal"
 CONFORMANCE = "tests/conformance/"

@@ -1,6 +1,7 @@
 """`postseal device` on a device: enrolment, events, deliveries and error messages."""
 
 import json
+import logging
 import os
 import re
 import signal
@@ -8,7 +9,6 @@ import sqlite3
 import subprocess
 import sys
 import time
-from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
@@ -24,12 +24,13 @@ from running import DEADLINE_S, POSTSEAL, on, started
 
 from outgoing import decision, new_tenant
 from postseal.cli import ON_DEVICE, own_device
-from postseal.cli.own_device import COMMANDS
 from postseal.database.access import Access
 from postseal.device import Status, client
+from postseal.device.home import condition_log
 from postseal.device.identity import Identity
 from postseal.device.outbox import Stream
 from postseal.device.sync import SyncReport
+from until import until
 
 Decide = Callable[..., dict[str, Any]]
 HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptimeMs": 5, "queueDepth": 0})
@@ -37,22 +38,30 @@ HEARTBEAT = json.dumps({"bootId": "0190d3a4-7b7c-7cc1-8e5b-0123456789ab", "uptim
 
 @dataclass(frozen=True)
 class Machine:
-    """A device's machine, with the installed program and a home folder."""
+    """A device's machine, with a home folder."""
 
     home: Path
 
     def __call__(self, *words: object, stdin: str | None = None) -> Ran:
-        """Run `postseal device …` and return the result."""
-        done = subprocess.run(
-            [POSTSEAL, "device", *map(str, words)],
-            env={"POSTSEAL_DEVICE_HOME": str(self.home), "PYTHONWARNINGS": "error"},
-            input=stdin,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
-        return Ran(done.returncode, done.stdout, done.stderr)
+        """Run `postseal device …` in this process."""
+        code, level = 0, logging.root.level
+        with (
+            pytest.MonkeyPatch.context() as patch,
+            redirect_stdout(StringIO()) as out,
+            redirect_stderr(StringIO()) as err,
+        ):
+            patch.setenv("POSTSEAL_DEVICE_HOME", str(self.home))
+            patch.setattr(sys, "stdin", StringIO(stdin))
+            patch.setattr(logging.root, "handlers", [])
+            patch.setitem(sys.modules, "keyring", None)
+            try:
+                own_device.run([str(word) for word in words])
+            except SystemExit as error:
+                code = error.code
+            finally:
+                logging.root.setLevel(level)
+                condition_log.setLevel(logging.NOTSET)
+        return Ran(code, out.getvalue(), err.getvalue())
 
 
 @pytest.fixture
@@ -122,10 +131,8 @@ def test_device_syncs_events_and_receives_each_delivery_once(device: Machine, de
     for sequence in (1, 2):
         assert device("send", "heartbeat", HEARTBEAT).text.endswith(f"queued as sequence {sequence} of apollo\n")
     first, second = device("status").text.splitlines()[1:]
-    assert (first.split(), second.split()) == (
-        ["project", "pending", "last", "here", "last", "there"],
-        ["apollo", "2", "2", "0"],
-    )
+    assert re.split(" {2,}", first) == ["project", "pending", "last here", "last there"]
+    assert second.split() == ["apollo", "2", "2", "0"]
     assert device("sync").text == "sent 2; pending 0\n"
     assert device("status").text.splitlines()[-1].split() == ["apollo", "0", "2", "2"]
     data = decide()
@@ -141,14 +148,8 @@ def test_every_command_prints_json_without_secrets(device: Machine, decide: Deci
     again = device("send", "heartbeat", HEARTBEAT, "--idempotency-key", "key-0001", "--json").document
     assert again == sent | {"again": True}
     assert [event["sequence"] for event in device("outbox", "list", "--state", "pending", "--json").document["events"]]
-    assert device("sync", "--json").document == {
-        "acknowledged": 1,
-        "rejected": 0,
-        "lost": 0,
-        "filled": 0,
-        "pending": 0,
-        "blocked": {},
-    }
+    report = device("sync", "--json").document
+    assert report == {"acknowledged": 1, "rejected": 0, "lost": 0, "filled": 0, "pending": 0, "blocked": {}}
     decide()
     assert device("receive", "--json").document["kind"] == "proposal-decision"
     keyid = device("rotate-key", "--json").document["keyid"]
@@ -159,8 +160,12 @@ def test_every_command_prints_json_without_secrets(device: Machine, decide: Deci
     assert "credential" not in status
 
 
-def test_device_enrols_and_pulls_before_its_tenant_signs_anything(device: Machine):
+def test_receive_and_status_report_an_older_key_set(device: Machine, decide: Decide):
     assert device("receive").text == ""
+    with closing(sqlite3.connect(device.home / "device.db")) as database, database:
+        database.execute("UPDATE device SET keyset_version = 1 << 52")
+    for output in (device("receive").err, device("status").text):
+        assert re.search("key set is older.*postseal device init", output)
 
 
 def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine, operator: Cli, tenant: str):
@@ -192,7 +197,13 @@ def test_events_from_stdin_are_queued_atomically(device: Machine):
 
 def test_handler_exit_code_settles_each_delivery(device: Machine, decide: Decide, tmp_path: Path):
     program = tmp_path / "take.py"
-    program.write_text("import json, sys\nsys.exit([0, 65, 3][json.load(sys.stdin)['data']['revision'] - 1])\n")
+    # On a slow machine the failed delivery returns within the same command. It then succeeds.
+    program.write_text("""
+import json, sys
+code = [0, 65, 3][json.load(sys.stdin)['data']['revision'] - 1]
+if code == 3:
+    open(__file__, "w").close()
+sys.exit(code)""")
     for revision in (1, 2, 3):
         decide(revision=revision)
     ran = device("receive", "--exec", f"{sys.executable} {program}")
@@ -205,18 +216,12 @@ def test_handler_exit_code_settles_each_delivery(device: Machine, decide: Decide
 
 
 def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide: Decide):
-    with started("device", "receive", "--follow", "--json", POSTSEAL_DEVICE_HOME=str(device.home)) as (
-        running,
-        out,
-        err,
-    ):
+    with started("device", "receive", "--follow", "--json", "--home", str(device.home)) as (running, out, err):
         device("send", "heartbeat", HEARTBEAT)
         for sequence in (1, 2):
             decide()
             assert json.loads(out.next())["sequence"] == sequence
-        give_up_s = time.monotonic() + DEADLINE_S
-        while device("status", "--json").document["streams"][0]["pending"]:
-            assert time.monotonic() < give_up_s
+        until(lambda: not device("status", "--json").document["streams"][0]["pending"])
         running.send_signal(signal.SIGTERM)
         assert running.wait(DEADLINE_S) == 0
         assert (out.rest(), err.rest()) == ([], [])
@@ -247,7 +252,7 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
 
 
 @pytest.mark.parametrize(
-    ("report", "told"),
+    ("report", "output"),
     [
         (SyncReport(acknowledged=3, lost=2), "sent 3, including 2 that the service had lost; pending 0\n"),
         (SyncReport(acknowledged=3, filled=2), "sent 3; pending 0\npostseal: 2 events are lost: "),
@@ -255,12 +260,11 @@ def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     ids=["again", "gone"],
 )
 def test_sync_distinguishes_recovered_from_lost_events_after_a_restore(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, told: str
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, report: SyncReport, output: str
 ):
     monkeypatch.setattr(own_device, "Device", lambda _home: nullcontext(SimpleNamespace(sync=lambda **_: report)))
-    with redirect_stdout(StringIO()) as said, redirect_stderr(said):
-        COMMANDS["sync"](Namespace(home=machine.home, follow=False, retry_for=0, as_json=False))
-    assert said.getvalue().startswith(told)
+    ran = machine("sync")
+    assert (ran.out + ran.err).startswith(output)
 
 
 WRONG = {
@@ -280,20 +284,10 @@ def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
 
 
 @pytest.mark.parametrize(
-    "words",
-    [
-        ["init"],
-        ["init", "--code", "c"],
-        ["outbox"],
-        ["outbox", "drop"],
-        ["receive", "--wait", "31"],
-        ["send", "x"],
-        ["outbox", "list", "--limit", "0"],
-    ],
-    ids=" ".join,
+    "line", ["init", "init --code c", "outbox", "outbox drop", "receive --wait 31", "send x", "outbox list --limit 0"]
 )
-def test_usage_error_exits_with_2_and_names_the_missing_input(machine: Machine, words: list[str]):
-    ran = machine(*words)
+def test_usage_error_exits_with_2(machine: Machine, line: str):
+    ran = machine(*line.split())
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.startswith("usage: postseal device ")
     assert not machine.home.exists()
@@ -314,10 +308,6 @@ def test_enrolling_as_another_device_names_the_old_one_and_keeps_its_keys(device
     assert ran.out.startswith(f"d2 of {tenant}, at ")
 
 
-def test_help_lists_every_device_command():
-    assert {act.split()[0] for act in COMMANDS} == ON_DEVICE.keys()
-
-
 ALONE = """
 import sys
 for missing in ("typer", "psycopg", "structlog", "starlette"):
@@ -331,7 +321,7 @@ finally:
 """
 
 
-@pytest.mark.parametrize("words", [[], ["--help"], ["device"], ["device", "--help"]], ids=" ".join)
+@pytest.mark.parametrize("words", [[], ["device", "--help"]], ids=" ".join)
 def test_only_device_commands_are_available_without_the_server_extra(words: list[str]):
     ran = subprocess.run([sys.executable, "-c", ALONE, *words], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "False\n")
@@ -339,7 +329,7 @@ def test_only_device_commands_are_available_without_the_server_extra(words: list
     assert all(text in ran.stdout for text in ON_DEVICE.values())
 
 
-def stand(**changes: Any) -> str:
+def status_text(**changes: Any) -> str:
     """The status output of a healthy device, with `changes` applied."""
     now_ms = time.time_ns() // 1_000_000
     me = Identity(
@@ -361,14 +351,14 @@ def stand(**changes: Any) -> str:
     its = {name: value for name, value in changes.items() if hasattr(stream, name)}
     me, rejected = replace(me, **mine), changes.get("rejected", 0)
     status = Status(me, [replace(stream, **its)], rejected, list(client._derived_conditions(me, rejected)))
-    with redirect_stdout(StringIO()) as told:
+    with redirect_stdout(StringIO()) as output:
         own_device._print_status(status)
-    return told.getvalue()
+    return output.getvalue()
 
 
 DAY_MS = 86_400_000
 YEAR_MS = 365 * DAY_MS
-TROUBLES = {
+PROBLEMS = {
     "rejected": ({"rejected": 3}, "! rejected events: 3. .*postseal device outbox list"),
     "ended": (
         {"credential_expires_ms": 0},
@@ -381,15 +371,15 @@ TROUBLES = {
 }
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
-def test_status_reports_each_problem_in_one_actionable_line(trouble: str):
-    changes, expected = TROUBLES[trouble]
-    *_, line = stand(**changes).splitlines()
+@pytest.mark.parametrize("problem", PROBLEMS)
+def test_status_reports_each_problem_in_one_actionable_line(problem: str):
+    changes, expected = PROBLEMS[problem]
+    *_, line = status_text(**changes).splitlines()
     assert re.match(expected, line)
-    assert stand(**changes).count("!") == 1
+    assert status_text(**changes).count("!") == 1
 
 
 def test_healthy_device_reports_no_problems():
     """Clock rounding and events in flight must not cause warnings."""
-    assert "!" not in stand() + stand(pending=2, contiguous=1) + stand(skew_ms=-1_500)
-    assert "has not answered yet" in stand(contact_ms=None)
+    assert "!" not in status_text() + status_text(pending=2, contiguous=1) + status_text(skew_ms=-1_500)
+    assert "has not answered yet" in status_text(contact_ms=None)

@@ -8,7 +8,7 @@ import pytest
 from plane import Opened, Plane, running_plane
 
 from postseal.database.access import Access
-from postseal.device import Device, http
+from postseal.device import Device, client, http, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
 from postseal.registry import enrolment
@@ -31,8 +31,10 @@ def plane(service: Plane) -> Plane:
 
 
 @pytest.fixture(autouse=True)
-def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make devices retry immediately after a failure."""
+def timing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make devices retry immediately after a failure, and keep a slow machine from changing their behaviour."""
+    monkeypatch.setattr(client, "MAX_SKEW_S", 600)
+    monkeypatch.setattr(sync, "FAST_BATCH_S", 600.0)
     monkeypatch.setattr(http, "FIRST_PAUSE_S", 0.002)
 
 

@@ -16,36 +16,36 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from postseal.device import Device, Received, Unreachable, store
+from postseal.device import Device, Unreachable, store
 
 BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 
 
 @dataclass(frozen=True, slots=True)
-class Lives:
+class Driver:
     """The running program."""
 
-    orders: IO[str]
+    commands: IO[str]
     answers: IO[str]
 
-    def live(self, work: str, home: Path, number: int, *, steps: int) -> tuple[bool, list[int]]:
+    def run(self, work: str, home: Path, number: int, *, steps: int) -> tuple[bool, list[int]]:
         """Run once. Return whether the process finished within the step limit, and its output."""
-        self.orders.write(json.dumps([work, str(home), number, steps]) + "\n")
-        self.orders.flush()
-        said: list[int] = []
+        self.commands.write(json.dumps([work, str(home), number, steps]) + "\n")
+        self.commands.flush()
+        output: list[int] = []
         while (word := json.loads(self.answers.readline())) not in ("ended", "killed"):
-            said.append(word)
-        return word == "ended", said
+            output.append(word)
+        return word == "ended", output
 
 
 @contextmanager
-def lives() -> Generator[Lives]:
+def driver() -> Generator[Driver]:
     """Start the program; it ends with the block."""
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, __file__], stdin=pipe, stdout=pipe, text=True) as process:
         assert process.stdin is not None
         assert process.stdout is not None
-        yield Lives(process.stdin, process.stdout)
+        yield Driver(process.stdin, process.stdout)
         process.stdin.close()
         assert process.wait(30) == 0
 
@@ -65,7 +65,7 @@ def die_after(steps: int) -> None:
         if left == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def behind(done: Callable[..., Any]) -> Callable[..., Any]:
+    def after_step(done: Callable[..., Any]) -> Callable[..., Any]:
         def do(*arguments: Any, **options: Any) -> Any:
             step()
             return done(*arguments, **options)
@@ -80,9 +80,9 @@ def die_after(steps: int) -> None:
         return connection
 
     store._connect = watched
-    http.client.HTTPConnection.request = behind(http.client.HTTPConnection.request)
-    http.client.HTTPConnection.getresponse = behind(http.client.HTTPConnection.getresponse)
-    http.client.HTTPResponse.read = behind(http.client.HTTPResponse.read)
+    http.client.HTTPConnection.request = after_step(http.client.HTTPConnection.request)
+    http.client.HTTPConnection.getresponse = after_step(http.client.HTTPConnection.getresponse)
+    http.client.HTTPResponse.read = after_step(http.client.HTTPResponse.read)
 
 
 def send(device: Device, number: int) -> None:
@@ -94,32 +94,18 @@ def send(device: Device, number: int) -> None:
     device.send("acme.thing", {"x": number}, idempotency_key=f"bad-{number:05}")
 
 
-def sync(device: Device, _number: int) -> None:
-    """Send pending events."""
-    device.sync()
-
-
-def rotate(device: Device, _number: int) -> None:
-    """Rotate the key, or finish an interrupted rotation."""
-    device.rotate_key()
-
-
-def receive(device: Device, _number: int) -> None:
-    """Receive and report deliveries."""
-
-    def handle(event: Received) -> None:
-        say(event.sequence)
-
-    device.receive(handle)
-
-
-WORKS = {work.__name__: work for work in (send, sync, rotate, receive)}
+WORKS: dict[str, Callable[[Device, int], object]] = {
+    "send": send,
+    "sync": lambda device, _: device.sync(),
+    "rotate": lambda device, _: device.rotate_key(),
+    "receive": lambda device, _: device.receive(lambda event: say(event.sequence)),
+}
 
 
 def main() -> None:
     """Run commands until the input ends."""
-    for order in sys.stdin:
-        work, home, number, steps = json.loads(order)
+    for command in sys.stdin:
+        work, home, number, steps = json.loads(command)
         if (child := os.fork()) == 0:
             die_after(steps)
             try:

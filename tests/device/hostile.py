@@ -8,12 +8,12 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from urllib.parse import urlsplit
 
-Talk = Callable[[socket.socket], None]
-"""What is done with one connection."""
+Script = Callable[[socket.socket], None]
+"""Serves one connection."""
 
 
 @contextmanager
-def listening(talk: Talk, context: ssl.SSLContext | None = None) -> Generator[int]:
+def listening(script: Script, context: ssl.SSLContext | None = None) -> Generator[int]:
     """Serve each connection in its own thread, and yield the port."""
     held: list[socket.socket] = []
     threads: list[threading.Thread] = []
@@ -21,10 +21,10 @@ def listening(talk: Talk, context: ssl.SSLContext | None = None) -> Generator[in
     def converse(connection: socket.socket) -> None:
         with suppress(OSError):  # the other side hangs up
             if context is None:
-                talk(connection)
+                script(connection)
             else:
                 with context.wrap_socket(connection, server_side=True) as secured:
-                    talk(secured)
+                    script(secured)
 
     def accept() -> None:
         with suppress(OSError):
@@ -61,7 +61,9 @@ def read_request(connection: socket.socket) -> bytes:
     head, _, body = raw.partition(b"\r\n\r\n")
     length = next((int(line[15:]) for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")), 0)
     while len(body) < length:
-        body += connection.recv(65536)
+        if not (more := connection.recv(65536)):
+            return b""
+        body += more
     return head + b"\r\n\r\n" + body
 
 
@@ -74,15 +76,15 @@ def answer(status: str, body: bytes = b"", *fields: str) -> bytes:
     return f"HTTP/1.1 {status}\r\n{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
-def saying(*answers: bytes) -> Talk:
+def responding(*answers: bytes) -> Script:
     """Send these responses in order, repeating the last one forever."""
 
-    def talk(connection: socket.socket) -> None:
+    def script(connection: socket.socket) -> None:
         left = list(answers)
         while read_request(connection):
             connection.sendall(left.pop(0) if len(left) > 1 else left[0])
 
-    return talk
+    return script
 
 
 def problem(reason: str, **members: object) -> bytes:
@@ -90,23 +92,34 @@ def problem(reason: str, **members: object) -> bytes:
     return json.dumps({"type": f"/problems/{reason}", "reason": reason, **members}).encode()
 
 
-def between(url: str, judge: Callable[[bytes], bytes | None]) -> Talk:
-    """Proxy the service at `url`, responding with the result of `judge`.
+def between(url: str, intercept: Callable[[bytes], bytes | None]) -> Script:
+    """Proxy the service at `url`, responding with the result of `intercept`.
 
     None forwards the request. An empty response closes the connection.
     """
     to = urlsplit(url)
 
-    def talk(connection: socket.socket) -> None:
+    def script(connection: socket.socket) -> None:
         while request := read_request(connection):
-            said = judge(request)
-            if said is None:
+            response = intercept(request)
+            if response is None:
                 with socket.create_connection((to.hostname or "", to.port or 0)) as onwards:
                     onwards.sendall(request.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
-                    said = b"".join(iter(lambda: onwards.recv(65536), b""))
-            connection.sendall(said)
-            if not said or b"close" in said:
+                    response = b"".join(iter(lambda: onwards.recv(65536), b""))
+            connection.sendall(response)
+            if not response or b"close" in response:
                 connection.shutdown(socket.SHUT_RDWR)
                 return
 
-    return talk
+    return script
+
+
+def recording(requests: list[bytes], response: bytes) -> Script:
+    """Record each request, and send the response."""
+
+    def script(connection: socket.socket) -> None:
+        while request := read_request(connection):
+            requests.append(request)
+            connection.sendall(response)
+
+    return script

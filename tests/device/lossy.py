@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 
-class Deed(Enum):
+class Fault(Enum):
     """The fault to inject into an exchange."""
 
     PASS = auto()
@@ -26,13 +26,13 @@ class Deed(Enum):
     CUT_ANSWER = auto()
 
 
-Choice = Callable[[], Deed]
+Choice = Callable[[], Fault]
 
 
-def by_chance(chance: random.Random, trouble: float) -> Choice:
+def random_faults(rng: random.Random, trouble: float) -> Choice:
     """Anything but PASS with the probability `trouble`."""
-    troubles = [deed for deed in Deed if deed is not Deed.PASS]
-    return lambda: chance.choice(troubles) if chance.random() < trouble else Deed.PASS
+    troubles = [fault for fault in Fault if fault is not Fault.PASS]
+    return lambda: rng.choice(troubles) if rng.random() < trouble else Fault.PASS
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Lossy:
 
     upstream: int
     port: int = 0
-    choose: Choice = lambda: Deed.PASS
+    choose: Choice = lambda: Fault.PASS
     held: list[bytes] = field(default_factory=list[bytes])
     serving: set[object] = field(default_factory=set[object])
     """Nothing else refers to a task that waits for the service once its device has gone."""
@@ -61,23 +61,23 @@ class Lossy:
     async def _carry(self, request: bytes, device: asyncio.StreamWriter) -> bool:
         """Proxy one exchange and return whether the connection stays open."""
         match self.choose():
-            case Deed.PASS:
+            case Fault.PASS:
                 device.write(await self._ask(request))
                 await self.release()
                 return True
-            case Deed.REPEAT_REQUEST:
+            case Fault.REPEAT_REQUEST:
                 await self._ask(request)
                 device.write(await self._ask(request))
                 return True
-            case Deed.LOSE_REQUEST:
+            case Fault.LOSE_REQUEST:
                 pass
-            case Deed.CUT_REQUEST:
+            case Fault.CUT_REQUEST:
                 await self._ask(request, whole=False)
-            case Deed.HOLD_REQUEST:
+            case Fault.HOLD_REQUEST:
                 self.held.append(request)
-            case Deed.LOSE_ANSWER:
+            case Fault.LOSE_ANSWER:
                 await self._ask(request)
-            case Deed.CUT_ANSWER:
+            case Fault.CUT_ANSWER:
                 answer = await self._ask(request)
                 device.write(answer[: len(answer) // 2])
         return False

@@ -3,32 +3,28 @@
 import asyncio
 import json
 import socket
+import subprocess
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
 
-from loops import in_thread
+from anyio.from_thread import start_blocking_portal
 
 from fleet import as_owner, local_operator
 from outgoing import signing_key, wish
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.device import Device
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.http.server import bind, listening
 from postseal.registry import keys
-from postseal.registry.devices import (
-    DeviceName,
-    NewInvitation,
-    invite_device,
-    retire_device,
-)
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
 from postseal.registry.keys import KeyName
 from postseal.registry.operation import Operator, Request
 from postseal.registry.signing_keys import PemFolder
@@ -48,6 +44,45 @@ BOOT_ID = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 def beat(number: int) -> dict[str, Any]:
     """Return distinguishable heartbeat data."""
     return {"bootId": BOOT_ID, "uptimeMs": number, "queueDepth": 0}
+
+
+def send(device: Device, *numbers: int, **options: Any) -> dict[str, int]:
+    """Send heartbeats with these numbers, and return the numbers by event id."""
+    return {device.send("heartbeat", beat(n), **options).event_id: n for n in numbers}
+
+
+def set_url(device: Device, url: str) -> None:
+    """Point the device at another URL."""
+    device._store.write("UPDATE device SET url = ?", url)
+
+
+def program(home: Path, code: str) -> list[str]:
+    """Return the command that runs `code` with the names `home` and `send(device, number)`."""
+    prelude = f"""
+import os, signal, sys, time
+from postseal.device import Device, HomeUnusable
+home = {str(home)!r}
+def send(device, number, **options):
+    device.send("heartbeat", dict({beat(0)}, uptimeMs=number), **options)
+"""
+    return [sys.executable, "-c", prelude + code]
+
+
+def run_program(home: Path, code: str, exit_code: int = 0, **options: Any) -> str:
+    """Run `program` to its end, and return its output."""
+    done = subprocess.run(program(home, code), check=False, capture_output=True, text=True, **options)
+    assert done.returncode == exit_code, done.stderr
+    return done.stdout
+
+
+@contextmanager
+def in_thread(server: AbstractAsyncContextManager[T]) -> Generator[T]:
+    """Enter `server` in the event loop of another thread."""
+    with (
+        start_blocking_portal(backend_options={"use_uvloop": True}) as portal,
+        portal.wrap_async_context_manager(server) as value,
+    ):
+        yield value
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,15 +110,6 @@ class Plane:
         """Create a signing key for the tenant."""
         signing_key(self.access, self.signing, self.tenant)
 
-    def act(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Run an administrative action in one transaction."""
-
-        async def run() -> T:
-            async with Database(self.access.of(Part.ADMIN), prepare=False) as database:
-                return await database.transact(work, tenant=None)
-
-        return asyncio.run(run())
-
     def operate(self, operation: Callable[[Operator, Any], Awaitable[T]], request: Request) -> T:
         """Run an operation on the tenant."""
 
@@ -100,9 +126,8 @@ class Plane:
 
     def enrol(self, home: Path, name: str, *projects: str, adds_key: bool = False, url: str | None = None) -> None:
         """Enrol a home directory as the given device."""
-        place = Home(home)
         code = self.invite(name, *projects, adds_key=adds_key)
-        enrol(place, url=url or self.url, tenant=self.tenant, device=name, code=code)
+        enrol(Home(home), url=url or self.url, tenant=self.tenant, device=name, code=code)
 
     def retire(self, name: str) -> None:
         """Retire a device."""
@@ -128,36 +153,39 @@ class Plane:
 
         return asyncio.run(run())
 
+    def query(self, statement: str, *values: object) -> list[Any]:
+        """Run a statement whose first parameter is the tenant, and return its rows."""
+        with as_owner(self.access) as owner:
+            cursor = owner.execute(statement.encode(), [self.tenant, *values])
+            return cursor.fetchall() if cursor.description else []
+
+    def make_due(self) -> None:
+        """Make all deliveries claimable now, including leased ones."""
+        self.query("UPDATE queue SET due_at = clock_timestamp() WHERE tenant = %s")
+
     def states(self, name: str) -> list[str]:
         """Return the states of a device's deliveries, by sequence."""
-        with as_owner(self.access) as owner:
-            rows = owner.execute(
-                "SELECT coalesce(s.state, 'pending') FROM deliveries d JOIN destinations t USING (tenant, stream)"
-                " LEFT JOIN settlements s USING (tenant, stream, sequence)"
-                " WHERE tenant = %s AND t.destination = %s ORDER BY sequence",
-                [self.tenant, name],
-            ).fetchall()
-        return [state for (state,) in rows]
+        select = """
+            SELECT coalesce(s.state, 'pending') FROM deliveries d JOIN destinations t USING (tenant, stream)
+            LEFT JOIN settlements s USING (tenant, stream, sequence)
+            WHERE tenant = %s AND t.destination = %s ORDER BY sequence"""
+        return [state for [state] in self.query(select, name)]
 
     def retained(self, name: str, project: str = PROJECT) -> dict[int, dict[str, Any]]:
-        """The payloads of a device's stream, by sequence."""
-        with as_owner(self.access) as owner:
-            rows = owner.execute(
-                "SELECT p.sequence, p.payload FROM payloads p JOIN streams s USING (tenant, stream)"
-                " WHERE (tenant, s.project, s.producer) = (%s, %s, %s) ORDER BY p.sequence",
-                [self.tenant, project, name],
-            ).fetchall()
-        return {sequence: json.loads(payload) for sequence, payload in rows}
+        """Return the payloads of a device's stream, by sequence."""
+        select = """
+            SELECT p.sequence, p.payload FROM payloads p JOIN streams s USING (tenant, stream)
+            WHERE (tenant, s.project, s.producer) = (%s, %s, %s) ORDER BY p.sequence"""
+        return {sequence: json.loads(payload) for sequence, payload in self.query(select, project, name)}
+
+    def numbers(self, name: str) -> list[int]:
+        """Return the numbers of a device's heartbeats, by sequence. A filler has 0."""
+        return [payload["data"]["uptimeMs"] for payload in self.retained(name).values()]
 
     def cursor(self, name: str, project: str = PROJECT) -> tuple[int, int]:
-        """How far a stream is contiguous, and its highest sequence."""
-        with as_owner(self.access) as owner:
-            row = owner.execute(
-                "SELECT contiguous, highest FROM streams WHERE (tenant, project, producer) = (%s, %s, %s)",
-                [self.tenant, project, name],
-            ).fetchone()
-        assert row is not None
-        return row[0], row[1]
+        """Return how far a stream is contiguous, and its highest sequence."""
+        select = "SELECT contiguous, highest FROM streams WHERE (tenant, project, producer) = (%s, %s, %s)"
+        return self.query(select, project, name)[0]
 
 
 @contextmanager
@@ -185,9 +213,9 @@ def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) 
     kept = plane.retained(name)
     assert list(kept) == list(range(1, len(kept) + 1))
     assert plane.cursor(name) == (len(kept), len(kept))
-    said = [payload for payload in kept.values() if payload["data"]["uptimeMs"]]
-    assert len(said) + len(rejected) == len(sent)
+    events = [payload for payload in kept.values() if payload["data"]["uptimeMs"]]
+    assert len(events) + len(rejected) == len(sent)
     assert len(kept) == len(sent)
-    numbers = [payload["data"]["uptimeMs"] for payload in said]
+    numbers = [payload["data"]["uptimeMs"] for payload in events]
     assert numbers == sorted(numbers)
-    assert {payload["eventId"]: payload["data"]["uptimeMs"] for payload in said}.items() <= sent.items()
+    assert {payload["eventId"]: payload["data"]["uptimeMs"] for payload in events}.items() <= sent.items()

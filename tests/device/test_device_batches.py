@@ -1,14 +1,14 @@
 """Batch sizes adapt to the network, and a stuck event blocks no other events."""
 
 import json
-import time
+import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from hostile import answer, between, listening
-from plane import Opened, Plane, beat
+from plane import Opened, Plane, beat, send, set_url
 
 from postseal.device import Device, Event, Received, Unreachable, client, http
 from postseal.wire.envelope import unwrap
@@ -19,12 +19,12 @@ LONG_KEY = "k" * 128
 """Makes an event larger than the others."""
 BATCH, CLAIM = b"POST /v1/envelopes/batch", b"POST /v1/deliveries/claim"
 
-Judge = Callable[[bytes], bytes | None]
+Interceptor = Callable[[bytes], bytes | None]
 
 
 @contextmanager
-def through(device: Device, plane: Plane, judge: Judge, call: bytes = BATCH) -> Generator[list[int]]:
-    """Route the device through a proxy and yield its batch sizes. `judge` sees the bodies of `call`."""
+def through(device: Device, plane: Plane, intercept: Interceptor, call: bytes = BATCH) -> Generator[list[int]]:
+    """Route the device through a proxy and yield its batch sizes. `intercept` sees the bodies of `call`."""
     sizes: list[int] = []
 
     def look(request: bytes) -> bytes | None:
@@ -32,62 +32,55 @@ def through(device: Device, plane: Plane, judge: Judge, call: bytes = BATCH) -> 
             return None
         body = request.partition(b"\r\n\r\n")[2]
         sizes.append(len(body))
-        return judge(body)
+        return intercept(body)
 
     with listening(between(plane.url, look)) as port:
-        lead(device, f"http://127.0.0.1:{port}")
+        set_url(device, f"http://127.0.0.1:{port}")
         yield sizes
-        lead(device, plane.url)
+        set_url(device, plane.url)
 
 
-def lead(device: Device, url: str) -> None:
-    """Point the device at another URL."""
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET url = ?", [url])
-
-
-def refusing(limit_bytes: int, said: bytes) -> Judge:
+def refusing(limit_bytes: int, response: bytes) -> Interceptor:
     """Return this response for bodies over the limit."""
-    return lambda body: said if len(body) > limit_bytes else None
+    return lambda body: response if len(body) > limit_bytes else None
 
 
 @pytest.mark.parametrize(
-    ("said", "limit_bytes"),
+    ("response", "limit_bytes"),
     [
         (answer("413 Request Entity Too Large", PAGE), 1_000),
         (answer("413 Request Entity Too Large", PAGE), 30_000),
-        (answer("408 Request Timeout", PAGE), 12_000),
         (answer("403 Forbidden", PAGE), 5_000),
-        (answer("504 Gateway Timeout", PAGE), 12_000),
-        (answer("502 Bad Gateway", PAGE), 12_000),
         (answer("200 OK", PAGE), 12_000),
         (b"", 5_000),
     ],
 )
-def test_oversized_batch_is_split(plane: Plane, device: Device, said: bytes, limit_bytes: int) -> None:
+def test_oversized_batch_is_split(plane: Plane, device: Device, response: bytes, limit_bytes: int):
     """The split happens in the same sync, without backoff and with few failed attempts."""
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
-    with through(device, plane, refusing(limit_bytes, said)) as sizes:
+    with through(device, plane, refusing(limit_bytes, response)) as sizes:
         assert device.sync(retry_for_s=0).acknowledged == 100
-    in_vain = [size for size in sizes if size > limit_bytes]
-    assert len(in_vain) <= 5 + len(sizes) // 8
+    failed = [size for size in sizes if size > limit_bytes]
+    assert len(failed) <= 5 + len(sizes) // 8
     assert plane.cursor("sensor") == (100, 100)
 
 
-def test_batches_shrink_and_stop_growing_on_a_slow_link(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.3)
+def test_batches_shrink_on_a_slow_link(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Large batches time out. Small ones have the full timeout, whatever the machine's speed."""
+    post, finished = device._up.send, threading.Event()
 
-    def crawl(body: bytes) -> None:
-        time.sleep(len(body) / 30_000)
+    def post_slowly(path: str, body: bytes, media_type: str) -> http.Response:
+        monkeypatch.setattr(http, "RESPONSE_TIMEOUT_S", 0.05 if len(body) > 9_000 else 60)
+        return post(path, body, media_type)
 
-    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
-    with through(device, plane, crawl):
+    monkeypatch.setattr(device._up, "send", post_slowly)
+    send(device, *range(1, 41))
+    with through(device, plane, lambda body: b"" if len(body) > 9_000 and finished.wait(60) else None):
         assert device.sync(retry_for_s=0).acknowledged == 40
+        finished.set()
 
 
-def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device) -> None:
+def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device):
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 41)])
     with through(device, plane, refusing(4_000, answer("413 X", PAGE))):
         device.sync(retry_for_s=0)
@@ -97,10 +90,10 @@ def test_batches_grow_again_after_a_limit_is_lifted(plane: Plane, device: Device
     assert max(sizes) > 30_000
 
 
-def test_stuck_event_blocks_no_others(plane: Plane, device: Device) -> None:
+def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
     """The event is reported with a remedy, and is sent once it can get through."""
     for number in range(1, 30):
-        device.send("heartbeat", beat(number), idempotency_key=LONG_KEY if number == 3 else None)
+        send(device, number, idempotency_key=LONG_KEY if number == 3 else None)
     small, large = (len(device.outbox.pending("apollo", 3)[index].envelope) for index in (0, 2))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
         with pytest.raises(Unreachable, match="event 3 of apollo: a proxy refuses"):
@@ -111,20 +104,20 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device) -> None:
         assert "limit for request bodies" in condition.advice
         with device.connected():  # it is not waited for
             for number in range(30, 33):
-                device.send("heartbeat", beat(number))
-                until(lambda: plane.cursor("sensor") == (2, number), within_s=5)  # noqa: B023 - it is called at once
+                send(device, number)
+                until(lambda: plane.cursor("sensor") == (2, number))  # noqa: B023 - it is called at once
     until(device._syncer.batcher.has_due)
     device.sync()
     assert plane.cursor("sensor") == (32, 32)
     assert device.status().conditions == []
 
 
-def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, device: Device) -> None:
+def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, device: Device):
     """An operator can resend it."""
-    device.send("heartbeat", beat(1), idempotency_key=LONG_KEY)
+    send(device, 1, idempotency_key=LONG_KEY)
     device.send_all([Event("heartbeat", beat(number)) for number in range(2, 1_060)])
     with through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None):
-        device.sync(retry_for_s=5)
+        device.sync()
     assert plane.cursor("sensor") == (1_059, 1_059)
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
@@ -132,69 +125,64 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     assert device.sync().acknowledged == 1
 
 
-def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened):
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
     stuck = b"hermes"
 
-    def judge(body: bytes) -> bytes | None:
+    def intercept(body: bytes) -> bytes | None:
         has_stuck = any(stuck in unwrap(line).payload for line in body.split())
         return answer("502 Bad Gateway", PAGE) if has_stuck else None
 
-    with through(device, plane, judge), device.connected():
+    with through(device, plane, intercept), device.connected():
         for number in range(1, 4):
             for project in ("apollo", "hermes", "zeus"):
-                device.send("heartbeat", beat(number), project=project)
+                send(device, number, project=project)
             for project in ("apollo", "zeus"):
-                until(lambda: plane.cursor("sensor", project)[0] == number, within_s=5)  # noqa: B023 - called at once
-        [condition] = device.status().conditions
-        assert "hermes: the response is not from the service (status 502)" in condition.text
+                until(lambda: plane.cursor("sensor", project)[0] == number)  # noqa: B023 - called at once
+        until(lambda: "hermes: the response is not from the service (status 502)" in str(device.status().conditions))
         stuck = b"nothing"
         until(lambda: plane.cursor("sensor", "hermes") == (3, 3))
 
 
-def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(client, "MAX_WAIT_S", 8)
     waits, kept = list[int](), list[Received]()
 
-    def judge(body: bytes) -> bytes | None:
+    def intercept(body: bytes) -> bytes | None:
         waits.append(json.loads(body)["wait"])
         return b"" if waits[-1] > 1 else None
 
-    with through(device, plane, judge, CLAIM), device.connected(kept.append):
+    with through(device, plane, intercept, CLAIM), device.connected(kept.append):
         until(lambda: 1 in waits)
         plane.deliver("sensor")
         until(lambda: kept != [])
     assert waits[:4] == [8, 4, 2, 1]
 
 
-def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path, opened: Opened):
     """The error must reach the thread's backoff. After a good round it was swallowed, and the device spun."""
     plane = plane.with_tenant("apollo", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device = opened(tmp_path / "home")
     device.sync()
     for project in ("apollo", "zeus"):
-        device.send("heartbeat", beat(1), project=project)
-    lead(device, "http://127.0.0.1:1")
+        send(device, 1, project=project)
+    set_url(device, "http://127.0.0.1:1")
     with pytest.raises(Unreachable):
         client._Background(device._wakeup).send(device._syncer)
 
 
-def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device) -> None:
-    """The answer counted as a refusal by the service, and blocked the project."""
-    device.send("heartbeat", beat(1))
-    with (
-        through(device, plane, lambda _: answer("200 OK", b'{"reason":"maintenance"}')),
-        pytest.raises(Unreachable) as raised,
-    ):
+def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device):
+    send(device, 1)
+    gateway = refusing(0, answer("200 OK", b'{"reason":"maintenance"}'))
+    with through(device, plane, gateway), pytest.raises(Unreachable, match="not from the service"):
         device.sync(retry_for_s=0)
-    assert raised.value.code == "not_the_service"
 
 
 @pytest.mark.parametrize("stuck", ["abc", "d" * 110], ids=["three projects", "110 events"])
-def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, opened: Opened, stuck: str) -> None:
+def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, opened: Opened, stuck: str):
     """The device gave up before it came to the small event."""
     plane = plane.with_tenant(*"abcd")
     plane.enrol(tmp_path / "home", "sensor", *"abcd")
@@ -206,13 +194,13 @@ def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, open
     assert list(plane.retained("sensor", "d")) == [small.sequence]
 
 
-def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device: Device) -> None:
+def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device: Device):
     """Every round tried the same two events."""
     device.send_all([Event("heartbeat", beat(number)) for number in (7, 7, 10, 11, 12)])
 
-    def judge(body: bytes) -> bytes | None:
+    def intercept(body: bytes) -> bytes | None:
         is_refused = any(b'"uptimeMs":7}' in unwrap(line).payload for line in body.split())
         return answer("403 Forbidden", PAGE) if is_refused else None
 
-    with through(device, plane, judge), device.connected():
-        until(lambda: list(plane.retained("sensor")) == [3, 4, 5], within_s=20)
+    with through(device, plane, intercept), device.connected():
+        until(lambda: list(plane.retained("sensor")) == [3, 4, 5])

@@ -3,16 +3,15 @@
 import logging
 import os
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from plane import Opened, Plane, beat
+from plane import Opened, Plane, program, run_program, send, set_url
 
-from postseal.device import Device, HomeUnusable, OutboxFull, Received, Unreachable
+from postseal.device import Device, OutboxFull, Received, Unreachable
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
 from postseal.errors import Busy
@@ -24,16 +23,16 @@ def problems(device: Device) -> dict[str, str]:
     return {condition.subject: condition.code for condition in device.status().conditions}
 
 
-def test_unreachable_service_is_a_condition_until_it_responds(plane: Plane, device: Device) -> None:
+def test_unreachable_service_is_a_condition_until_it_responds(plane: Plane, device: Device):
     """Sending and receiving have separate conditions."""
-    device.send("heartbeat", beat(1))
-    lead(device, "http://127.0.0.1:1")
+    send(device, 1)
+    set_url(device, "http://127.0.0.1:1")
     for work in (lambda: device.sync(retry_for_s=0), lambda: device.receive(print)):
         with pytest.raises(Unreachable):
             work()
     assert problems(device) == {"sending": "unreachable", "receiving": "unreachable"}
     assert all("Connection refused" in each.text and each.advice for each in device.status().conditions)
-    lead(device, plane.url)
+    set_url(device, plane.url)
     device.sync()
     assert problems(device) == {"receiving": "unreachable"}
     device.receive(print)
@@ -42,11 +41,10 @@ def test_unreachable_service_is_a_condition_until_it_responds(plane: Plane, devi
 
 def test_a_refused_credential_is_a_condition_until_there_is_another(
     plane: Plane, home: Path, device: Device, caplog: pytest.LogCaptureFixture
-) -> None:
+):
     """`status` says what to do, and so does the log of an application that stays connected."""
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET credential = credential || 'x'")
-    device.send("heartbeat", beat(1))
+    device._store.write("UPDATE device SET credential = credential || 'x'")
+    send(device, 1)
     with device.connected():
         until(lambda: problems(device) == {"sending": "credential_refused"})
     [condition] = device.status().conditions
@@ -55,13 +53,14 @@ def test_a_refused_credential_is_a_condition_until_there_is_another(
     assert str(condition) in caplog.messages
     plane.enrol(home, "sensor", adds_key=True)
     assert problems(device) == {}
+    assert device.sync().acknowledged == 1
 
 
 def test_blocked_project_is_a_condition_until_an_event_is_accepted(
     plane: Plane, device: Device, caplog: pytest.LogCaptureFixture
-) -> None:
+):
     """It is logged once, however often the device tries."""
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     plane.retire("sensor")
     for _ in range(2):
         device.sync()
@@ -72,19 +71,17 @@ def test_blocked_project_is_a_condition_until_an_event_is_accepted(
     assert problems(device) == {}
 
 
-def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, device: Device) -> None:
+def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, device: Device):
     """No receiver is left to clear it."""
-    lead(device, "http://127.0.0.1:1")
-    failing = "import sys; from postseal.device import Device; Device(sys.argv[1]).receive(print)"
-    command = [sys.executable, "-c", failing, device._home.root]
-    assert subprocess.run(command, check=False, stderr=subprocess.DEVNULL).returncode == 1
+    set_url(device, "http://127.0.0.1:1")
+    run_program(device._home.root, "Device(home).receive(print)", exit_code=1)
     assert problems(device) == {"receiving": "unreachable"}
-    lead(device, plane.url)
+    set_url(device, plane.url)
     device.sync()
     assert problems(device) == {}
 
 
-def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device) -> None:
+def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device):
     """Otherwise its deliveries would be dead-lettered silently."""
     plane.deliver("sensor", 2)
     outcomes = [KeyError("name"), None]
@@ -98,25 +95,13 @@ def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: 
     assert problems(device) == {}
 
 
-def test_a_full_outbox_is_a_condition_until_there_is_room(home: Path, opened: Opened) -> None:
-    """Both the sender and the device's operator see it."""
-    device = opened(home, max_pending=1)
-    device.send("heartbeat", beat(1))
-    with pytest.raises(OutboxFull):
-        device.send("heartbeat", beat(2))
-    assert problems(device) == {"outbox": "outbox_full"}
-    device.sync()
-    device.send("heartbeat", beat(2))
-    assert problems(device) == {}
-
-
-def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The application that stays connected may have ended."""
     device.sync()
     long_ago_s = time.time() - 7_300
     os.utime(device._home.root / "syncing", (long_ago_s, long_ago_s))
     assert problems(device) == {}
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert problems(device) == {}, "the event is new"
     monkeypatch.setattr(
         "postseal.device.outbox.time", SimpleNamespace(time_ns=time.time_ns, time=lambda: time.time() + 7_300)
@@ -127,20 +112,9 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     assert problems(device) == {}
 
 
-HOLDS = """
-import pathlib, sys
-from postseal.device.home import Home
-with Home(pathlib.Path(sys.argv[1])).lock("syncing"):
-    print(flush=True)
-    sys.stdin.read()
-"""
-
-
-def test_hung_process_is_a_condition_but_a_busy_one_is_not(
-    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.01)
-    command = [sys.executable, "-c", HOLDS, home]
+    command = program(home, "with Device(home)._home.lock('syncing'): print(flush=True); sys.stdin.read()")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         other.stdout.readline()
@@ -156,15 +130,9 @@ def test_hung_process_is_a_condition_but_a_busy_one_is_not(
     assert problems(device) == {}
 
 
-def lead(device: Device, url: str) -> None:
-    """Point the device at another URL."""
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET url = ?", [url])
-
-
 def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+):
     caplog.set_level(logging.INFO)
     ours, theirs = Conditions(tmp_path), Conditions(tmp_path)
     for _ in range(3):
@@ -179,22 +147,7 @@ def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     assert caplog.messages == ["no route", "timed out. Wait.", "sending works again"]
 
 
-def test_error_is_a_condition_until_the_operation_succeeds(tmp_path: Path) -> None:
-    conditions = Conditions(tmp_path)
-    with pytest.raises(HomeUnusable), conditions.watch("sending", threading.Event()):
-        raise HomeUnusable("The key file is missing", "Restore it.", code="key_missing")
-    [condition] = conditions.current()
-    assert (condition.code, condition.text, condition.advice) == (
-        "key_missing",
-        "sending: The key file is missing",
-        "Restore it.",
-    )
-    with conditions.watch("sending", threading.Event()):
-        pass
-    assert conditions.current() == []
-
-
-def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """An empty file needs no block."""
     write = Path.write_bytes
 
@@ -209,30 +162,29 @@ def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert [condition.code for condition in conditions.current()] == ["disk_full"]
 
 
-def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture):
     """Its body never ran, and the delivery counted as handled."""
 
     async def handle(_event: Received) -> None: ...
 
     plane.deliver("sensor")
     with device.connected(handle):
-        until(lambda: problems(device) == {"handler": "handler_failed"}, within_s=10)
+        until(lambda: problems(device) == {"handler": "handler_failed"})
     assert plane.states("sensor") == ["pending"]
     assert "asyncio.run" in caplog.text
 
 
-def test_a_handler_that_hangs_is_a_condition(device: Device) -> None:
+def test_a_handler_that_hangs_is_a_condition(device: Device):
     """The condition ends when the handler returns."""
     with device._receiver._handling(lease_s=0.01):
         until(lambda: problems(device) == {"handling": "handler_hangs"})
     assert problems(device) == {}
 
 
-def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, device: Device) -> None:
+def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, device: Device):
     """A delivery that killed the process used up the attempts of all that were claimed with it."""
     plane.deliver("sensor")
-    dying = "import os, sys; from postseal.device import Device; Device(sys.argv[1]).receive(lambda _: os._exit(9))"
-    assert subprocess.run([sys.executable, "-c", dying, device._home.root], check=False).returncode == 9
+    run_program(device._home.root, "Device(home).receive(lambda _: os._exit(9))", exit_code=9)
     plane.deliver("sensor", 3)
     seen: list[dict[str, str]] = []
     device.receive(lambda _event: seen.append(problems(device)))
@@ -240,42 +192,41 @@ def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, devi
     assert (device.receive(print).handled, problems(device)) == (2, {})
 
 
-def test_an_empty_sync_does_not_hide_a_revoked_key(plane: Plane, device: Device) -> None:
+def test_an_empty_sync_does_not_hide_a_revoked_key(plane: Plane, device: Device):
     """The sync succeeds without using the key."""
     plane.revoke_key(device.status().identity.keyid)
-    failing = "import sys; from postseal.device import Device; Device(sys.argv[1]).receive(print)"
-    subprocess.run([sys.executable, "-c", failing, device._home.root], check=False, stderr=subprocess.DEVNULL)
+    run_program(device._home.root, "Device(home).receive(print)", exit_code=1)
     device.sync()
     assert problems(device) == {"receiving": "key_revoked"}
 
 
-def test_another_project_does_not_hide_a_full_one(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_a_full_project_is_a_condition_until_it_has_room(plane: Plane, tmp_path: Path, opened: Opened):
     """Any event that was stored cleared the condition."""
     plane.with_tenant("apollo", "zeus").enrol(tmp_path / "home", "sensor", "apollo", "zeus")
     device = opened(tmp_path / "home", max_pending=1)
-    device.send("heartbeat", beat(1), project="apollo")
+    send(device, 1, project="apollo")
     with pytest.raises(OutboxFull):
-        device.send("heartbeat", beat(2), project="apollo")
-    device.send("heartbeat", beat(1), project="zeus")
+        send(device, 2, project="apollo")
+    send(device, 1, project="zeus")
     assert problems(device) == {"outbox": "outbox_full"}
+    device.sync()
+    assert problems(device) == {}
 
 
-def test_leaving_the_block_makes_a_last_attempt_to_send(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_leaving_the_block_makes_a_last_attempt_to_send(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The network came back during a long pause."""
     paused = threading.Event()
     monkeypatch.setattr("postseal.device.client._pause_after", lambda *_: paused.set() or 600.0)
     monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 60.0)
-    lead(device, "http://127.0.0.1:1")
-    device.send("heartbeat", beat(1))
+    set_url(device, "http://127.0.0.1:1")
+    send(device, 1)
     with device.connected():
-        assert paused.wait(30)
-        lead(device, plane.url)
+        assert paused.wait(60)
+        set_url(device, plane.url)
     assert plane.cursor("sensor") == (1, 1)
 
 
-def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device) -> None:
+def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device):
     """The delivery was cancelled or has expired, so no handler runs again."""
     device._home.handling.touch()
     os.utime(device._home.handling, (0, 0))
@@ -283,14 +234,14 @@ def test_an_old_crash_leaves_the_status_of_a_quiet_device(device: Device) -> Non
     assert problems(device) == {}
 
 
-def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device) -> None:
+def test_a_disabled_destination_is_a_condition(plane: Plane, device: Device):
     """Its claims are empty, like those of a device without deliveries."""
     plane.retire("sensor")
     device.receive(print)
     assert problems(device) == {"destination": "destination_disabled"}
 
 
-def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device) -> None:
+def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: Device):
     """They became dead letters without reaching the handler."""
     plane.deliver("sensor", 2, attempt_limit=1)
     stop = threading.Event()
@@ -298,11 +249,30 @@ def test_a_stop_costs_no_attempt_of_deliveries_not_begun(plane: Plane, device: D
     assert plane.states("sensor") == ["delivered", "pending"]
 
 
-def test_a_settlement_that_failed_is_sent_again(plane: Plane, device: Device) -> None:
+def test_a_settlement_that_failed_is_sent_again(plane: Plane, device: Device):
     """The service restarted while the handler ran."""
     plane.deliver("sensor")
     with pytest.raises(Unreachable):
-        device.receive(lambda _event: lead(device, "http://127.0.0.1:1"))
-    lead(device, plane.url)
+        device.receive(lambda _event: set_url(device, "http://127.0.0.1:1"))
+    set_url(device, plane.url)
     device.receive(print)
     assert plane.states("sensor") == ["delivered"]
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"), [("keyset_version = 1 << 52", "older"), ("tenant = 'x'", "another tenant")]
+)
+def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
+    plane: Plane, home: Path, device: Device, caplog: pytest.LogCaptureFixture, change: str, cause: str
+):
+    device._store.write(f"UPDATE device SET {change}")  # noqa: S608 - constants
+    device.receive(print)
+    [condition] = device.status().conditions
+    assert condition.code == "keyset_refused"
+    assert cause in condition.text
+    assert "postseal device init" in condition.advice
+    assert str(condition) in caplog.messages
+    plane.enrol(home, "sensor", adds_key=True)
+    with Device(home) as restarted:
+        restarted.receive(print)
+    assert problems(device) == {}

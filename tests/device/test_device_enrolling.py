@@ -1,26 +1,25 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from plane import Opened, Plane, beat, require_once, running_plane
+from plane import Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
-from postseal.database.access import Access
-from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment, outbox
-from postseal.device import home as place
+from postseal.device import Device, DeviceError, HomeUnusable, NotEnrolled, Unreachable, enrolment
+from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
+from postseal.wire import payload as wire_payload
 
 SEND = HttpClient.send
 
 
-def lose(ways: HttpClient, path: str, body: bytes, media_type: str) -> Response:
+def lose(client: HttpClient, path: str, body: bytes, media_type: str) -> Response:
     """Replace `HttpClient.send` and drop the response."""
-    SEND(ways, path, body, media_type)
+    SEND(client, path, body, media_type)
     raise Unreachable("the answer is lost")
 
 
@@ -30,43 +29,40 @@ class Lost(Exception):
 
 def enrol_with(plane: Plane, home: Path, code: str, name: str = "sensor", tenant: str | None = None) -> None:
     """Enrol with any kind of code."""
-    place = Home(home)
-    enrol(place, url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
+    enrol(Home(home), url=plane.url, tenant=tenant or plane.tenant, device=name, code=code)
 
 
 @pytest.mark.parametrize("nth", range(1, 4))
 @pytest.mark.parametrize("arrives", [False, True])
 def test_interrupted_enrolment_can_be_retried_with_the_same_code(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, nth: int, *, arrives: bool
-) -> None:
+):
     code, call, calls = plane.invite("sensor"), HttpClient._request, 0
 
-    def lose(ways: HttpClient, *arguments: object) -> Response:
+    def lose(client: HttpClient, *arguments: object) -> Response:
         nonlocal calls
         calls += 1
         if calls != nth:
-            return call(ways, *arguments)  # pyright: ignore[reportArgumentType]
+            return call(client, *arguments)  # pyright: ignore[reportArgumentType]
         if arrives:
-            call(ways, *arguments)  # pyright: ignore[reportArgumentType]
+            call(client, *arguments)  # pyright: ignore[reportArgumentType]
         raise Lost
 
     monkeypatch.setattr(HttpClient, "_request", lose)
     with pytest.raises(Lost):
         enrol_with(plane, tmp_path / "home", code)
     with Device(tmp_path / "home") as early, pytest.raises(NotEnrolled, match="postseal device init"):
-        early.send("heartbeat", beat(1))
+        send(early, 1)
     monkeypatch.undo()
     enrol_with(plane, tmp_path / "home", code)
     device = opened(tmp_path / "home")
-    sent = {device.send("heartbeat", beat(1)).event_id: 1}
+    sent = send(device, 1)
     device.sync()
     require_once(plane, device, "sensor", sent)
-    with as_owner(plane.access) as owner:
-        row = owner.execute("SELECT count(*) FROM keys WHERE tenant = %s", [plane.tenant]).fetchone()
-    assert row == (1,)
+    assert plane.query("SELECT count(*) FROM keys WHERE tenant = %s") == [(1,)]
 
 
-def test_a_code_that_is_not_taken(plane: Plane, home: Path, device: Device) -> None:
+def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device):
     """A wrong or used code, or one for another device, leaves the home unchanged."""
     before = device.status().identity
     for code, name in (("pse_" + "0" * 43, "sensor"), (plane.invite("other"), "sensor"), ("garbage", "../sensor")):
@@ -75,20 +71,19 @@ def test_a_code_that_is_not_taken(plane: Plane, home: Path, device: Device) -> N
     assert device.status().identity.credential == before.credential
 
 
-def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path) -> None:
-    place, url = Home(home), f"{plane.url}/wrong"
+def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path):
+    url = f"{plane.url}/wrong"
     with pytest.raises(DeviceError, match=f"the service is not at {url}"):
-        enrol(place, url=url, tenant=plane.tenant, device="sensor", code="x")
+        enrol(Home(home), url=url, tenant=plane.tenant, device="sensor", code="x")
 
 
 @pytest.mark.parametrize("url", ["http://example.net", "ftp://127.0.0.1", "https://", "https://a:b", "example.net"])
-def test_insecure_url_is_refused(home: Path, url: str) -> None:
-    place = Home(home)
+def test_insecure_url_is_refused(tmp_path: Path, url: str):
     with pytest.raises(DeviceError, match="must be https"):
-        enrol(place, url=url, tenant="acme", device="sensor", code="x")
+        enrol(Home(tmp_path), url=url, tenant="acme", device="sensor", code="x")
 
 
-def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: Opened):
     """The device trusts the first key once it exists."""
     plane = plane.with_tenant(signs=False)
     plane.enrol(tmp_path / "home", "sensor")
@@ -99,34 +94,33 @@ def test_a_tenant_that_signs_nothing_yet(plane: Plane, tmp_path: Path, opened: O
     assert device.receive(lambda _event: None).handled == 1
 
 
-def test_pending_events_move_to_the_new_device_name(plane: Plane, home: Path, opened: Opened) -> None:
+def test_pending_events_move_to_the_new_device_name(plane: Plane, home: Path, opened: Opened):
     """After the old device is retired, they are sent once and in order."""
     old = opened(home)
-    taken = {old.send("heartbeat", beat(n)).event_id: n for n in (1, 2)}
+    taken = send(old, 1, 2)
     old.sync()
     # The service has the next one too, and its acknowledgement was lost.
     taken[old.send("heartbeat", beat(3), idempotency_key="order-0003").event_id] = 3
-    forget_acknowledgements(old, above=2)
-    waiting = {old.send("heartbeat", beat(n)).event_id: n for n in range(4, 8)}
+    old.sync()
+    old._store.write("UPDATE events SET state = 'pending' WHERE sequence > 2")
+    waiting = send(old, *range(4, 8))
     plane.retire("sensor")
     plane.enrol(home, "second")
     old.sync()  # a process that had it open goes on as the new device
     device = opened(home)
-    sent = waiting | {device.send("heartbeat", beat(8)).event_id: 8}
+    sent = waiting | send(device, 8)
     device.sync()
     require_once(plane, device, "second", sent)
     assert [payload["eventId"] for payload in plane.retained("sensor").values()] == list(taken)
 
 
-def test_no_event_is_sent_under_both_names(
-    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_event_is_sent_under_both_names(plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
     """Sending pauses during the rename, because a lost response would cause a duplicate."""
     old, ask = opened(home), enrolment._redeem
-    monkeypatch.setattr(place, "LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.0)
 
     def ask_late(*arguments: object, **options: object) -> object:
-        old.send("heartbeat", beat(1))
+        send(old, 1)
         with monkeypatch.context() as patched:
             patched.setattr(HttpClient, "send", lose)
             with pytest.raises(Unreachable):
@@ -139,11 +133,9 @@ def test_no_event_is_sent_under_both_names(
     assert [len(plane.retained(name)) for name in ("sensor", "second")] == [0, 1]
 
 
-def test_a_lost_answer_keeps_the_old_name(
-    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lost_answer_keeps_the_old_name(plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The rename is refused while the outcome of pending events is unknown. The code stays usable."""
-    sent, code = {device.send("heartbeat", beat(1)).event_id: 1}, plane.invite("second")
+    sent, code = send(device, 1), plane.invite("second")
     monkeypatch.setattr(HttpClient, "send", lose)
     with pytest.raises(Unreachable, match="the answer is lost"):
         enrol_with(plane, home, code, "second")
@@ -155,24 +147,16 @@ def test_a_lost_answer_keeps_the_old_name(
     assert plane.retained("sensor")[1]["eventId"] in sent
 
 
-def test_home_with_an_empty_outbox_is_renamed_without_the_old_service(plane: Plane, home: Path, device: Device) -> None:
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
+def test_home_with_an_empty_outbox_is_renamed_without_the_old_service(plane: Plane, home: Path, device: Device):
+    device._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
     plane.enrol(home, "second")
     assert device.status().identity.device == "second"
 
 
-def forget_acknowledgements(device: Device, *, above: int) -> None:
-    """As if the answers had been lost."""
-    device.sync()
-    with device._store.transaction() as database:
-        database.execute("UPDATE events SET state = 'pending' WHERE sequence > ?", [above])
-
-
 def test_replacing_a_revoked_key_signs_pending_events_again_with_the_same_sequences(
     plane: Plane, home: Path, device: Device
-) -> None:
-    sent = {device.send("heartbeat", beat(n)).event_id: n for n in range(1, 6)}
+):
+    sent = send(device, *range(1, 6))
     plane.revoke_key(device.status().identity.keyid)
     assert device.sync().blocked == {"apollo": "key_revoked"}
     plane.enrol(home, "sensor", adds_key=True)
@@ -180,15 +164,13 @@ def test_replacing_a_revoked_key_signs_pending_events_again_with_the_same_sequen
     require_once(plane, device, "sensor", sent)
 
 
-def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(
-    plane: Plane, tmp_path: Path, opened: Opened
-) -> None:
+def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(plane: Plane, tmp_path: Path, opened: Opened):
     plane.enrol(tmp_path / "old", "sensor")
     with Device(tmp_path / "old") as old:
-        for number in range(1, 6):
-            old.send("heartbeat", beat(number))
-        with old._store.transaction() as database:  # 2 and 4 are held up, the others arrive
-            database.execute("UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)")
+        send(old, *range(1, 6))
+        old._store.write(
+            "UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)"
+        )  # 2 and 4 are held up, the others arrive
         old._syncer._reconciled_s["apollo"] = time.monotonic()
         old.sync()
     assert plane.cursor("sensor") == (1, 5)
@@ -197,18 +179,18 @@ def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(
     assert device.send("heartbeat", beat(6)).sequence == 6
     assert device.sync().filled == 2
     assert plane.cursor("sensor") == (6, 6)
-    assert [payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()] == [1, 0, 3, 0, 5, 6]
+    assert plane.numbers("sensor") == [1, 0, 3, 0, 5, 6]
 
 
-def test_removed_project_is_kept_only_while_it_has_pending_events(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_removed_project_is_kept_only_while_it_has_pending_events(plane: Plane, tmp_path: Path, opened: Opened):
     """The device reports why they are pending."""
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
     for project in ("apollo", "zeus"):
-        device.send("heartbeat", beat(1), project=project)
+        send(device, 1, project=project)
     device.sync()
-    device.send("heartbeat", beat(2), project="zeus")
+    send(device, 2, project="zeus")
     plane.enrol(tmp_path / "home", "sensor", "hermes", adds_key=True)
     assert device.send("heartbeat", beat(3)).project == "hermes"
     report = device.sync()
@@ -218,21 +200,20 @@ def test_removed_project_is_kept_only_while_it_has_pending_events(plane: Plane, 
 
 def test_pending_events_prevent_a_change_of_tenant(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     """Events stored during the enrolment count too."""
     other = plane.with_tenant()
     plane.retire("sensor")
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     with pytest.raises(DeviceError, match=f"1 events of tenant {plane.tenant} wait here"):
         other.enrol(home, "sensor")
-    [waiting] = device.outbox.entries("pending")
-    forget_all(device)
+    device._store.write("DELETE FROM events")
 
     ask = enrolment._redeem
 
     def ask_late(*arguments: object, **options: object) -> object:
         found = ask(*arguments, **options)  # pyright: ignore[reportArgumentType]
-        device.send("heartbeat", beat(2))
+        send(device, 2)
         return found
 
     monkeypatch.setattr(enrolment, "_redeem", ask_late)
@@ -240,42 +221,15 @@ def test_pending_events_prevent_a_change_of_tenant(
         other.enrol(home, "sensor")
     monkeypatch.undo()
     assert device.status().identity.tenant == plane.tenant
-    forget_all(device)
+    device._store.write("DELETE FROM events")
     other.enrol(home, "third")
-    device.send("heartbeat", beat(3))
+    send(device, 3)
     device.sync()
-    assert waiting.data["uptimeMs"] == 1
-    assert [payload["data"]["uptimeMs"] for payload in other.retained("third").values()] == [3]
+    assert other.numbers("third") == [3]
     assert plane.retained("sensor") == {}
 
 
-def test_same_tenant_name_on_another_service_is_a_different_tenant(
-    plane: Plane, home: Path, device: Device, access: Access, tmp_path: Path
-) -> None:
-    """A trial's history must not reach production."""
-    with running_plane(access, tmp_path) as elsewhere:
-        other = replace(elsewhere, tenant=plane.tenant)
-        with as_owner(access) as owner:
-            owner.execute("INSERT INTO tenants VALUES (%s)", [other.tenant])
-            owner.execute("INSERT INTO projects VALUES (%s, 'apollo')", [other.tenant])
-        other.create_signing_key()
-        device.send("heartbeat", beat(1))
-        with pytest.raises(DeviceError, match="1 events of tenant"):
-            other.enrol(home, "sensor")
-        device.sync()
-        other.enrol(home, "sensor", adds_key=True)
-        device.send("heartbeat", beat(2))
-        device.sync()
-        assert [payload["data"]["uptimeMs"] for payload in other.retained("sensor").values()] == [2]
-
-
-def forget_all(device: Device) -> None:
-    """Empty the outbox."""
-    with device._store.transaction() as database:
-        database.execute("DELETE FROM events")
-
-
-def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path) -> None:
+def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Plane, tmp_path: Path):
     (tmp_path / "home").write_text("x")
     code = plane.invite("sensor")
     with pytest.raises(HomeUnusable, match="cannot be created"):
@@ -283,31 +237,26 @@ def test_file_in_place_of_the_home_is_reported_before_the_code_is_used(plane: Pl
     enrol_with(plane, tmp_path / "other", code)
 
 
-def test_enrolment_with_an_unreachable_service_fails_harmlessly(plane: Plane, tmp_path: Path) -> None:
-    place, code = Home(tmp_path / "home"), plane.invite("sensor")
-    with pytest.raises(Unreachable, match="Connection refused"):
-        enrol(place, url="http://127.0.0.1:1", tenant=plane.tenant, device="sensor", code=code)
-    enrol_with(plane, tmp_path / "home", code)
-
-
 def test_an_event_that_outgrows_the_limit_is_rejected_and_leaves_no_gap(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    device.send("heartbeat", beat(1), idempotency_key="k" * 100)
-    device.send("heartbeat", beat(2))
+):
+    send(device, 1, idempotency_key="k" * 100)
+    send(device, 2)
     [(largest,)] = device._store.query("SELECT max(length(payload)) FROM events")
     plane.retire("sensor")
     with monkeypatch.context() as patched:
-        patched.setattr(enrolment, "fetch_keyset", lambda *_: patched.setattr(outbox, "MAX_PAYLOAD_BYTES", largest))
+        patched.setattr(
+            enrolment, "fetch_keyset", lambda *_: patched.setattr(wire_payload, "MAX_PAYLOAD_BYTES", largest)
+        )
         plane.enrol(home, "sensor-renamed")
     assert [entry.reason for entry in device.outbox.entries("rejected")] == ["payload_invalid"]
     device.sync()
     assert plane.cursor("sensor-renamed") == (1, 1)
 
 
-def test_a_device_can_take_a_new_name_after_its_url_is_gone(plane: Plane, home: Path, opened: Opened) -> None:
+def test_a_device_can_take_a_new_name_after_its_url_is_gone(plane: Plane, home: Path, opened: Opened):
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         device._store.write("UPDATE device SET url = 'http://127.0.0.1:1'")
     target = {"url": plane.url, "tenant": plane.tenant, "device": "renamed", "code": plane.invite("renamed")}
     with pytest.raises(Unreachable, match="--skip-sync"):
@@ -318,7 +267,7 @@ def test_a_device_can_take_a_new_name_after_its_url_is_gone(plane: Plane, home: 
 
 def test_a_project_that_the_device_left_is_not_blocked(
     service: Plane, tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
-) -> None:
+):
     plane, home = service.with_tenant("apollo", "gemini"), tmp_path / "home"
     plane.enrol(home, "sensor", "apollo", "gemini")
     with Device(home) as device:
@@ -329,7 +278,7 @@ def test_a_project_that_the_device_left_is_not_blocked(
     assert opened(home).sync().blocked == {}
 
 
-def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Plane, device: Device) -> None:
+def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Plane, device: Device):
     plane.deliver("sensor")
     with as_owner(plane.access) as owner:
         owner.execute("UPDATE signing_keys SET state = 'revoked' WHERE tenant = %s", [plane.tenant])

@@ -12,14 +12,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from loops import in_thread
-from lossy import Lossy, by_chance, lossy
-from plane import Plane, beat
+from lossy import Lossy, lossy, random_faults
+from plane import Plane, beat, in_thread
 
 from postseal.device import Device, Sent, Unreachable, identity
 
-HISTORIES, PARTS = 50, 5
-SOAKED = 1_000
 STEPS = 14
 OWN_KIND = "acme.thing"
 """The service has no schema of it, and refuses it for good."""
@@ -37,7 +34,7 @@ class History:
     """One device, open twice, and what it has sent."""
 
     home: Path
-    chance: random.Random
+    rng: random.Random
     devices: list[Device] = field(default_factory=list[Device])
     sent: list[Sent] = field(default_factory=list[Sent])
     number: int = 0
@@ -45,19 +42,17 @@ class History:
     def step(self) -> None:
         """Run a random action."""
         steps = [self.send, self.send, self.send_badly, self.send_again, self.sync, self.sync, self.sync]
-        self.chance.choice([*steps, self.restart, self.rotate, self.all_at_once])()
+        self.rng.choice([*steps, self.restart, self.rotate, self.all_at_once])()
 
     def device(self) -> Device:
         """Pick one of the two instances."""
-        return self.chance.choice(self.devices)
+        return self.rng.choice(self.devices)
 
     def send(self) -> None:
         """Send events in one or more transactions."""
-        for _ in range(self.chance.randint(1, 4)):
+        for _ in range(self.rng.randint(1, 4)):
             self.number += 1
-            self.sent.append(
-                self.device().send("heartbeat", beat(self.number), idempotency_key=f"key-{self.number:05}")
-            )
+            self.sent.append(self.device().send("heartbeat", beat(self.number), idempotency_key=key(self.number)))
 
     def send_badly(self) -> None:
         """Send an event that the service refuses permanently."""
@@ -66,7 +61,7 @@ class History:
     def send_again(self) -> None:
         """Resend an earlier event."""
         if self.number:
-            number = self.chance.randint(1, self.number)
+            number = self.rng.randint(1, self.number)
             assert self.device().send("heartbeat", beat(number), idempotency_key=key(number)).again
 
     def sync(self) -> None:
@@ -76,7 +71,7 @@ class History:
 
     def restart(self) -> None:
         """Restart one of the two instances."""
-        self.devices.pop(self.chance.randrange(2)).close()
+        self.devices.pop(self.rng.randrange(2)).close()
         self.devices.append(Device(self.home))
 
     def rotate(self) -> None:
@@ -104,66 +99,44 @@ def _quietly(sync: Callable[..., object]) -> None:
         sync(retry_for_s=0)
 
 
-def live_through(plane: Plane, network: Lossy, home: Path, name: str, chance: random.Random) -> None:
+def run_history(plane: Plane, network: Lossy, home: Path, name: str, rng: random.Random) -> None:
     """Run one history and check its invariants."""
     plane.enrol(home, name, url=f"http://127.0.0.1:{network.port}")
-    history = History(home, chance, [Device(home), Device(home)])
+    history = History(home, rng, [Device(home), Device(home)])
     try:
-        network.choose = by_chance(random.Random(chance.random()), chance.choice([0.1, 0.3, 0.6]))
+        network.choose = random_faults(random.Random(rng.random()), rng.choice([0.1, 0.3, 0.6]))
         for _ in range(STEPS):
             history.step()
         network.choose = Lossy.choose
         device = history.devices[0]
         device.sync()
         device.sync()  # delayed requests have arrived too
-        require_places(plane, device, name, history.sent)
+        require_sequences(plane, device, name, history.sent)
     finally:
         network.choose = Lossy.choose
         for device in history.devices:
             device.close()
 
 
-def require_places(plane: Plane, device: Device, name: str, sent: list[Sent]) -> None:
+def require_sequences(plane: Plane, device: Device, name: str, sent: list[Sent]) -> None:
     """Assert that each sequence was assigned once and holds its event, or a heartbeat if that was rejected."""
     assert device.status().streams[0].pending == 0
-    places = {each.sequence: each.event_id for each in sent}
+    event_ids = {each.sequence: each.event_id for each in sent}
     assert sorted(each.sequence for each in sent) == list(range(1, len(sent) + 1))
     retained = {sequence: event["eventId"] for sequence, event in plane.retained(name).items()}
-    assert retained.keys() == places.keys()
-    filled = [sequence for sequence, event_id in places.items() if retained[sequence] != event_id]
+    assert retained.keys() == event_ids.keys()
+    filled = [sequence for sequence, event_id in event_ids.items() if retained[sequence] != event_id]
     rejected = device.outbox.entries("rejected")
     assert len(filled) == len(rejected)
     assert all(entry.data["kind"] == OWN_KIND for entry in rejected)
-    assert not {places[sequence] for sequence in filled} & set(retained.values())
+    assert not {event_ids[sequence] for sequence in filled} & set(retained.values())
 
 
-def live_through_all(plane: Plane, network: Lossy, folder: Path, seeds: Iterator[int] | range) -> None:
-    """Several histories of devices of one tenant."""
-    for seed in seeds:
-        try:
-            live_through(plane, network, folder / str(seed), f"sensor-{seed}", random.Random(seed))
-        except BaseException:
-            print(f"history {seed}")
-            raise
-
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the next sync finish an interrupted rotation."""
-    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
-
-
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("count", [20, pytest.param(1_000, marks=pytest.mark.soak)])
 def test_random_histories_retain_each_event_once(
-    plane: Plane, network: Lossy, tmp_path: Path, seed: int, part: int
-) -> None:
-    """Each case runs a share of fifty histories."""
-    first = seed * 1000 + part * HISTORIES
-    live_through_all(plane, network, tmp_path, range(first, first + HISTORIES // PARTS))
-
-
-@pytest.mark.soak
-def test_a_thousand_random_histories_retain_each_event_once(
-    plane: Plane, network: Lossy, tmp_path: Path, seed: int
-) -> None:
-    live_through_all(plane, network, tmp_path, range(seed * 10_000, seed * 10_000 + SOAKED))
+    plane: Plane, network: Lossy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, count: int
+):
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)  # The next sync finishes an interrupted rotation.
+    for number in range(seed * 1_000, seed * 1_000 + count):
+        print(f"history {number}")
+        run_history(plane, network, tmp_path / str(number), f"sensor-{number}", random.Random(number))

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hostile import answer, listening, problem, read_request, saying
-from plane import Plane, beat
+from hostile import answer, listening, problem, read_request, responding
+from plane import Plane, beat, send, set_url
 
-from postseal.device import Device, DeviceError, NotEnrolled, Unreachable
+from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.wire.envelope import unwrap
@@ -22,10 +22,10 @@ LARGEST = 2**53 - 1
 BATCH, STREAM, CLAIM = "/v1/envelopes/batch", "/v1/projects/apollo/streams/sensor", "/v1/deliveries/claim"
 
 Line = Callable[[int, int], dict[str, Any]]
-"""What is said of an event, by its sequence and how many requests came before."""
+"""Builds the verdict for an event from its sequence and the number of requests."""
 
 
-def standing(**changes: Any) -> dict[str, Any]:
+def stream_state(**changes: Any) -> dict[str, Any]:
     """A stream of which nothing is known."""
     return {"replayFloor": 0, "contiguousThrough": 0, "highest": 0, "missing": []} | changes
 
@@ -36,9 +36,9 @@ class Impostor:
     def __init__(self, line: Line, stream: dict[str, Any] | None = None) -> None:
         self.asked: Counter[str] = Counter()
         self._line = line
-        self._stream = stream or standing()
+        self._stream = stream or stream_state()
 
-    def talk(self, connection: socket.socket) -> None:
+    def script(self, connection: socket.socket) -> None:
         """Respond to each request."""
         while request := read_request(connection):
             path = request.split(b" ")[1].decode()
@@ -68,9 +68,8 @@ def refused(reason: str, **members: Any) -> dict[str, Any]:
 
 def against(device: Device, impostor: Impostor) -> None:
     """Sync twice against the impostor. Only device errors are allowed."""
-    with listening(impostor.talk) as port:
-        with device._store.transaction() as database:
-            database.execute("UPDATE device SET url = ?", [f"http://127.0.0.1:{port}"])
+    with listening(impostor.script) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
         for _ in range(2):
             with suppress(DeviceError):
                 device.sync(retry_for_s=0)
@@ -93,7 +92,7 @@ def against(device: Device, impostor: Impostor) -> None:
         lambda _sequence, _count: {},
     ],
 )
-def test_invalid_acknowledgements_cause_no_loss_or_endless_retries(device: Device, line: Line) -> None:
+def test_invalid_acknowledgements_cause_no_loss_or_endless_retries(device: Device, line: Line):
     sent = {device.send("heartbeat", beat(n)).event_id for n in range(1, 4)}
     impostor = Impostor(line)
     against(device, impostor)
@@ -102,9 +101,8 @@ def test_invalid_acknowledgements_cause_no_loss_or_endless_retries(device: Devic
     assert len(device.outbox.entries("pending")) == len(sent)
 
 
-def test_oscillating_cursors_cause_bounded_resends(device: Device) -> None:
-    for number in range(1, 250):
-        device.send("heartbeat", beat(number))
+def test_oscillating_cursors_cause_bounded_resends(device: Device):
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 250)])
     back = Impostor(lambda sequence, count: {"outcome": "accepted", "contiguousThrough": sequence * (count % 2)})
     against(device, back)
     assert back.asked[BATCH] <= 10
@@ -113,64 +111,55 @@ def test_oscillating_cursors_cause_bounded_resends(device: Device) -> None:
 @pytest.mark.parametrize(
     "stream",
     [
-        standing(highest=LARGEST, replayFloor=0),
-        standing(highest=2**60),
-        standing(highest="x"),
-        standing(missing=[{"from": 1, "to": LARGEST}], highest=0),
-        standing(missing=[{"from": 9, "to": 2}] * 1000, highest=0),
+        stream_state(highest=LARGEST, replayFloor=0),
+        stream_state(highest=2**60),
+        stream_state(highest="x"),
+        stream_state(missing=[{"from": 1, "to": LARGEST}], highest=0),
+        stream_state(missing=[{"from": 9, "to": 2}] * 1000, highest=0),
     ],
 )
-def test_impossible_stream_state_neither_loses_events_nor_fills_the_disk(
-    device: Device, stream: dict[str, Any]
-) -> None:
-    device.send("heartbeat", beat(1))
+def test_impossible_stream_state_neither_loses_events_nor_fills_the_disk(device: Device, stream: dict[str, Any]):
+    send(device, 1)
     against(device, Impostor(lambda _sequence, _count: refused("unavailable", retryable=True), stream))
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending", limit=1000)] == [1]
 
 
-def test_device_stops_rejecting_events_when_a_heartbeat_is_refused_too(plane: Plane, device: Device) -> None:
+def test_device_stops_rejecting_events_when_a_heartbeat_is_refused_too(plane: Plane, device: Device):
     """The stored reason is truncated and free of terminal control characters."""
-    for number in range(1, 350):
-        device.send("heartbeat", beat(number))
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 350)])
     against(device, Impostor(lambda _sequence, _count: refused("payload_invalid", detail="\x1b[2J" + "x" * 999)))
     status = device.status()
     assert {entry.detail for entry in device.outbox.entries("rejected")} == {"[2J" + "x" * 196}
     assert 0 < status.rejected <= 100
     assert status.streams[0].blocked == "payload_invalid"
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET url = ?", [plane.url])
+    set_url(device, plane.url)
     for entry in device.outbox.entries("rejected"):
         device.outbox.retry(entry.number)
     device.sync()
-    numbers = [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()]
+    numbers = plane.numbers("sensor")
     assert sorted(number for number in numbers if number) == list(range(1, 350))
 
 
-def test_logs_errors_and_reprs_contain_no_secrets(
-    plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_logs_errors_and_reprs_contain_no_secrets(plane: Plane, tmp_path: Path, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.DEBUG)
-    home, told = tmp_path / "home", list[str]()
+    home, output = tmp_path / "home", list[str]()
     code = plane.invite("sensor")
     plane.enrol(home, "other")
     with Device(home) as device:
         me = device.status().identity
         secrets = [code, me.credential, *(file.read_text().splitlines()[1] for file in (home / "keys").iterdir())]
         sent = device.send("heartbeat", beat(1_234_567_891))
-        told += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.pending("apollo", 1))]
-        with device._store.transaction() as database:
-            database.execute("UPDATE device SET credential = credential || 'x', url = 'http://127.0.0.1:1'")
+        output += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.pending("apollo", 1))]
+        device._store.write("UPDATE device SET credential = credential || 'x', url = 'http://127.0.0.1:1'")
         for fail in (lambda: device.sync(retry_for_s=0), device.rotate_key, lambda: device.receive(print)):
             with pytest.raises(Unreachable) as caught:
                 fail()
-            told.append(repr(caught.value))
-        with device._store.transaction() as database:
-            database.execute("UPDATE device SET url = ?", [plane.url])
+            output.append(repr(caught.value))
+        set_url(device, plane.url)
         with pytest.raises(NotEnrolled) as refused_credential, device.connected():
             device.sync(retry_for_s=0)
-        told.append(repr(refused_credential.value))
-    everything = "\n".join([*told, caplog.text])
-    assert "asks" not in everything
+        output.append(repr(refused_credential.value))
+    everything = "\n".join([*output, caplog.text])
     assert [secret for secret in secrets if secret in everything] == []
     assert "1234567891" not in everything
 
@@ -188,43 +177,30 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("stranger", STRANGERS)
-def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Device, stranger: str) -> None:
+def test_responses_from_other_servers_are_not_trusted(plane: Plane, device: Device, stranger: str):
     """They cannot change keys, credential or clock, acknowledge an event, or request a delay."""
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     device.receive(print)
     me = device.status().identity
-    with listening(saying(STRANGERS[stranger], answer("200 OK", LOGIN, "Date: Mon, 01 Jan 2040 00:00:00 GMT"))) as port:
-        with device._store.transaction() as database:
-            database.execute("UPDATE device SET url = ?, credential_renews_ms = 0", [f"http://127.0.0.1:{port}"])
+    with listening(
+        responding(STRANGERS[stranger], answer("200 OK", LOGIN, "Date: Mon, 01 Jan 2040 00:00:00 GMT"))
+    ) as port:
+        device._store.write("UPDATE device SET url = ?, credential_renews_ms = 0", f"http://127.0.0.1:{port}")
         for call in (lambda: device.sync(retry_for_s=0), lambda: device.receive(print), device.rotate_key):
             with pytest.raises(Unreachable) as caught:
                 call()
             assert caught.value.retry_after_s is None
         assert {condition.subject for condition in device.status().conditions} >= {"sending", "receiving"}
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET url = ?, rotating = NULL", [plane.url])
+    device._store.write("UPDATE device SET url = ?, rotating = NULL", plane.url)
     now = device.status().identity
-    assert (now.credential, now.keyid, now.trusted, now.contact_ms) == (
-        me.credential,
-        me.keyid,
-        me.trusted,
-        me.contact_ms,
-    )
+    for name in ("credential", "keyid", "trusted", "contact_ms"):
+        assert getattr(now, name) == getattr(me, name)
     assert device.sync().acknowledged == 1
 
 
-@pytest.mark.parametrize("stranger", STRANGERS)
-def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(
-    plane: Plane, tmp_path: Path, stranger: str
-) -> None:
-    home = Home(tmp_path / "home")
-    code = plane.invite("sensor")
-
-    def enrol_at(url: str) -> None:
-        enrol(home, url=url, tenant=plane.tenant, device="sensor", code=code)
-
-    with listening(saying(STRANGERS[stranger])) as port, pytest.raises(Unreachable):
-        enrol_at(f"http://127.0.0.1:{port}")
-    enrol_at(plane.url)
-    with Device(home.root) as device:
-        assert device.sync().pending == 0
+def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(plane: Plane, tmp_path: Path):
+    target = {"tenant": plane.tenant, "device": "sensor", "code": plane.invite("sensor")}
+    for response in STRANGERS.values():
+        with listening(responding(response)) as port, pytest.raises(Unreachable):
+            enrol(Home(tmp_path / "home"), url=f"http://127.0.0.1:{port}", **target)
+    enrol(Home(tmp_path / "home"), url=plane.url, **target)

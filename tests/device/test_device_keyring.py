@@ -8,7 +8,7 @@ import keyring
 import pytest
 from keyring.backends.fail import Keyring as NoKeyring
 from keyrings.alt.file import PlaintextKeyring
-from plane import Plane, beat, require_once
+from plane import Plane, require_once, send
 
 from postseal.device import Device, HomeUnusable
 from postseal.device.home import Home
@@ -37,12 +37,12 @@ def kept_home(plane: Plane, ring: PlaintextKeyring, tmp_path: Path) -> Path:
 
 def test_device_signs_rotates_and_reopens_with_keys_only_in_the_keyring(
     plane: Plane, kept_home: Path, ring: PlaintextKeyring
-) -> None:
+):
     with Device(kept_home) as device:
-        sent = {device.send("heartbeat", beat(1)).event_id: 1}
+        sent = send(device, 1)
         device.rotate_key()
     with Device(kept_home) as device:
-        sent[device.send("heartbeat", beat(2)).event_id] = 2
+        sent |= send(device, 2)
         device.sync()
         require_once(plane, device, "sensor", sent)
         assert ring.get_password(KEYRING_SERVICE, device.status().identity.keyid)
@@ -51,17 +51,17 @@ def test_device_signs_rotates_and_reopens_with_keys_only_in_the_keyring(
 
 def test_missing_key_keyring_or_library_is_reported_and_nothing_is_stored(
     kept_home: Path, ring: PlaintextKeyring, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     with Device(kept_home) as device:
         ring.set_password(KEYRING_SERVICE, device.status().identity.keyid, "AAAA")
         with pytest.raises(HomeUnusable, match="damaged or was replaced"):
-            device.send("heartbeat", beat(1))
+            send(device, 1)
         ring.delete_password(KEYRING_SERVICE, device.status().identity.keyid)
         with pytest.raises(HomeUnusable, match="has no key"):
-            device.send("heartbeat", beat(1))
+            send(device, 1)
         keyring.set_keyring(NoKeyring())
         with pytest.raises(HomeUnusable, match="the system's keyring cannot be used"):
-            device.send("heartbeat", beat(1))
+            send(device, 1)
         assert device.status().streams[0].pending == 0
     monkeypatch.setitem(sys.modules, "keyring", None)
     with pytest.raises(HomeUnusable, match="pip install"):

@@ -5,10 +5,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from dying import lives
-from plane import Plane, beat
+from dying import driver
+from plane import Plane, beat, send
 
-from fleet import as_owner
 from postseal.device import Device
 
 
@@ -18,18 +17,18 @@ def key(number: int) -> str:
 
 
 @pytest.mark.parametrize("work", ["send", "sync", "rotate"])
-def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: str) -> None:
+def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: str):
     """A kill during `send` neither loses nor duplicates events."""
     numbers: list[int] = []
-    with lives() as program:
+    with driver() as child:
         for number in count(1):
             numbers.append(number)
             if work != "send":
-                device.send("heartbeat", beat(number), idempotency_key=key(number))
+                send(device, number, idempotency_key=key(number))
                 device.send("acme.thing", {"x": number})
-            ended, said = program.live(work, home, number, steps=number)
+            ended, output = child.run(work, home, number, steps=number)
             again = device.send("heartbeat", beat(number), idempotency_key=key(number))
-            assert again.again or not said
+            assert again.again or not output
             device.sync()
             assert (device.status().streams[0].pending, device.status().streams[0].blocked) == (0, None)
             if ended:
@@ -42,15 +41,15 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
     assert plane.cursor("sensor") == (len(retained), len(retained))
 
 
-def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device) -> None:
+def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device):
     """An event is handled twice only if the process died between its handler and the next commit."""
     handled: Counter[int] = Counter()
-    with lives() as program, as_owner(plane.access) as owner:
+    with driver() as child:
         for steps in count(1):
             plane.deliver("sensor")
-            ended, said = program.live("receive", home, 0, steps=steps)
-            handled.update(said)
-            owner.execute("UPDATE queue SET due_at = clock_timestamp() WHERE tenant = %s", [plane.tenant])
+            ended, output = child.run("receive", home, 0, steps=steps)
+            handled.update(output)
+            plane.make_due()
             device.receive(lambda event: handled.update([event.sequence]))
             if ended:
                 break

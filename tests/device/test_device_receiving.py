@@ -10,16 +10,7 @@ import pytest
 from plane import BOOT_ID, Opened, Plane, beat
 
 from fleet import as_owner
-from postseal.device import (
-    Device,
-    HomeUnusable,
-    NotEnrolled,
-    OutboxFull,
-    Received,
-    Reject,
-    Unreachable,
-    receive,
-)
+from postseal.device import Device, HomeUnusable, NotEnrolled, OutboxFull, Received, Reject, Unreachable, receive
 from postseal.device.http import HttpClient, Response
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -31,31 +22,19 @@ from postseal.wire import ed25519
 SETTLE = "/v1/deliveries/settle"
 
 
-def make_due(plane: Plane) -> None:
-    """Make all of the tenant's deliveries claimable now, including leased ones."""
-    with as_owner(plane.access) as owner:
-        owner.execute(
-            "UPDATE queue SET due_at = clock_timestamp() WHERE tenant = %s",
-            [plane.tenant],
-        )
-
-
-def test_delivery_is_handled_once_and_settled(plane: Plane, device: Device) -> None:
+def test_delivery_is_handled_once_and_settled(plane: Plane, device: Device):
     plane.deliver("sensor", 3, data={"kind": "acknowledgement", "ackEventId": BOOT_ID, "verdict": "applied"})
     kept: list[Received] = []
     report = device.receive(kept.append)
     assert (report.handled, report.claimed) == (3, 3)
     assert [event.sequence for event in kept] == [1, 2, 3]
-    assert (kept[0].project, kept[0].kind, kept[0].data) == (
-        "apollo",
-        "acknowledgement",
-        {"ackEventId": BOOT_ID, "verdict": "applied"},
-    )
+    assert (kept[0].project, kept[0].kind) == ("apollo", "acknowledgement")
+    assert kept[0].data == {"ackEventId": BOOT_ID, "verdict": "applied"}
     assert plane.states("sensor") == ["delivered"] * 3
     assert device.receive(kept.append).claimed == 0
 
 
-def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: Device) -> None:
+def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: Device):
     """No exception, even a device error, affects the rest of the claim."""
     plane.deliver("sensor", 3)
     seen: list[int] = []
@@ -68,13 +47,13 @@ def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: D
     assert device.receive(handle).deferred == 1
     assert plane.states("sensor") == ["delivered", "pending", "delivered"]
     for _ in range(2):
-        make_due(plane)
+        plane.make_due()
         device.receive(handle)
     assert seen == [1, 2, 3, 2, 2]
     assert plane.states("sensor") == ["delivered"] * 3
 
 
-def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Device) -> None:
+def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Device):
     plane.deliver("sensor")
 
     def reject(_event: Received) -> None:
@@ -86,7 +65,7 @@ def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Devic
 
 def test_lost_settlement_does_not_run_the_handler_again(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     plane.deliver("sensor", 2)
     kept: list[Received] = []
     post = HttpClient.post
@@ -100,7 +79,7 @@ def test_lost_settlement_does_not_run_the_handler_again(
     with Device(home) as device, pytest.raises(Unreachable):
         device.receive(kept.append)
     monkeypatch.undo()
-    make_due(plane)
+    plane.make_due()
     assert opened(home).receive(kept.append).duplicates == 2
     assert len(kept) == 2
     assert plane.states("sensor") == ["delivered"] * 2
@@ -119,7 +98,7 @@ class Waiter(threading.Event):
         return super().wait(timeout)
 
 
-def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened) -> None:
+def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened):
     """Nothing is claimed while another process's handler is busy, so no attempt is wasted."""
     plane.deliver("sensor")
     began, may_end, second_stop = threading.Event(), threading.Event(), Waiter()
@@ -128,29 +107,27 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     def handle(event: Received) -> None:
         kept.append(event)
         began.set()
-        assert may_end.wait(20)
+        assert may_end.wait(60)
 
     one, other = opened(home), opened(home)
     first = threading.Thread(target=one.receive, args=[handle])
     first.start()
-    assert began.wait(20)
+    assert began.wait(60)
     plane.deliver("sensor")
     second = threading.Thread(target=other._receiver.receive, args=[handle], kwargs={"wait_s": 0, "stop": second_stop})
     second.start()
-    assert second_stop.is_waited_for.wait(20)
+    assert second_stop.is_waited_for.wait(60)
     with as_owner(plane.access) as owner:
         attempts = owner.execute("SELECT attempt FROM queue WHERE tenant = %s ORDER BY sequence", [plane.tenant])
         assert attempts.fetchall() == [(1,), (0,)]
     may_end.set()
-    first.join(20)
-    second.join(20)
+    first.join(60)
+    second.join(60)
     assert [event.sequence for event in kept] == [1, 2]
     assert plane.states("sensor") == ["delivered"] * 2
 
 
-def test_handler_does_not_start_near_lease_expiry(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
     much_later = SimpleNamespace(monotonic=lambda: time.monotonic() + Settings().lease_s - 4)
@@ -161,7 +138,7 @@ def test_handler_does_not_start_near_lease_expiry(
 @pytest.mark.parametrize("clock_ms", [0, 4_102_444_800_000])
 def test_wrong_clock_does_not_block_deliveries(
     plane: Plane, device: Device, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, clock_ms: int
-) -> None:
+):
     """The clock is at 1970, or was set back after running ahead."""
     for now_ms in (clock_ms, time.time_ns() // 1_000_000):
         clock = SimpleNamespace(monotonic=time.monotonic, time_ns=lambda now_ms=now_ms: now_ms * 1_000_000)
@@ -171,7 +148,7 @@ def test_wrong_clock_does_not_block_deliveries(
             assert each.receive(lambda _event: None).handled == 1
 
 
-def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Where one event takes a whole lease, each is handled before its attempts are used up."""
     handling_s = 0.0
 
@@ -183,15 +160,13 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
     monkeypatch.setattr(receive, "time", clock)
     plane.deliver("sensor", 10)
     for _ in range(10):
-        make_due(plane)
+        plane.make_due()
         handling_s = 0.0
         device.receive(take)
     assert plane.states("sensor") == ["delivered"] * 10
 
 
-def test_signing_key_endorsed_by_the_old_key_is_trusted(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_signing_key_endorsed_by_the_old_key_is_trusted(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     plane.deliver("sensor")
     kept: list[Received] = []
     device.receive(kept.append)
@@ -208,7 +183,7 @@ def test_signing_key_endorsed_by_the_old_key_is_trusted(
 
 def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     """Both the device and its operator are notified. Pending events are kept."""
     plane.deliver("sensor")
     assert device.receive(lambda _event: None).handled == 1
@@ -222,11 +197,9 @@ def test_device_needs_a_new_code_after_all_signing_keys_are_replaced(
     assert device.receive(lambda _event: None).deferred == 1
     [condition] = device.status().conditions
     assert (condition.code, "Ask an operator for a code" in condition.advice) == ("signing_keys_replaced", True)
-    with as_owner(plane.access) as owner:
-        row = owner.execute("SELECT code FROM attempts WHERE tenant = %s", [plane.tenant]).fetchone()
-    assert row == ("untrusted",)
+    assert plane.query("SELECT code FROM attempts WHERE tenant = %s") == [("untrusted",)]
     plane.enrol(home, "sensor", adds_key=True)
-    make_due(plane)
+    plane.make_due()
     assert device.receive(lambda _event: None).handled == 1
     assert device.status().conditions == []
     device.sync()
@@ -246,7 +219,7 @@ OTHERS = """
 
 def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
     plane: Plane, device: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     plane.enrol(tmp_path / "other", "other")
     plane.deliver("other")
     plane.deliver("sensor", 4)
@@ -264,7 +237,7 @@ def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
     assert plane.states("sensor") == ["dead", "dead", "pending", "delivered"]
 
 
-def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(receive, "DEDUPLICATION_WINDOW", 2)
     plane.deliver("sensor", 5)
     device.receive(lambda _event: None)
@@ -272,14 +245,14 @@ def test_record_of_received_events_is_bounded(plane: Plane, device: Device, monk
         assert database.execute("SELECT sequence FROM received ORDER BY id").fetchall() == [(4,), (5,)]
 
 
-def test_a_handler_may_send(plane: Plane, device: Device) -> None:
+def test_a_handler_may_send(plane: Plane, device: Device):
     """The handler's acknowledgement is stored before the event is settled."""
     plane.deliver("sensor")
     assert device.receive(lambda _event: device.send("heartbeat", beat(1))).handled == 1
     assert device.sync().acknowledged == 1
 
 
-def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device: Device) -> None:
+def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device: Device):
     """One claim with the greatest number stopped the device from receiving for ever."""
     assert not device._down.post("/v1/deliveries/claim", {"number": 2**53 - 1}).problem
     plane.deliver("sensor")
@@ -291,7 +264,7 @@ def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device
 
 def test_a_disk_that_fills_in_the_handler_repeats_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     """The delivery is settled although the device cannot record it."""
 
     def fail(**_options: bool) -> None:

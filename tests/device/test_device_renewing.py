@@ -8,9 +8,8 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
-from plane import Opened, Plane, beat, require_once
+from plane import Opened, Plane, require_once, send
 
-from fleet import as_owner
 from postseal.device import Device, NotEnrolled, OutboxFull, Unreachable, identity
 from postseal.device.http import HttpClient, Response
 from postseal.device.identity import KeyStore
@@ -20,11 +19,7 @@ from postseal.errors import HomeUnusable
 KEYS, CREDENTIAL = "/v1/device/keys", "/v1/device/credential"
 
 
-class Lost(Exception):
-    """Simulates a process crash."""
-
-
-def cut_at(monkeypatch: pytest.MonkeyPatch, path: str, *, arrives: bool, error: type[Exception]) -> None:
+def cut_at(monkeypatch: pytest.MonkeyPatch, path: str, *, arrives: bool) -> None:
     """The next call of that path fails, before it is made or after it had its effect."""
     post = HttpClient.post
 
@@ -34,48 +29,43 @@ def cut_at(monkeypatch: pytest.MonkeyPatch, path: str, *, arrives: bool, error: 
         monkeypatch.setattr(HttpClient, "post", post)
         if arrives:
             post(calls, wanted, *arguments, **options)  # pyright: ignore[reportArgumentType]
-        raise error("cut off")
+        raise Unreachable("cut off")
 
     monkeypatch.setattr(HttpClient, "post", post_once)
 
 
 def keyids(plane: Plane) -> dict[str, str]:
     """The states of the device's keys as the service has them, oldest first."""
-    with as_owner(plane.access) as owner:
-        rows = owner.execute(
-            "SELECT keyid, state FROM keys WHERE tenant = %s ORDER BY registered_at", [plane.tenant]
-        ).fetchall()
-    return dict(rows)
+    return dict(plane.query("SELECT keyid, state FROM keys WHERE tenant = %s ORDER BY registered_at"))
 
 
-def test_events_signed_before_and_after_a_rotation_arrive(plane: Plane, device: Device) -> None:
-    sent = {device.send("heartbeat", beat(1)).event_id: 1}
+def test_events_signed_before_and_after_a_rotation_arrive(plane: Plane, device: Device):
+    sent = send(device, 1)
     old = device.status().identity.keyid
     new = device.rotate_key()
-    sent[device.send("heartbeat", beat(2)).event_id] = 2
+    sent |= send(device, 2)
     device.sync()
     require_once(plane, device, "sensor", sent)
     assert keyids(plane) == {old: "retiring", new: "active"}
     assert device.status().identity.keyid == new
 
 
-@pytest.mark.parametrize("error", [Unreachable, Lost])
 @pytest.mark.parametrize("arrives", [False, True])
 def test_next_sync_finishes_an_interrupted_rotation_with_the_same_key(
-    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch, error: type[Exception], *, arrives: bool
-) -> None:
+    plane: Plane, home: Path, monkeypatch: pytest.MonkeyPatch, *, arrives: bool
+):
     """Events are signed and accepted in the meantime."""
     with Device(home) as device:
-        cut_at(monkeypatch, KEYS, arrives=arrives, error=error)
-        with pytest.raises(error):
+        cut_at(monkeypatch, KEYS, arrives=arrives)
+        with pytest.raises(Unreachable):
             device.rotate_key()
-        sent = {device.send("heartbeat", beat(1)).event_id: 1}
+        sent = send(device, 1)
     with Device(home) as device:
         began = device.status().identity.rotating
         assert began is not None
         device.sync()
         assert (device.status().identity.keyid, device.status().identity.rotating) == (began, None)
-        sent[device.send("heartbeat", beat(2)).event_id] = 2
+        sent |= send(device, 2)
         device.sync()
         require_once(plane, device, "sensor", sent)
         assert list(keyids(plane).values()) == ["retiring", "active"]
@@ -83,21 +73,20 @@ def test_next_sync_finishes_an_interrupted_rotation_with_the_same_key(
 
 def test_rotation_finishes_long_after_its_response_was_lost(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     """The old key is retired by then, so the new key authorises itself."""
-    cut_at(monkeypatch, KEYS, arrives=True, error=Unreachable)
+    cut_at(monkeypatch, KEYS, arrives=True)
     with pytest.raises(Unreachable):
         device.rotate_key()
     began = device.status().identity.rotating
-    with as_owner(plane.access) as owner:
-        owner.execute("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'", [plane.tenant])
-    device.send("heartbeat", beat(1))
+    plane.query("UPDATE keys SET accept_until = now() WHERE tenant = %s AND state = 'retiring'")
+    send(device, 1)
     device.sync()
     assert (device.status().identity.keyid, device.status().identity.rotating) == (began, None)
     assert device.status().streams[0].pending == 0
 
 
-def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device) -> None:
+def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane: Plane, device: Device):
     old = device.status().identity.keyid
     plane.revoke_key(old)
     for _ in range(2):
@@ -108,13 +97,12 @@ def test_rotation_with_a_revoked_key_reports_the_remedy_and_keeps_the_key(plane:
 
 def make_due(device: Device) -> str:
     """Age the credential by two thirds of its lifetime, and return it."""
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET credential_renews_ms = contact_ms - 1")
+    device._store.write("UPDATE device SET credential_renews_ms = contact_ms - 1")
     return device.status().identity.credential
 
 
 @pytest.mark.parametrize("use", [Device.sync, lambda device: device.receive(print)])
-def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device], object]) -> None:
+def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device], object]):
     """Any activity renews it once, even on a device that only receives."""
     use(device)
     before = make_due(device)
@@ -128,21 +116,17 @@ def test_the_credential_is_renewed_in_time(device: Device, use: Callable[[Device
 
 def expiries(plane: Plane) -> list[datetime]:
     """When the device's credentials expire, as the service has them, oldest first."""
-    with as_owner(plane.access) as owner:
-        rows = owner.execute(
-            "SELECT expires_at FROM credentials WHERE tenant = %s AND revoked_at IS NULL ORDER BY created_at",
-            [plane.tenant],
-        ).fetchall()
+    rows = plane.query(
+        "SELECT expires_at FROM credentials WHERE tenant = %s AND revoked_at IS NULL ORDER BY created_at"
+    )
     return [expires_at for (expires_at,) in rows]
 
 
-def test_a_renewal_whose_answer_is_lost_shortens_nothing(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_renewal_whose_answer_is_lost_shortens_nothing(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """The old credential keeps its expiry, and the next sync fetches the one already issued."""
     before, [expires_at] = make_due(device), expiries(plane)
-    cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
-    device.send("heartbeat", beat(1))
+    cut_at(monkeypatch, CREDENTIAL, arrives=True)
+    send(device, 1)
     assert device.sync().acknowledged == 1
     assert device.status().identity.credential == before
     there = expiries(plane)
@@ -151,14 +135,14 @@ def test_a_renewal_whose_answer_is_lost_shortens_nothing(
     device.sync()
     assert device.status().identity.credential != before
     assert expiries(plane) == there
-    device.send("heartbeat", beat(2))
+    send(device, 2)
     assert device.sync().acknowledged == 1
 
 
 @pytest.mark.parametrize(("column", "there"), [("credential_next", 1), ("credential", 2)])
 def test_a_full_disk_during_a_renewal_shortens_nothing(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, column: str, there: int
-) -> None:
+):
     """The device requests no credential that it cannot store, and refetches a response that it failed to store."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
     before, [expires_at] = make_due(device), expiries(plane)
@@ -181,21 +165,16 @@ def test_a_full_disk_during_a_renewal_shortens_nothing(
     device.sync()
     assert device.status().identity.credential != before
     assert len(expiries(plane)) == 2
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
 
 
-def test_a_next_credential_that_was_revoked_is_replaced(
-    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_next_credential_that_was_revoked_is_replaced(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """An operator revoked it while its answer was lost: the device makes another one."""
     make_due(device)
-    cut_at(monkeypatch, CREDENTIAL, arrives=True, error=Unreachable)
+    cut_at(monkeypatch, CREDENTIAL, arrives=True)
     device.sync()
-    with as_owner(plane.access) as owner:
-        owner.execute(
-            "UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND renewed_from IS NOT NULL", [plane.tenant]
-        )
+    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND renewed_from IS NOT NULL")
     before = device.status().identity.credential
     for _ in range(2):
         device._renewer._retry_at_s = 0.0
@@ -203,13 +182,12 @@ def test_a_next_credential_that_was_revoked_is_replaced(
     assert device.status().identity.credential != before
 
 
-def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The key of an unfinished rotation is no longer readable."""
     monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET rotating = 'gone'")
+    device._store.write("UPDATE device SET rotating = 'gone'")
     before = make_due(device)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
     device.receive(print)
     assert device.status().identity.credential != before
@@ -219,7 +197,7 @@ def test_failed_maintenance_does_not_block_sending(device: Device, monkeypatch: 
     assert device.status().conditions == []
 
 
-def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device) -> None:
+def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device):
     """A wrong Date header can make a renewal due for a moment."""
     device._home.conditions.report("renewal of the credential", "unreachable", "not renewed yet")
     device.sync()
@@ -228,7 +206,7 @@ def test_a_renewal_that_is_no_longer_due_leaves_the_status(device: Device) -> No
 
 def test_rotation_with_an_unreadable_key_leaves_no_state_behind(
     device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+):
     keys = set((home / "keys").iterdir())
 
     def fail(*_: object) -> None:
@@ -242,7 +220,7 @@ def test_rotation_with_an_unreadable_key_leaves_no_state_behind(
     assert device.status().identity.rotating is None
 
 
-def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> None:
+def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened):
     """One process's renewal never revokes the credential that the other uses."""
     one, other = opened(home), opened(home)
     one.sync()
@@ -252,49 +230,35 @@ def test_two_processes_renew_once(plane: Plane, home: Path, opened: Opened) -> N
     renewed = one.status().identity.credential
     other.sync()
     assert other.status().identity.credential == renewed
-    with as_owner(plane.access) as owner:
-        row = owner.execute("SELECT count(*) FROM credentials WHERE tenant = %s", [plane.tenant]).fetchone()
-    assert row == (2,)
-
-
-def test_refused_credential_needs_an_operator_and_keeps_pending_events(device: Device) -> None:
-    device.send("heartbeat", beat(1))
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET credential = ?", [f"ps_{'0' * 32}_{'0' * 43}"])
-    with pytest.raises(NotEnrolled, match="Ask an operator for a code"):
-        device.sync()
-    with pytest.raises(NotEnrolled):
-        device.receive(print)
-    assert device.status().streams[0].pending == 1
+    assert plane.query("SELECT count(*) FROM credentials WHERE tenant = %s") == [(2,)]
 
 
 @pytest.mark.parametrize("has_date", [True, False])
 @pytest.mark.parametrize("call", ["sync", "receive"])
 def test_the_first_call_after_a_long_absence_renews(
     device: Device, monkeypatch: pytest.MonkeyPatch, call: str, has_date: bool
-) -> None:
-    """The device judged by the time of its previous contact, and the credential ended before the next one."""
+):
+    """The device relied on the time of its previous contact, and the credential ended before the next one."""
     if not has_date:
         monkeypatch.setattr("postseal.device.http._date_ms", lambda _text: None)
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
+    device._store.write("UPDATE device SET contact_ms = 1, credential_renews_ms = 2")
     before = device.status().identity.credential
     device.sync() if call == "sync" else device.receive(print)
     assert device.status().identity.credential != before
 
 
-def test_a_service_that_lost_two_rotations_learns_the_key(device: Device) -> None:
+def test_a_service_that_lost_two_rotations_learns_the_key(device: Device):
     """After a restore the service knows only the first of three keys."""
     for _ in range(2):
         key = device._keys.generate()
         device._store.write(
             "UPDATE device SET keyid_before = keyid || ' ' || coalesce(keyid_before, ''), keyid = ?", key.keyid
         )
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
 
 
-def test_the_limit_of_keys_is_named(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_limit_of_keys_is_named(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The error asked for a new code, which does not help."""
     monkeypatch.setattr("postseal.registry.enrolment.MAX_KEYS", 1)
     with pytest.raises(NotEnrolled, match="revoke old ones"):

@@ -1,62 +1,57 @@
 """Restoring a service or device from a backup causes no silent loss and no duplicates."""
 
 import shutil
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from plane import PROJECT, Opened, Plane, beat, require_once, running_plane
+from plane import PROJECT, Opened, Plane, require_once, running_plane, send
 
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device import Device, DeviceError, Received, outbox
 from postseal.errors import Unreachable
-from postseal.http.server import bind
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
 
 
 @pytest.fixture
-def running(tmp_path: Path) -> Running:
+def running(tmp_path: Path) -> Iterator[Running]:
     """Starts the service on a database, always at the same address."""
     (tmp_path / "keys").mkdir()
-    with bind("127.0.0.1", 0) as listener:
-        port = listener.getsockname()[1]
-    return lambda access: running_plane(access, tmp_path / "keys", port=port)
+    with socket.socket() as reservation:  # Keeps other processes from taking the port between two starts.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield lambda access: running_plane(access, tmp_path / "keys", port=reservation.getsockname()[1])
 
 
 def renew(device: Device) -> None:
     """Renew the credential and rotate the key."""
-    with device._store.transaction() as database:
-        database.execute("UPDATE device SET credential_renews_ms = contact_ms - 1")
+    device._store.write("UPDATE device SET credential_renews_ms = contact_ms - 1")
     device.rotate_key()
 
 
 def test_restored_service_recovers_lost_events_key_and_credential(
     access: Access, running: Running, tmp_path: Path, opened: Opened
-) -> None:
-    sent: dict[str, int] = {}
-
-    def send(device: Device, *numbers: int) -> None:
-        for number in numbers:
-            sent[device.send("heartbeat", beat(number)).event_id] = number
-        device.sync()
-
+):
     with running(access) as fresh:
         plane = fresh.with_tenant()
         plane.enrol(tmp_path / "home", "sensor")
         device = opened(tmp_path / "home")
-        send(device, 1, 2, 3)
+        sent = send(device, 1, 2, 3)
+        device.sync()
         plane.deliver("sensor")
         kept: list[Received] = []
         device.receive(kept.append)
     with copied(access) as older:
         with running(access) as newer:
             renew(device)
-            send(device, *range(4, 150))
+            sent |= send(device, *range(4, 150))
+            device.sync()
             tenant = Plane(access, newer.url, newer.signing, plane.tenant)
             tenant.deliver("sensor")
             device.receive(kept.append)
@@ -66,16 +61,15 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             with Device(tmp_path / "home") as again:  # as after a restart; a running device detects it
                 report = again.sync()
             assert (report.lost, report.filled, report.blocked) == (146, 0, {})
-            send(device, 150)
+            sent |= send(device, 150)
+            device.sync()
             require_once(plane, device, "sensor", sent)
             plane.deliver("sensor")  # with a sequence that the device has seen
             assert device.receive(kept.append).handled == 1
             assert [event.sequence for event in kept] == [1, 2, 2]
 
 
-def test_running_device_detects_a_restored_service(
-    access: Access, running: Running, tmp_path: Path, opened: Opened
-) -> None:
+def test_running_device_detects_a_restored_service(access: Access, running: Running, tmp_path: Path, opened: Opened):
     """An acknowledgement shows that the cursor moved back. Heartbeats replace events that are too old."""
     with running(access) as fresh:
         plane = fresh.with_tenant()
@@ -83,55 +77,51 @@ def test_running_device_detects_a_restored_service(
         device = opened(tmp_path / "home")
     with copied(access) as older:
         with running(access):
-            for number in range(1, 6):
-                device.send("heartbeat", beat(number))
+            send(device, *range(1, 6))
             device.sync()
-            with device._store.transaction() as database:
-                database.execute("DELETE FROM events WHERE sequence < 3")
+            device._store.write("DELETE FROM events WHERE sequence < 3")
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
-            device.send("heartbeat", beat(6))
+            send(device, 6)
             report = device.sync()
             assert (report.lost, report.filled) == (3, 2)
-            assert [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()] == [0, 0, 3, 4, 5, 6]
+            assert plane.numbers("sensor") == [0, 0, 3, 4, 5, 6]
             assert plane.cursor("sensor") == (6, 6)
 
 
-def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
+def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     """The second device to send stops and reports why."""
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         device.sync()
     shutil.copytree(home, tmp_path / "clone")
     device, clone = opened(home), opened(tmp_path / "clone")
-    sent = {device.send("heartbeat", beat(n)).event_id: n for n in (2, 3)}
+    sent = send(device, 2, 3)
     device.sync()
-    cloned = {clone.send("heartbeat", beat(n)).event_id: n for n in (4, 5)}
+    cloned = send(clone, 4, 5)
     for _ in range(2):
         report = clone.sync()
         assert (report.blocked, report.pending) == ({PROJECT: "sequence_conflict"}, 2)
     clone.recover()
     report = clone.sync()
     assert (report.blocked, report.acknowledged) == ({}, 2)
-    assert [payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()] == [1, 2, 3, 4, 5]
-    device.send("heartbeat", beat(6))
+    assert plane.numbers("sensor") == [1, 2, 3, 4, 5]
+    send(device, 6)
     assert device.sync().blocked == {PROJECT: "sequence_conflict"}
     kept = {payload["eventId"] for payload in plane.retained("sensor").values()}
     assert kept > sent.keys() | cloned.keys()
 
 
-def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path: Path, opened: Opened) -> None:
+def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path: Path, opened: Opened):
     """It then resumes after the sequences used before the restore, leaving no gap."""
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         device.sync()
-        device.send("heartbeat", beat(2))
+        send(device, 2)
     shutil.copytree(home, tmp_path / "backup")
     with Device(home) as device:
-        for number in range(3, 8):
-            device.send("heartbeat", beat(number))
-        with device._store.transaction() as database:  # 4 and 6 never went out
-            database.execute("UPDATE events SET state = 'rejected' WHERE sequence IN (4, 6)")
+        send(device, *range(3, 8))
+        device._store.write("UPDATE events SET state = 'rejected' WHERE sequence IN (4, 6)")  # 4 and 6 never went out
         device._syncer._reconcile = lambda *_: True  # pyright: ignore[reportAttributeAccessIssue]
         device.sync()
     assert plane.cursor("sensor") == (3, 7)
@@ -139,59 +129,61 @@ def test_restored_device_stops_before_sending(plane: Plane, home: Path, tmp_path
     report = restored.sync()
     assert (report.blocked, report.acknowledged, report.pending) == ({PROJECT: "sequence_conflict"}, 0, 1)
     restored.recover()
-    restored.send("heartbeat", beat(8))
+    send(restored, 8)
     report = restored.sync()
     assert (report.blocked, report.pending, report.filled) == ({}, 0, 2)
-    assert [payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()] == [1, 2, 3, 0, 5, 0, 7, 8]
+    assert plane.numbers("sensor") == [1, 2, 3, 0, 5, 0, 7, 8]
 
 
 @pytest.mark.parametrize("more", [0, 2])
 def test_restored_device_resends_idempotently_without_rejections(
     plane: Plane, home: Path, tmp_path: Path, opened: Opened, more: int
-) -> None:
+):
     shutil.copytree(home, tmp_path / "backup")
     with Device(home) as device:
         for number in range(1, 5 + more):
-            device.send("heartbeat", beat(number), idempotency_key=f"task-1:{number}")
+            send(device, number, idempotency_key=f"task-1:{number}")
         device.sync()
     restored = opened(tmp_path / "backup")
     for number in range(1, 5):
-        restored.send("heartbeat", beat(number), idempotency_key=f"task-1:{number}")
+        send(restored, number, idempotency_key=f"task-1:{number}")
     if more:  # it looks like a clone
         assert restored.sync().blocked == {PROJECT: "sequence_conflict"}
         restored.recover()
     report = restored.sync()
     assert (report.acknowledged, report.rejected, report.pending) == (4, 0, 0)
-    restored.send("heartbeat", beat(9), idempotency_key="task-1:1")  # other data is another event
+    send(restored, 9, idempotency_key="task-1:1")  # other data is another event
     assert restored.sync().rejected == 1
-    said = [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()]
-    assert [number for number in said if number] == list(range(1, 5 + more))
+    numbers = plane.numbers("sensor")
+    assert [number for number in numbers if number] == list(range(1, 5 + more))
 
 
-def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device) -> None:
+def test_events_no_longer_stored_are_replaced_by_heartbeats(monkeypatch: pytest.MonkeyPatch, device: Device):
     """The device uses several transactions."""
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 10)
-    with device._store.transaction() as database:
-        database.execute("UPDATE streams SET next = 36")
-    device.send("heartbeat", beat(1))
+    device._store.write("UPDATE streams SET next = 36")
+    send(device, 1)
     report = device.sync()
     assert (report.filled, report.acknowledged) == (35, 36)
 
 
-def test_a_trial_without_signing_keys_sends_nothing_to_production(
-    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened
-) -> None:
+@pytest.mark.parametrize("signs", [True, False])
+def test_a_trial_sends_nothing_to_production(
+    service: Plane, access: Access, running: Running, tmp_path: Path, opened: Opened, signs: bool
+):
     """Both use the same names. The device took production for the trial at a new address, and sent its history."""
-    trial, home = service.with_tenant(signs=False), tmp_path / "home"
+    trial, home = service.with_tenant(signs=signs), tmp_path / "home"
     trial.enrol(home, "sensor")
     device = opened(home)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     trial.enrol(home, "sensor", adds_key=True, url=trial.url.replace("127.0.0.1", "localhost"))  # a true move
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%s)", [trial.tenant])
         owner.execute("INSERT INTO projects VALUES (%s, %s)", [trial.tenant, PROJECT])
     with running(access) as other:
         production = replace(other, tenant=trial.tenant)
+        if signs:
+            production.create_signing_key()
         with pytest.raises(DeviceError, match="may not go to another"):
             production.enrol(home, "sensor")
         assert device.sync().acknowledged == 1
@@ -200,9 +192,7 @@ def test_a_trial_without_signing_keys_sends_nothing_to_production(
         assert production.retained("sensor") == {}
 
 
-def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(
-    device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The round skipped the project and then forgot the pause, so `sync()` returned with events pending."""
     batches = device._syncer.batcher
     batches.has_delivered = True
@@ -216,14 +206,14 @@ def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(
         end_round(failed)
 
     monkeypatch.setattr(batches, "end_round", end_pause_and_round)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
 
 
 @pytest.mark.parametrize("rotations", [0, 2])
 def test_a_service_restored_at_a_new_url_gets_its_lost_events(
     access: Access, running: Running, tmp_path: Path, opened: Opened, rotations: int
-) -> None:
+):
     """Without signing keys, only a key of the device identifies the deployment. The backup may predate rotations."""
     with running(access) as fresh:
         plane = fresh.with_tenant(signs=False)
@@ -231,7 +221,7 @@ def test_a_service_restored_at_a_new_url_gets_its_lost_events(
     device = opened(tmp_path / "home")
     with copied(access) as older:
         with running(access):
-            sent = {device.send("heartbeat", beat(1)).event_id: 1}
+            sent = send(device, 1)
             device.sync()
             for _ in range(rotations):
                 device.rotate_key()

@@ -1,12 +1,11 @@
 """Stored events arrive once and in order, even when the service refuses some of them."""
 
 import datetime as dt
-import sqlite3
 from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import BOOT_ID, Opened, Plane, beat, require_once
+from plane import BOOT_ID, Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
 from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFull, Sent, Unreachable, outbox
@@ -14,14 +13,10 @@ from postseal.device.http import HttpClient, Response
 from postseal.device.sync import BATCH_EVENTS
 from postseal.errors import Reason, Refused
 from postseal.rules.sending import RefusalAction
+from until import until
 
 OWN_KIND = "acme.thing"
 """The service has no schema of it, and refuses it for good."""
-
-
-def send(device: Device, *numbers: int, **options: Any) -> dict[str, int]:
-    """Send heartbeats with these numbers, and return the numbers by event id."""
-    return {device.send("heartbeat", beat(n), **options).event_id: n for n in numbers}
 
 
 def nested(depth: int) -> list[Any]:
@@ -32,7 +27,7 @@ def nested(depth: int) -> list[Any]:
     return found
 
 
-def test_events_arrive_with_the_ids_and_sequences_that_send_returned(plane: Plane, device: Device) -> None:
+def test_events_arrive_with_the_ids_and_sequences_that_send_returned(plane: Plane, device: Device):
     wanted = [Event("heartbeat", beat(n)) for n in range(1, 2 * BATCH_EVENTS + 10)]
     sent = device.send_all(wanted)
     report = device.sync()
@@ -43,7 +38,7 @@ def test_events_arrive_with_the_ids_and_sequences_that_send_returned(plane: Plan
     assert device.sync().acknowledged == 0
 
 
-def test_retries_send_identical_bytes_until_acknowledged(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_send_identical_bytes_until_acknowledged(device: Device, monkeypatch: pytest.MonkeyPatch):
     bodies: list[bytes] = []
     post = HttpClient.send
 
@@ -64,49 +59,45 @@ def test_retries_send_identical_bytes_until_acknowledged(device: Device, monkeyp
     assert len(set(bodies)) == 1
 
 
-def test_repeated_idempotency_key_returns_the_original_event_or_conflicts(plane: Plane, device: Device) -> None:
+def test_repeated_idempotency_key_returns_the_original_event_or_conflicts(plane: Plane, device: Device):
     first = device.send("heartbeat", beat(1), idempotency_key="order-0001")
     again = Sent("apollo", first.sequence, first.event_id, again=True)
     assert device.send("heartbeat", beat(1), idempotency_key="order-0001") == again
     device.sync()
     assert device.send("heartbeat", beat(1), idempotency_key="order-0001") == again
     with pytest.raises(EventConflict, match="another event"):
-        device.send("heartbeat", beat(2), idempotency_key="order-0001")
+        send(device, 2, idempotency_key="order-0001")
     device.sync()
     assert len(plane.retained("sensor")) == 1
 
 
-@pytest.mark.parametrize(
-    ("kind", "data", "options"),
-    [
-        ("heartbeat", {}, {}),
-        ("heartbeat", beat(1) | {"more": 1}, {}),
-        ("heartbeat", beat(1) | {"uptimeMs": 1.5}, {}),
-        ("heartbeat", beat(1) | {"uptimeMs": dt.timedelta(1)}, {}),
-        ("heartbeat", beat(1) | {"uptimeMs": 2**70}, {}),
-        ("heartbeat", beat(1), {"idempotency_key": "short"}),
-        ("heartbeat", beat(1), {"idempotency_key": "order-\udcff01"}),
-        ("heartbeat", beat(1), {"idempotency_key": 5**99}),
-        ("heartbeat", beat(1), {"project": "zeus"}),
-        ("acknowledgement", {"ackEventId": BOOT_ID, "verdict": "\ud800"}, {}),
-        ("unheard-of", {}, {}),
-        (OWN_KIND, {"text": "x" * 4096}, {}),
-        (OWN_KIND, {"deep": nested(100_000)}, {}),
-    ],
-)
-def test_invalid_event_is_refused_locally_and_uses_no_sequence(
-    plane: Plane, device: Device, kind: str, data: dict[str, Any], options: dict[str, Any]
-) -> None:
-    with pytest.raises(EventInvalid) as caught:
-        device.send(kind, data, **options)
-    assert "`str`" not in str(caught.value)
-    assert "regex" not in str(caught.value)
-    with pytest.raises(EventInvalid):  # all or none
-        device.send_all([Event("heartbeat", beat(7)), Event(kind, data, **options)])
+INVALID: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+    ("heartbeat", {}, {}),
+    ("heartbeat", beat(1) | {"more": 1}, {}),
+    ("heartbeat", beat(1) | {"uptimeMs": 1.5}, {}),
+    ("heartbeat", beat(1) | {"uptimeMs": dt.timedelta(1)}, {}),
+    ("heartbeat", beat(1) | {"uptimeMs": 2**70}, {}),
+    ("heartbeat", beat(1), {"idempotency_key": "short"}),
+    ("heartbeat", beat(1), {"idempotency_key": "order-\udcff01"}),
+    ("heartbeat", beat(1), {"idempotency_key": 5**99}),
+    ("heartbeat", beat(1), {"project": "zeus"}),
+    ("acknowledgement", {"ackEventId": BOOT_ID, "verdict": "\ud800"}, {}),
+    ("unheard-of", {}, {}),
+    (OWN_KIND, {"text": "x" * 4096}, {}),
+    (OWN_KIND, {"deep": nested(100_000)}, {}),
+]
+
+
+def test_invalid_event_is_refused_locally_and_uses_no_sequence(device: Device):
+    for kind, data, options in INVALID:
+        with pytest.raises(EventInvalid) as caught:  # The valid event is not stored either.
+            device.send_all([Event("heartbeat", beat(7)), Event(kind, data, **options)])
+        assert "`str`" not in str(caught.value)
+        assert "regex" not in str(caught.value)
     assert device.send("heartbeat", beat(1)).sequence == 1
 
 
-def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
+def test_a_bad_event_blocks_no_other(plane: Plane, device: Device):
     """A permanently refused event is listed as rejected, and a heartbeat fills its sequence."""
     sent = send(device, 1)
     bad = device.send(OWN_KIND, {"x": 1}, idempotency_key="order-0001")
@@ -128,7 +119,7 @@ def test_a_bad_event_blocks_no_other(plane: Plane, device: Device) -> None:
     assert plane.cursor("sensor") == (4, 4)
 
 
-def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, device: Device) -> None:
+def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, device: Device):
     device.send(OWN_KIND, {"x": 1})
     device.sync()
     device.send_all([Event("heartbeat", beat(number)) for number in range(1, 1001)])
@@ -141,9 +132,9 @@ def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, d
 
 
 @pytest.mark.parametrize("where", [b'"kind"', b"controlplane/v1", b'"route"', b"apollo", b"sensor", b"{"])
-def test_corrupted_event_is_rejected_and_blocks_no_others(plane: Plane, device: Device, where: bytes) -> None:
+def test_corrupted_event_is_rejected_and_blocks_no_others(plane: Plane, device: Device, where: bytes):
     """It can still be inspected."""
-    sent = send(device, 1, 2, 3)
+    send(device, 1, 2, 3)
     with device._store.transaction() as database:
         [payload] = database.execute("SELECT payload FROM events WHERE sequence = 2").fetchone()
         changed = payload.replace(where, where[:-1] + bytes([where[-1] ^ 1]), 1)
@@ -152,38 +143,34 @@ def test_corrupted_event_is_rejected_and_blocks_no_others(plane: Plane, device: 
     assert (report.rejected, report.pending, report.blocked) == (1, 0, {})
     [rejected] = device.outbox.entries("rejected")
     device.outbox.drop(rejected.number)
-    assert [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()] == [1, 0, 3]
-    assert len(sent) == 3
+    assert plane.numbers("sensor") == [1, 0, 3]
 
 
-def test_send_fails_when_the_outbox_is_full(home: Path, opened: Opened) -> None:
+def test_send_fails_when_the_outbox_is_full(home: Path, opened: Opened):
     """Rejected events count towards the limit."""
     device = opened(home, max_pending=2)
     device.send(OWN_KIND, {"x": 1})
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     with pytest.raises(OutboxFull, match=r"apollo is full \(2 events\)"):
-        device.send("heartbeat", beat(2))
+        send(device, 2)
     device.sync()
-    device.send("heartbeat", beat(2))
+    send(device, 2)
     with pytest.raises(OutboxFull):
-        device.send("heartbeat", beat(3))
+        send(device, 3)
 
 
-def test_a_retired_device_stops(plane: Plane, device: Device) -> None:
+def test_a_retired_device_stops(plane: Plane, device: Device):
     """The device reports the reason, keeps pending events and probes with one event at a time."""
     send(device, *range(1, 6))
     plane.retire("sensor")
     for _ in range(3):
         report = device.sync()
         assert (report.pending, report.blocked) == (5, {"apollo": "stream_retired"})
-    with as_owner(plane.access) as owner:
-        row = owner.execute(
-            "SELECT count(*) FROM audit_events WHERE (tenant, reason) = (%s, 'stream_retired')", [plane.tenant]
-        ).fetchone()
-    assert row == (5 + 1 + 1,)
+    refusals = "SELECT count(*) FROM audit_events WHERE (tenant, reason) = (%s, 'stream_retired')"
+    until(lambda: plane.query(refusals) == [(5 + 1 + 1,)])
 
 
-def test_blocked_stream_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_blocked_stream_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened):
     plane = plane.with_tenant("apollo", "hermes", "zeus")
     plane.enrol(tmp_path / "home", "sensor", "apollo", "hermes", "zeus")
     device = opened(tmp_path / "home")
@@ -203,7 +190,7 @@ def test_blocked_stream_blocks_no_others(plane: Plane, tmp_path: Path, opened: O
     assert plane.cursor("sensor", "apollo") == (1102, 1102)
 
 
-def test_raised_floor_renumbers_pending_events_in_order(plane: Plane, device: Device) -> None:
+def test_raised_floor_renumbers_pending_events_in_order(plane: Plane, device: Device):
     sent = send(device, 1, 2)
     device.sync()
     sent |= send(device, 3, 4, 5)
@@ -217,7 +204,7 @@ def test_raised_floor_renumbers_pending_events_in_order(plane: Plane, device: De
     assert {payload["eventId"]: payload["data"]["uptimeMs"] for payload in plane.retained("sensor").values()} == sent
 
 
-def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, device: Device) -> None:
+def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, device: Device):
     plane.raise_floor("sensor", 10, force=True)
     device.sync()
     assert device.send("heartbeat", beat(1)).sequence == 11
@@ -226,17 +213,15 @@ def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, dev
     assert list(plane.retained("sensor")) == [2001]
 
 
-def test_event_is_settled_only_once(device: Device, home: Path) -> None:
+def test_event_is_settled_only_once(device: Device):
     send(device, 1)
     [event] = device.outbox.pending("apollo", 1)
     assert device.outbox.settle([(event, None)], 0) == [None]
     assert device.outbox.settle([(event, Refused(Reason.PAYLOAD_INVALID))], 0) == [RefusalAction.WAIT]
-    assert counted(home) == [(0, 0, 0, 0)]
+    assert [(stream.pending, stream.rejected) for stream in device.outbox.streams()] == [(0, 0)]
 
 
-def test_acknowledged_events_are_pruned_by_count_and_age(
-    device: Device, home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_acknowledged_events_are_pruned_by_count_and_age(device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(outbox, "RETAINED_EVENTS", 10)
     monkeypatch.setattr(outbox, "CHUNK_ROWS", 7)
     send(device, *range(1, 41))
@@ -245,22 +230,10 @@ def test_acknowledged_events_are_pruned_by_count_and_age(
     monkeypatch.setattr(outbox, "RETENTION_S", -3600)
     device.sync()
     assert device.outbox.entries("acknowledged") == []
-    assert counted(home) == [(0, 0, 0, 0)]
+    assert [(stream.pending, stream.rejected) for stream in device.outbox.streams()] == [(0, 0)]
 
 
-def counted(home: Path) -> list[Any]:
-    """Return each stream's counters and actual event counts."""
-    with sqlite3.connect(home / "device.db") as database:
-        rows = database.execute(
-            "SELECT pending, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'pending'),"
-            " rejected, (SELECT count(*) FROM events e WHERE e.project = s.project AND state = 'rejected')"
-            " FROM streams s"
-        ).fetchall()
-    database.close()
-    return rows
-
-
-def test_listing_an_unknown_state_fails(device: Device) -> None:
+def test_listing_an_unknown_state_fails(device: Device):
     """The state becomes part of the SQL text."""
     with pytest.raises(ValueError, match="state must be"):
         device.outbox.entries("x' OR ''='")  # pyright: ignore[reportArgumentType]

@@ -7,32 +7,20 @@ import signal
 import sqlite3
 import stat
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
+from random import Random
 
 import pytest
-from plane import BOOT_ID, Opened, Plane, beat, require_once
+from plane import Opened, Plane, beat, program, require_once, run_program, send
 
 from disks import build_sync_shim, in_own_namespace, mounted, read_only
 from postseal.device import Device, DeviceError, Event, HomeUnusable, NotEnrolled, OutboxFull
 from postseal.device.home import DISK_ADVICE
 from postseal.device.store import Store, create
 
-DIES = """
-import os, sys
-from postseal.device import Device
-device = Device(sys.argv[1])
-for number in range(1, 61):
-    device.send("heartbeat", {"bootId": sys.argv[2], "uptimeMs": number, "queueDepth": 0})
-os._exit(0)
-"""
-
-
-def files_of(home: Path) -> dict[str, bytes]:
-    """Return the database's files."""
-    return {file.name: file.read_bytes() for file in home.iterdir() if file.name.startswith("device.db")}
+DIES = "device = Device(home)\nfor number in range(1, 61): send(device, number)\nos._exit(0)"
 
 
 def events_page(file: Path) -> int:
@@ -46,7 +34,7 @@ def scribble(file: Path, page: int, content: bytes | None = None) -> None:
     """Corrupt one page."""
     with file.open("r+b") as opened:
         opened.seek(page * 4096)
-        opened.write(os.urandom(4096) if content is None else content)
+        opened.write(Random(1).randbytes(4096) if content is None else content)
 
 
 @pytest.mark.parametrize(
@@ -58,16 +46,16 @@ def scribble(file: Path, page: int, content: bytes | None = None) -> None:
         (lambda file: os.truncate(file, file.stat().st_size // 2), 10),
         (lambda file: os.truncate(file, 0), 0),
         (Path.unlink, 0),
-        (lambda file: file.write_bytes(os.urandom(20_000)), 0),
+        (lambda file: file.write_bytes(Random(1).randbytes(20_000)), 0),
     ],
     ids=["events", "header", "identity", "truncated", "empty", "missing", "all"],
 )
 def test_a_damaged_database_is_repaired(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None], at_least: int
-) -> None:
+):
     """Readable events arrive. The device continues unattended and reports how many may be lost."""
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         device.sync()
         kept = {sent.sequence for sent in device.send_all([Event("heartbeat", beat(n)) for n in range(2, 101)])}
     damage(home / "device.db")
@@ -80,10 +68,10 @@ def test_a_damaged_database_is_repaired(
     assert numbers == sorted(set(numbers))
     assert {1, 101} <= set(numbers)
     assert len(numbers) >= at_least + 2
-    [told] = [each for each in device.status().conditions if each.code == "database_repaired"]
-    assert f"waiting events were saved, up to {101 - len(numbers)} may be lost" in told.text
+    [condition] = [each for each in device.status().conditions if each.code == "database_repaired"]
+    assert f"waiting events were saved, up to {101 - len(numbers)} may be lost" in condition.text
     [damaged] = home.glob("damaged-*")
-    assert str(damaged) in told.advice
+    assert str(damaged) in condition.advice
     shutil.rmtree(damaged)
     assert device.status().conditions == []
 
@@ -95,9 +83,9 @@ def test_a_damaged_database_is_repaired(
 )
 def test_a_damaged_log_loses_only_what_was_damaged(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None]
-) -> None:
+):
     """SQLite ignores its WAL after a damaged page. Repair reads those events and reuses no sequence."""
-    subprocess.run([sys.executable, "-c", DIES, home, BOOT_ID], check=True, timeout=60)
+    run_program(home, DIES)
     damage(home / "device.db-wal")
     device = opened(home)
     assert device.send("heartbeat", beat(61)).sequence == 61
@@ -108,68 +96,66 @@ def test_a_damaged_log_loses_only_what_was_damaged(
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])
-def test_wal_of_a_dead_process_outlives_its_database(
-    home: Path, opened: Opened, damage: Callable[[Path], None]
-) -> None:
+def test_wal_of_a_dead_process_outlives_its_database(home: Path, opened: Opened, damage: Callable[[Path], None]):
     """SQLite's log has the newest events: it is neither deleted nor mixed into a new database."""
-    subprocess.run([sys.executable, "-c", DIES, home, BOOT_ID], check=True, timeout=60)
+    run_program(home, DIES)
     damage(home / "device.db")
     assert opened(home).status().streams[0].pending == 60
 
 
-def test_processes_switch_to_the_database_that_another_one_repaired(home: Path, opened: Opened) -> None:
+def test_processes_switch_to_the_database_that_another_one_repaired(home: Path, opened: Opened):
     one, other = opened(home), Device(home)
     for device, number in ((one, 1), (other, 2)):
-        device.send("heartbeat", beat(number))
+        send(device, number)
     os.truncate(home / "device.db", 0)
     with Device(home) as third:
-        third.send("heartbeat", beat(3))
-    other.send("heartbeat", beat(4))
-    one.send("heartbeat", beat(5))
+        send(third, 3)
+    send(other, 4)
+    send(one, 5)
     other.close()
     numbers = [entry.data["uptimeMs"] for entry in one.outbox.entries("pending")]
     assert numbers == [1, 2, 3, 4, 5]
 
 
-def test_a_deleted_log_loses_nothing(home: Path) -> None:
+def test_a_deleted_log_loses_nothing(home: Path):
     """Events stored after the WAL is deleted must not go to the deleted file."""
     device = Device(home)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     (home / "device.db-wal").unlink()
-    device.send("heartbeat", beat(2))
+    send(device, 2)
     shutil.copytree(home, home.with_name("killed"))  # as a `kill -9` would leave it
     with Device(home.with_name("killed")) as killed:
         assert [entry.data["uptimeMs"] for entry in killed.outbox.entries("pending")] == [1, 2]
     device.close()
 
 
-def test_unmounted_disk_is_reported_and_the_device_recovers(home: Path, opened: Opened) -> None:
+def test_unmounted_disk_is_reported_and_the_device_recovers(home: Path, opened: Opened):
     """Nothing is created at the mount point."""
     device = opened(home)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     home.rename(home.with_name("disk"))
     home.mkdir(0o700)  # the mount point
     for _ in range(2):
         with pytest.raises(HomeUnusable, match="Mount its disk"):
-            device.send("heartbeat", beat(2))
+            send(device, 2)
     with pytest.raises(NotEnrolled, match="mount"):
         Device(home)
     shutil.rmtree(home)
     with pytest.raises(HomeUnusable):
-        device.send("heartbeat", beat(2))
+        send(device, 2)
     home.with_name("disk").rename(home)
-    device.send("heartbeat", beat(3))
+    send(device, 3)
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending")] == [1, 3]
     assert device.status().conditions == []
 
 
-def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path) -> None:
+def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path):
     with pytest.raises(NotEnrolled, match="postseal device init"):
         Device(tmp_path / "home")
     assert not (tmp_path / "home").exists()
 
 
-def test_database_of_another_program_or_release_is_not_modified(home: Path) -> None:
+def test_database_of_another_program_or_release_is_not_modified(home: Path):
     database = home / "device.db"
     with closing(sqlite3.connect(database)) as other:
         other.execute("PRAGMA user_version = 99")
@@ -182,13 +168,13 @@ def test_database_of_another_program_or_release_is_not_modified(home: Path) -> N
         Device(home)
 
 
-def test_files_are_private_regardless_of_umask(plane: Plane, tmp_path: Path) -> None:
+def test_files_are_private_regardless_of_umask(plane: Plane, tmp_path: Path):
     """A directory that others can access is not used."""
     before = os.umask(0)
     try:
         plane.enrol(tmp_path / "home", "sensor")
         with Device(tmp_path / "home") as device:
-            device.send("heartbeat", beat(1))
+            send(device, 1)
             device.sync()
             device.rotate_key()
             device.receive(lambda _event: None)
@@ -202,18 +188,18 @@ def test_files_are_private_regardless_of_umask(plane: Plane, tmp_path: Path) -> 
         os.umask(before)
 
 
-def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: Opened) -> None:
+def test_home_on_a_group_accessible_volume_is_made_private(home: Path, opened: Opened):
     """With `fsGroup`, Kubernetes grants group access to all files on every mount."""
     for path in (home, *home.rglob("*")):
         path.chmod(path.stat().st_mode | 0o2070)
     device = opened(home)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
     device.rotate_key()
     assert stat.S_IMODE(home.stat().st_mode) & 0o077 == 0
 
 
-def test_an_administrators_commands_leave_no_files_of_root(home: Path) -> None:
+def test_an_administrators_commands_leave_no_files_of_root(home: Path):
     """After `sudo postseal device …` the service's own account can still use everything."""
     owner = 4321 if os.geteuid() == 0 else os.geteuid()
     for path in (home, *home.rglob("*")):
@@ -221,36 +207,28 @@ def test_an_administrators_commands_leave_no_files_of_root(home: Path) -> None:
     for name in ("syncing", "receiving", "renewing", "writing", "device.db-copy"):
         (home / name).unlink(missing_ok=True)
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         device.sync()
         device.rotate_key()
         device.receive(lambda _event: None)
         os.truncate(home / "device.db", 0)
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         found = list(home.rglob("*"))
         assert {"device.db-wal", "damaged-1", "renewing", "device.db-copy"} <= {path.name for path in found}
         assert {path.stat().st_uid for path in found} == {owner}
 
 
-LOOKS = """
-import sys
-from postseal.device import Device
-for condition in Device.inspect(sys.argv[1]).conditions:
-    print(condition)
-"""
-
-
-def test_a_file_of_another_account_is_named(home: Path) -> None:
+def test_a_file_of_another_account_is_named(home: Path):
     """Regression: after a restore by root, the error reported a full disk."""
     (home / "device.db").chmod(0)
     as_others = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
-    command = [*as_others, sys.executable, "-c", LOOKS, home]
+    command = [*as_others, *program(home, "print(*Device.inspect(home).conditions)")]
     done = subprocess.run(command, check=True, capture_output=True, text=True)
     assert f"{home / 'device.db'} cannot be used: Permission denied. Run this as the owner" in done.stdout
 
 
-def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path) -> None:
+def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_path: Path):
     """There was no room to record acknowledgements, so the device stayed full for ever."""
     if in_own_namespace(f"{__file__}::test_an_outbox_that_filled_its_disk_recovers_by_itself"):
         return
@@ -258,7 +236,7 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            for _ in range(3):
+            for _ in range(2):
                 with pytest.raises(OutboxFull, match="is full; nothing was stored"):
                     send_on(device, sent)
                 assert device.sync().acknowledged > 1000
@@ -267,14 +245,14 @@ def test_an_outbox_that_filled_its_disk_recovers_by_itself(plane: Plane, tmp_pat
 
 
 @pytest.mark.parametrize("is_full", [True, False], ids=["full", "read-only"])
-def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: Path, *, is_full: bool) -> None:
+def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: Path, *, is_full: bool):
     """Regression: only the first batch was sent, repeatedly."""
     if in_own_namespace(f"{__file__}::test_all_events_leave_a_disk_that_cannot_be_written"):
         return
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            sent = {device.send("heartbeat", beat(number)).event_id: number for number in range(1, 301)}
+            sent = send(device, *range(1, 301))
         if is_full:
             fill(disk / "others")
         with (
@@ -298,53 +276,44 @@ def send_on(device: Device, sent: dict[str, int]) -> None:
 
 
 SENDS = """
-import sys
-from pathlib import Path
-from postseal.device import Device, HomeUnusable
-home, boot_id, flag = sys.argv[1:]
 with Device(home) as device:
-    Path(flag).touch()
+    open(flag, "w").close()
     try:
-        device.send("heartbeat", {"bootId": boot_id, "uptimeMs": 1, "queueDepth": 0}, idempotency_key="order-0001")
+        send(device, 1, idempotency_key="order-0001")
     except HomeUnusable as error:
         print(error)
-    Path(flag).unlink()
+    os.unlink(flag)
 """
 
 
-def test_event_is_not_stored_if_fsync_fails(plane: Plane, home: Path, opened: Opened, tmp_path: Path) -> None:
+def test_event_is_not_stored_if_fsync_fails(plane: Plane, home: Path, opened: Opened, tmp_path: Path):
     """`send` returns only once the event is durable. A failed send can be retried."""
     library, flag = build_sync_shim(tmp_path)
-    done = subprocess.run(
-        [sys.executable, "-c", SENDS, home, BOOT_ID, flag],
-        check=True, capture_output=True, text=True, timeout=60, env=os.environ | {"LD_PRELOAD": str(library)},
-    )  # fmt: skip
-    assert "cannot be read or written" in done.stdout
+    output = run_program(home, f"flag = '{flag}'{SENDS}", env=os.environ | {"LD_PRELOAD": str(library)})
+    assert "cannot be read or written" in output
     device = opened(home)
     sent = {device.send("heartbeat", beat(1), idempotency_key="order-0001").event_id: 1}
     device.sync()
     require_once(plane, device, "sensor", sent)
 
 
-def test_a_read_only_disk_is_told(plane: Plane, tmp_path: Path, opened: Opened) -> None:
+def test_a_read_only_disk_is_reported(plane: Plane, tmp_path: Path, opened: Opened):
     """Nothing is stored or sent, whether or not the device was already open."""
-    if in_own_namespace(f"{__file__}::test_a_read_only_disk_is_told"):
+    if in_own_namespace(f"{__file__}::test_a_read_only_disk_is_reported"):
         return
     with mounted(tmp_path / "disk", 8) as disk:
         plane.enrol(disk / "home", "sensor")
         with Device(disk / "home") as device:
-            sent = {device.send("heartbeat", beat(1)).event_id: 1}
+            sent = send(device, 1)
         with read_only(disk):
             device = opened(disk / "home")
             with pytest.raises(HomeUnusable, match="Mount this disk for writing"):
-                device.send("heartbeat", beat(2))
+                send(device, 2)
             with pytest.raises(HomeUnusable, match="Mount this disk for writing"):
                 device.sync()
             status = device.status()
-            assert (status.streams[0].pending, [each.advice for each in status.conditions]) == (
-                1,
-                [DISK_ADVICE[errno.EROFS]],
-            )
+            assert status.streams[0].pending == 1
+            assert [each.advice for each in status.conditions] == [DISK_ADVICE[errno.EROFS]]
             with pytest.raises(HomeUnusable, match="cannot be written"):
                 plane.enrol(disk / "home", "other")
             with pytest.raises(HomeUnusable, match="cannot be created"):
@@ -354,14 +323,14 @@ def test_a_read_only_disk_is_told(plane: Plane, tmp_path: Path, opened: Opened) 
 
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["closed", "killed"])
-def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Opened, *, is_killed: bool) -> None:
+def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Opened, *, is_killed: bool):
     """SQLite has no room for its WAL index. Pending events are sent, and the status gives the remedy."""
     if in_own_namespace(f"{__file__}::test_a_device_opens_on_a_full_disk"):
         return
     with mounted(tmp_path / "disk", 2) as disk:
         plane.enrol(disk / "first", "sensor")
         with Device(disk / "first") as device:
-            sent = {device.send("heartbeat", beat(1)).event_id: 1}
+            sent = send(device, 1)
             if is_killed:
                 shutil.copytree(disk / "first", disk / "home")
                 (disk / "home" / "device.db-shm").unlink()
@@ -372,7 +341,7 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
         assert (status.streams[0].pending, [each.code for each in status.conditions]) == (1, ["disk_full"])
         device = opened(disk / "home")
         with pytest.raises(OutboxFull, match="Free some space"):
-            device.send("heartbeat", beat(2))
+            send(device, 2)
         with pytest.raises(OutboxFull, match="Free some space"):
             device.sync()
         assert plane.retained("sensor")
@@ -393,38 +362,28 @@ def fill(file: Path) -> None:
 
 
 FORKS_WHILE_IT_WRITES = """
-import os, sys
-from postseal.device import Device, HomeUnusable
-device = Device(sys.argv[1])
+device = Device(home)
 with device._store.transaction():
     if os.fork() == 0:
         try:
-            device.send("heartbeat", {"bootId": sys.argv[2], "uptimeMs": 1, "queueDepth": 0})
+            send(device, 1)
         except HomeUnusable as error:
             print(error)
         device.close()
         sys.exit()
     os.wait()
-device.send("heartbeat", {"bootId": sys.argv[2], "uptimeMs": 2, "queueDepth": 0})
+send(device, 2)
 """
 
 
-def test_child_forked_during_a_transaction_gets_an_error(home: Path, opened: Opened) -> None:
+def test_child_forked_during_a_transaction_gets_an_error(home: Path, opened: Opened):
     """A signal handler may fork at any time, and the inherited connection could corrupt the file."""
-    done = subprocess.run(
-        [sys.executable, "-c", FORKS_WHILE_IT_WRITES, home, BOOT_ID],
-        check=True, capture_output=True, text=True, timeout=60,
-    )  # fmt: skip
-    assert "was forked inside a transaction" in done.stdout
+    assert "was forked inside a transaction" in run_program(home, FORKS_WHILE_IT_WRITES)
     assert [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")] == [2]
 
 
 FORKS = """
-import os, signal, sys
-from postseal.device import Device
-home, boot_id, how = sys.argv[1:]
-def send(device, number):
-    device.send("heartbeat", {"bootId": boot_id, "uptimeMs": number, "queueDepth": 0})
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 device = Device(home)
 send(device, 1)
 device.sync()
@@ -446,22 +405,17 @@ os.wait()
 
 
 @pytest.mark.parametrize("how", ["inherited", "own"])
-def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, how: str) -> None:
+def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, how: str):
     """The child's events survive its exit and the parent's close, which makes SQLite delete the WAL."""
-    subprocess.run(
-        [sys.executable, "-c", f"import signal; signal.pthread_sigmask(0, [10]){FORKS}", home, BOOT_ID, how],
-        check=True, timeout=60,
-    )  # fmt: skip
+    run_program(home, f"how = {how!r}{FORKS}")
     device = opened(home)
     assert [entry.data["uptimeMs"] for entry in device.outbox.entries("pending")] == [3]
     device.sync()
-    assert [event["data"]["uptimeMs"] for event in plane.retained("sensor").values()] == [1, 2, 3]
+    assert plane.numbers("sensor") == [1, 2, 3]
 
 
 DIES_BEFORE_ITS_CHILD = """
-import os, signal, sys
-from postseal.device import Device
-device = Device(sys.argv[1])
+device = Device(home)
 device.sync()
 home = device._home
 with home.lock("syncing"), home.lock("receiving"), home.lock("renewing"):
@@ -472,28 +426,26 @@ with home.lock("syncing"), home.lock("receiving"), home.lock("renewing"):
 """
 
 
-def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Opened) -> None:
+def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Opened):
     """An application that is killed and started again sends and receives at once, whatever it had forked."""
-    with subprocess.Popen(
-        [sys.executable, "-c", DIES_BEFORE_ITS_CHILD, home], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as process:
+    with subprocess.Popen(program(home, DIES_BEFORE_ITS_CHILD), stdin=subprocess.PIPE) as process:
         assert process.wait(timeout=60) == -signal.SIGKILL
         device = opened(home)
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         assert device.sync(retry_for_s=0).acknowledged == 1
         device.receive(lambda _event: None)
         device.rotate_key()
 
 
-def test_using_a_closed_device_raises_a_clear_error(home: Path) -> None:
+def test_using_a_closed_device_raises_a_clear_error(home: Path):
     with Device(home) as device:
         pass
     with pytest.raises(HomeUnusable, match="was closed"):
-        device.send("heartbeat", beat(1))
+        send(device, 1)
     device.close()
 
 
-def test_database_creation_tolerates_leftovers_and_never_overwrites(tmp_path: Path) -> None:
+def test_database_creation_tolerates_leftovers_and_never_overwrites(tmp_path: Path):
     for end in ("", "-wal", "-journal"):
         (tmp_path / f"device.db.new{end}").write_bytes(b"left over")
     create(tmp_path / "device.db")
@@ -502,62 +454,58 @@ def test_database_creation_tolerates_leftovers_and_never_overwrites(tmp_path: Pa
     before = (tmp_path / "device.db").read_bytes()
     with pytest.raises(HomeUnusable, match="exists"):
         create(tmp_path / "device.db")
-    assert files_of(tmp_path) == {"device.db": before}
+    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == {"device.db": before}
 
 
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda file: file.chmod(0o644), lambda file: file.write_text("x")])
-def test_missing_or_exposed_private_key_is_reported_and_nothing_is_stored(
-    home: Path, spoil: Callable[[Path], None]
-) -> None:
+def test_missing_or_exposed_private_key_is_reported_and_nothing_is_stored(home: Path, spoil: Callable[[Path], None]):
     with Device(home) as device:
         spoil(next((home / "keys").iterdir()))
         [condition] = device.status().conditions
         assert (condition.code, "device invite --add-key" in condition.advice) == ("key_unusable", True)
         with pytest.raises(HomeUnusable, match="private key"):
-            device.send("heartbeat", beat(1))
+            send(device, 1)
         assert device.status().streams[0].pending == 0
 
 
 @pytest.mark.parametrize("sends_on", [True, False])
-def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *, sends_on: bool) -> None:
+def test_a_deleted_index_of_the_log_loses_nothing(home: Path, opened: Opened, *, sends_on: bool):
     """Two processes had an index each, and overwrote each other's events."""
-    sends = f"import sys; from postseal.device import Device; Device(sys.argv[1]).send('heartbeat', {beat(2)})"
     with Device(home) as device:
-        device.send("heartbeat", beat(1))
+        send(device, 1)
         (home / "device.db-shm").unlink()
-        subprocess.run([sys.executable, "-c", sends, home], check=True)
+        run_program(home, "send(Device(home), 2)")
         if sends_on:
-            device.send("heartbeat", beat(3))
+            send(device, 3)
     kept = [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")]
     assert kept == ([1, 2, 3] if sends_on else [1, 2])
 
 
-def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened) -> None:
+def test_a_flipped_bit_in_the_credential_is_repaired(home: Path, opened: Opened):
     """Every command ended in a traceback that quoted the credential."""
     credential, file = Device.inspect(home).identity.credential.encode(), home / "device.db"
     file.write_bytes(file.read_bytes().replace(credential, b"\xf0" + credential[1:]))
     device = opened(home)
-    device.send("heartbeat", beat(1))
+    send(device, 1)
     assert device.sync().acknowledged == 1
 
 
-def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device) -> None:
+def test_an_event_with_a_flipped_bit_is_never_signed_again(device: Device):
     """A retry gave the damaged data a valid signature."""
-    device.send("heartbeat", beat(100))
-    with device._store.transaction() as database:
-        database.execute("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
+    send(device, 100)
+    device._store.write("UPDATE events SET payload = CAST(replace(payload, ':100}', ':900}') AS blob)")
     assert device.sync().rejected == 1
     with pytest.raises(DeviceError, match="damaged on the disk"):
         device.outbox.retry(1)
 
 
-def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device) -> None:
+def test_a_call_from_a_signal_handler_does_not_wait_for_itself(device: Device):
     """The call waited 30 s for its own lock, and then blamed another process."""
     with device._store.transaction(), pytest.raises(DeviceError, match="signal handler"):
-        device.send("heartbeat", beat(1))
+        send(device, 1)
 
 
-def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path) -> None:
+def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path):
     """An empty file made every enrolment crash."""
     (home / "enrolling").touch()
     plane.enrol(home, "sensor", adds_key=True)

@@ -50,12 +50,7 @@ def payload_of(x: object) -> dict[str, Any]:
     return sample() | {"data": {"kind": "acme.job", "x": x}}
 
 
-def rfc8785(value: object) -> bytes:
-    """Encode canonically with an independent encoder. Supports ASCII names and any text."""
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
-
-
-def is_taken(raw: bytes, kinds: Kinds) -> bool:
+def is_accepted(raw: bytes, kinds: Kinds) -> bool:
     """Whether the payload opens; every refusal here is `payload_invalid`."""
     try:
         opened = open_payload(raw, kinds)

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from postseal.wire.envelope import canonical_json, is_canonical
@@ -73,7 +73,6 @@ VALUES = st.recursive(
 )
 
 
-@settings(deadline=None)  # tolerate a slow machine
 @given(VALUES)
 def test_supported_values_round_trip(value: object):
     raw = canonical_json(value)

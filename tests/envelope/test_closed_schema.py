@@ -12,14 +12,13 @@ from kind_samples import (
     FILE,
     TEXT,
     UUID_PATTERN,
-    is_taken,
+    is_accepted,
     payload_of,
     read,
     refusal,
-    rfc8785,
     schema_with,
 )
-from wire_samples import UUID_TEXT
+from wire_samples import UUID_TEXT, canonical
 
 from postseal.registry.kinds import MAX_SCHEMA_BYTES
 
@@ -290,8 +289,8 @@ def test_a_closed_schema_accepts_only_values_within_its_bounds(
 ):
     """`$id` is ignored."""
     kinds = read(schema_with(subschema, **{"$id": "http://[", "$defs": DEFINITIONS}))
-    assert [x for x in good if not is_taken(rfc8785(payload_of(x)), kinds)] == []
-    assert [x for x in bad if is_taken(rfc8785(payload_of(x)), kinds)] == []
+    assert [x for x in good if not is_accepted(canonical(payload_of(x)), kinds)] == []
+    assert [x for x in bad if is_accepted(canonical(payload_of(x)), kinds)] == []
 
 
 @pytest.mark.parametrize(
@@ -324,6 +323,6 @@ def test_a_nonportable_pattern_is_rejected(pattern: str):
 def test_a_portable_pattern_matches_as_in_python(pattern: str, good: str, bad: str | None):
     kinds = read(schema_with({"type": "string", "pattern": pattern}))
     for text in (good, bad or ""):
-        assert is_taken(rfc8785(payload_of(text)), kinds) is bool(re.search(pattern, text))
+        assert is_accepted(canonical(payload_of(text)), kinds) is bool(re.search(pattern, text))
     assert re.search(pattern, good)
     assert bad is None or not re.search(pattern, bad)

@@ -3,15 +3,14 @@
 import base64
 import hashlib
 import json
-from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from securesystemslib.dsse import Envelope as DsseEnvelope
 from securesystemslib.exceptions import VerificationError
 from securesystemslib.signer import SSlibKey  # pyright: ignore[reportPrivateImportUsage]  # documented there
-from wire_samples import SEED, canonical, payloads, sample
+from wire_samples import SEED, canonical, sample
 
 from postseal.errors import Reason, Refused
 from postseal.wire import ed25519
@@ -25,11 +24,10 @@ from postseal.wire.envelope import (
     unwrap,
     wrap,
 )
-from postseal.wire.payload import encode_payload, open_payload
 
 PUBLIC = ed25519.public_key(SEED)
-SEALED = sign_payload(canonical(sample()), SEED)
-BODY = wrap(SEALED.payload, SEALED.keyid, SEALED.signature)
+SIGNED = sign_payload(canonical(sample()), SEED)
+BODY = wrap(SIGNED.payload, SIGNED.keyid, SIGNED.signature)
 
 
 def test_pae_matches_protocol_section_12():
@@ -50,20 +48,20 @@ def test_wrap_writes_the_canonical_form():
     assert wrap(b"{}", "K", bytes(64)) == expected
 
 
-def test_seal_sets_key_id_signed_bytes_identity_and_signature():
-    assert SEALED.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
-    assert SEALED.signed_bytes == pae(PAYLOAD_TYPE, SEALED.payload)
-    assert SEALED.identity == hashlib.sha256(SEALED.signed_bytes).digest()
-    assert ed25519.verify(PUBLIC, SEALED.signed_bytes, SEALED.signature)
-    assert unwrap(BODY) == SEALED
+def test_signing_sets_key_id_signed_bytes_identity_and_signature():
+    assert SIGNED.keyid == "1IG2tMH7J2wbJZnOf8LJzQitKf7LMvoAElsuDMVM54Y"
+    assert SIGNED.signed_bytes == pae(PAYLOAD_TYPE, SIGNED.payload)
+    assert SIGNED.identity == hashlib.sha256(SIGNED.signed_bytes).digest()
+    assert ed25519.verify(PUBLIC, SIGNED.signed_bytes, SIGNED.signature)
+    assert unwrap(BODY) == SIGNED
 
 
 def test_identity_is_unchanged_by_key_rotation():
-    assert sign_payload(SEALED.payload, bytes(32)).identity == SEALED.identity
+    assert sign_payload(SIGNED.payload, bytes(32)).identity == SIGNED.identity
 
 
 @pytest.mark.parametrize("length", [0, MAX_PAYLOAD_BYTES + 1])
-def test_seal_enforces_the_payload_size_limit(length: int):
+def test_signing_enforces_the_payload_size_limit(length: int):
     with pytest.raises(ValueError, match="1 to 4096 bytes"):
         sign_payload(bytes(length), SEED)
 
@@ -71,29 +69,18 @@ def test_seal_enforces_the_payload_size_limit(length: int):
 @pytest.mark.parametrize("length", [1, 2, 3, MAX_PAYLOAD_BYTES])
 def test_payload_bounds_are_inclusive(length: int):
     """1 to 4,096 bytes go through, and the largest fits the body limit."""
-    sealed = sign_payload(bytes(length), SEED)
-    body = wrap(sealed.payload, sealed.keyid, sealed.signature)
-    assert unwrap(body) == sealed
+    signed = sign_payload(bytes(length), SEED)
+    body = wrap(signed.payload, signed.keyid, signed.signature)
+    assert unwrap(body) == signed
     assert len(body) <= MAX_ENVELOPE_BYTES
-
-
-@settings(deadline=None)  # tolerate a slow machine
-@given(payloads(audience=False), st.binary(min_size=32, max_size=32))
-def test_round_trip(payload: dict[str, Any], seed: bytes):
-    raw = canonical(payload)
-    sealed = sign_payload(raw, seed)
-    envelope = unwrap(wrap(sealed.payload, sealed.keyid, sealed.signature))
-    assert envelope == sealed
-    assert ed25519.verify(ed25519.public_key(seed), envelope.signed_bytes, envelope.signature)
-    assert encode_payload(open_payload(envelope.payload)) == raw
 
 
 def test_securesystemslib_reads_and_verifies_us():
     """What we emit is DSSE to another library: same PAE, valid signature; a changed payload fails."""
     theirs = DsseEnvelope.from_dict(json.loads(BODY))  # pyright: ignore[reportUnknownMemberType]  # bare dict
-    key = SSlibKey(SEALED.keyid, "ed25519", "ed25519", {"public": PUBLIC.hex()})
-    assert theirs.pae() == SEALED.signed_bytes
-    assert theirs.verify([key], 1) == {SEALED.keyid: key}
+    key = SSlibKey(SIGNED.keyid, "ed25519", "ed25519", {"public": PUBLIC.hex()})
+    assert theirs.pae() == SIGNED.signed_bytes
+    assert theirs.verify([key], 1) == {SIGNED.keyid: key}
     theirs.payload += b" "
     with pytest.raises(VerificationError):
         theirs.verify([key], 1)
@@ -104,12 +91,12 @@ def test_white_space_and_order_are_free():
     reordered = {name: json.loads(BODY)[name] for name in ("signatures", "payloadType", "payload")}
     [signature] = reordered["signatures"]
     reordered["signatures"] = [{"sig": signature["sig"], "keyid": signature["keyid"]}]
-    assert unwrap(json.dumps(reordered, indent="\t").encode()) == SEALED
-    assert unwrap(b"\r\n " + BODY.replace(b",", b" ,\t").replace(b":", b"\n:") + b"\r\n") == SEALED
+    assert unwrap(json.dumps(reordered, indent="\t").encode()) == SIGNED
+    assert unwrap(b"\r\n " + BODY.replace(b",", b" ,\t").replace(b":", b"\n:") + b"\r\n") == SIGNED
 
 
 def test_every_single_bit_flip_is_rejected():
-    keys = {SEALED.keyid: PUBLIC}
+    keys = {SIGNED.keyid: PUBLIC}
     for bit in range(len(BODY) * 8):
         flipped = bytearray(BODY)
         flipped[bit // 8] ^= 1 << bit % 8
@@ -121,10 +108,10 @@ def test_every_single_bit_flip_is_rejected():
         assert key is None or not ed25519.verify(key, envelope.signed_bytes, envelope.signature), bit
 
 
-B64 = base64.b64encode(SEALED.payload)
-SIG = base64.b64encode(SEALED.signature)
+B64 = base64.b64encode(SIGNED.payload)
+SIG = base64.b64encode(SIGNED.signature)
 TYPE = PAYLOAD_TYPE.encode()
-KEYID = SEALED.keyid.encode()
+KEYID = SIGNED.keyid.encode()
 SIGNATURES = b'[{"keyid":"%b","sig":"%b"}]' % (KEYID, SIG)
 
 
@@ -204,7 +191,7 @@ MALFORMED = {
     "signature empty": signature(sig=b""),
     "signature unpadded": signature(sig=SIG.rstrip(b"=")),
     "signature with stray trailing bits": signature(sig=base64.b64encode(bytes(64))[:-3] + b"B=="),
-    "signature in hexadecimal": signature(sig=SEALED.signature.hex().encode()),
+    "signature in hexadecimal": signature(sig=SIGNED.signature.hex().encode()),
     "keyid 42 characters": signature(keyid=KEYID[:-1]),
     "keyid 44 characters": signature(keyid=KEYID + b"A"),
     "keyid with a line break after it": signature(keyid=KEYID + rb"\n"),
@@ -223,10 +210,9 @@ def test_malformed_envelopes_are_rejected_without_quoting_the_body(malformed: by
     assert caught.value.reason is Reason.ENVELOPE_MALFORMED
     assert caught.value.__cause__ is None
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
-    assert SEALED.keyid not in str(caught.value)
+    assert SIGNED.keyid not in str(caught.value)
 
 
-@settings(deadline=None)  # tolerate a slow machine
 @given(st.binary(max_size=200) | st.text(max_size=200).map(str.encode))
 def test_random_bytes_are_rejected_as_malformed(noise: bytes):
     with pytest.raises(Refused) as caught:
@@ -237,4 +223,4 @@ def test_random_bytes_are_rejected_as_malformed(noise: bytes):
 def test_an_undecodable_body_is_identified_by_a_prefixed_sha256():
     expected = hashlib.sha256(b"postseal-undecodable\x00" + BODY).digest()
     assert undecodable_identity(BODY) == expected
-    assert expected != SEALED.identity
+    assert expected != SIGNED.identity

@@ -12,8 +12,8 @@ from postseal.wire.envelope import sign_payload, unwrap, wrap
 from postseal.wire.payload import envelope_schema
 
 SCHEMA = json.loads(envelope_schema())
-SEALED = sign_payload(b"{}", bytes(range(32)))
-GOOD: dict[str, Any] = json.loads(wrap(SEALED.payload, SEALED.keyid, SEALED.signature))
+SIGNED = sign_payload(b"{}", bytes(range(32)))
+GOOD: dict[str, Any] = json.loads(wrap(SIGNED.payload, SIGNED.keyid, SIGNED.signature))
 [SIGNATURE] = GOOD["signatures"]
 
 
@@ -27,7 +27,7 @@ def signed(**changes: Any) -> dict[str, Any]:
     return GOOD | {"signatures": [SIGNATURE | changes]}
 
 
-TAKEN = [
+VALID = [
     GOOD,
     *(GOOD | {"payload": text(size)} for size in (1, 2, 3, 4094, 4095, 4096)),
     signed(keyid="A" * 43),
@@ -63,11 +63,11 @@ def test_the_schema_is_valid_in_its_declared_dialect() -> None:
     Draft202012Validator.check_schema(SCHEMA)
 
 
-@pytest.mark.parametrize(("envelope", "taken"), [(e, True) for e in TAKEN] + [(e, False) for e in REFUSED])
-def test_schema_and_code_agree(envelope: object, taken: bool) -> None:
-    assert Draft202012Validator(SCHEMA).is_valid(envelope) is taken
+@pytest.mark.parametrize(("envelope", "is_valid"), [(e, True) for e in VALID] + [(e, False) for e in REFUSED])
+def test_schema_and_code_agree(envelope: object, is_valid: bool) -> None:
+    assert Draft202012Validator(SCHEMA).is_valid(envelope) is is_valid
     body = json.dumps(envelope).encode()
-    if taken:
+    if is_valid:
         unwrap(body)
     else:
         with pytest.raises(Refused, match="envelope_malformed"):

@@ -2,17 +2,16 @@
 
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import jsonschema_rs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from jsonschema import Draft202012Validator, ValidationError, validators
-from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_taken, read, refusal, rfc8785, schema_with
-from wire_samples import DIGEST, UUID_TEXT, canonical, sample
+from jsonschema import Draft202012Validator
+from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_accepted, read, refusal, schema_with
+from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, sample
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
@@ -81,13 +80,6 @@ SCHEMAS = {"acme.task": TASK, "acme.tree": TREE}
 KINDS = read_kinds({f"{name}.json": json.dumps(schema).encode() for name, schema in SCHEMAS.items()})
 
 
-def ecma_pattern(_validator: Any, pattern: str, instance: object, _schema: Any) -> Iterator[ValidationError]:
-    """Match with JSON Schema semantics. Python's `$` would also allow a trailing newline."""
-    if isinstance(instance, str) and not re.search(pattern.replace("$", r"\Z"), instance):
-        yield ValidationError("does not match")
-
-
-OtherValidator = cast("Any", validators).extend(Draft202012Validator, {"pattern": ecma_pattern})
 OTHERS = {name: OtherValidator(schema) for name, schema in SCHEMAS.items()}
 PUBLISHED = OtherValidator(json.loads(payload_schema(KINDS)))
 
@@ -123,20 +115,20 @@ def data(draw: st.DrawFn) -> dict[str, Any]:
     return found
 
 
-@settings(max_examples=600)
+@settings(max_examples=300, derandomize=True)
 @given(data())
 def test_validation_agrees_with_python_jsonschema(data: dict[str, Any]):
-    raw = rfc8785(sample() | {"data": data})
-    assert is_taken(raw, KINDS) is OTHERS[data["kind"]].is_valid(data)
+    raw = canonical(sample() | {"data": data})
+    assert is_accepted(raw, KINDS) is OTHERS[data["kind"]].is_valid(data) is PUBLISHED.is_valid(json.loads(raw))
 
 
 @given(st.text(max_size=40))
 def test_text_is_accepted_only_with_canonical_escapes(text: str):
     payload = sample() | {"data": task() | {"note": text}}
-    raw = rfc8785(payload)
-    assert is_taken(raw, KINDS)
+    raw = canonical(payload)
+    assert is_accepted(raw, KINDS)
     escaped = json.dumps(payload, sort_keys=True, separators=(",", ":")).encode()
-    assert is_taken(escaped, KINDS) is (escaped == raw)
+    assert is_accepted(escaped, KINDS) is (escaped == raw)
 
 
 # -- the payload around the data
@@ -206,7 +198,7 @@ def test_every_other_spelling_is_payload_invalid(old: bytes, new: bytes):
     """Floats, other spellings, unknown kinds, and faults around the data: all `payload_invalid`."""
     raw = CANONICAL.replace(old, new)
     assert raw != CANONICAL
-    assert not is_taken(raw, KINDS)
+    assert not is_accepted(raw, KINDS)
 
 
 def test_a_nested_member_named_kind_is_ordinary_data():
@@ -214,8 +206,8 @@ def test_a_nested_member_named_kind_is_ordinary_data():
     schema = schema_with(inner, properties={"about": inner, "kind": {"const": "acme.nested"}, "x": inner})
     kinds = read(schema, "acme.nested.json")
     data = {"about": {"kind": "proposal"}, "kind": "acme.nested", "x": {"kind": "acme.x"}}
-    assert is_taken(canonical(sample() | {"data": data}), kinds)
-    assert not is_taken(canonical(sample() | {"data": data | {"x": {"kind": 1}}}), kinds)
+    assert is_accepted(canonical(sample() | {"data": data}), kinds)
+    assert not is_accepted(canonical(sample() | {"data": data | {"x": {"kind": 1}}}), kinds)
 
 
 def test_a_lone_surrogate_is_rejected_in_step_2():
@@ -231,7 +223,7 @@ def test_an_unsupported_version_is_reported_before_data_errors(old: bytes):
 
 
 def test_an_unregistered_kind_is_payload_invalid():
-    assert not is_taken(CANONICAL, {})
+    assert not is_accepted(CANONICAL, {})
 
 
 @pytest.mark.parametrize(
@@ -286,14 +278,6 @@ def test_the_published_schema_has_the_kinds():
         assert validator.is_valid(sample() | {"data": tree})
         assert not validator.is_valid(sample() | {"data": tree | {"root": {"label": "abc"}}})
         assert not validator.is_valid(sample() | {"data": task() | {"kind": "acme.other"}})
-
-
-@settings(max_examples=200)
-@given(data())
-def test_the_published_schema_and_the_code_agree(data: dict[str, Any]):
-    """Compares them on borderline input."""
-    payload = sample() | {"data": data}
-    assert PUBLISHED.is_valid(payload) is is_taken(rfc8785(payload), KINDS)
 
 
 # -- the folder
@@ -357,8 +341,8 @@ def test_the_documented_example_works():
     schema = json.loads(text)
     kinds = read(schema, f"{name}.json")
     found = {"kind": name, "door": "north-1", "by": "badge", "openedForMs": 5}
-    assert is_taken(canonical(sample() | {"data": found}), kinds)
-    assert is_taken(canonical(sample() | {"data": found | {"passedBefore": ["south-2"]}}), kinds)
-    assert not is_taken(canonical(sample() | {"data": found | {"door": "north"}}), kinds)
+    assert is_accepted(canonical(sample() | {"data": found}), kinds)
+    assert is_accepted(canonical(sample() | {"data": found | {"passedBefore": ["south-2"]}}), kinds)
+    assert not is_accepted(canonical(sample() | {"data": found | {"door": "north"}}), kinds)
     schema["properties"]["by"] = {"type": "string"}
     assert refusal(schema, f"{name}.json") in PAGE

@@ -1,19 +1,27 @@
 """The payload: the order of its checks, the bounds of every member, and the canonical form."""
 
-import copy
 import json
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 import msgspec
 import pytest
-from wire_samples import DIGEST, UUID_TEXT, canonical, sample
+from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, sample
 
 from postseal.errors import Reason, Refused
-from postseal.wire.payload import Heartbeat, Route, encode_payload, open_delivery, open_payload, read_claims
+from postseal.wire.payload import (
+    Heartbeat,
+    Route,
+    encode_payload,
+    open_delivery,
+    open_payload,
+    payload_schema,
+    read_claims,
+)
 
-TYPE_CONFUSIONS: tuple[Any, ...] = (None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})
+TYPE_CONFUSIONS: tuple[Any, ...] = (..., None, True, 1.0, 0, -1, "", "1", [], {}, [1], {"a": 1})
 
 
 def reason_of(read: Callable[[], object]) -> Reason | None:
@@ -28,44 +36,21 @@ def reason_of(read: Callable[[], object]) -> Reason | None:
     return refused.reason
 
 
-def changed(path: str, value: object) -> dict[str, Any]:
-    """Return the sample with one member, named by its dotted path, set to another value."""
-    payload = sample()
-    *parents, name = path.split(".")
-    place = payload
-    for parent in parents:
-        place = place[parent]
+def changed(path: str, value: object, kind: str = "") -> dict[str, Any]:
+    """Return a valid payload with one member, named by its dotted path, replaced. The value ... removes it."""
+    payload = sample() | ({"data": DATA[kind] | {"kind": kind}} if kind else {})
+    parent, _, name = path.rpartition(".")
+    place = payload[parent] if parent else payload
     place[name] = value
-    return payload
-
-
-def without(path: str) -> dict[str, Any]:
-    """Return the sample without one member."""
-    payload = sample()
-    *parents, name = path.split(".")
-    place = payload
-    for parent in parents:
-        place = place[parent]
-    del place[name]
+    if value is ...:
+        del place[name]
     return payload
 
 
 # -- claims, read before signature verification
 
 
-NO_OBJECT = [
-    b"",
-    b"x",
-    b"null",
-    b"1",
-    b'"text"',
-    b"[]",
-    b"[{}]",
-    b'{"a":1',
-    b"{}{}",
-    b'{"a":\xff}',
-    b'{"a":"\xff"}',
-]
+NO_OBJECT = [b"", b"x", b"null", b"1", b'"text"', b"[]", b"[{}]", b'{"a":1', b"{}{}", b'{"a":\xff}', b'{"a":"\xff"}']
 
 
 @pytest.mark.parametrize("payload", [*NO_OBJECT, b"[" * 4096, b'{"a":' + b"[" * 4000, b'{"a":"\\ud800"}', b'{"a":NaN}'])
@@ -83,21 +68,15 @@ def test_2a_huge_numbers_are_valid_json(number: bytes):
 
 
 @pytest.mark.parametrize("name", ["tenant", "project", "producer"])
-@pytest.mark.parametrize("value", [None, True, 1, 1.0, [], {}])
+@pytest.mark.parametrize("value", [..., None, True, 1, 1.0, [], {}])
 def test_2b_a_non_string_route_member_is_out_of_bounds(name: str, value: object):
     claims = read_claims(json.dumps(changed(f"route.{name}", value)).encode())
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
-@pytest.mark.parametrize("payload", [without("route"), *(changed("route", v) for v in TYPE_CONFUSIONS)])
+@pytest.mark.parametrize("payload", [changed("route", value) for value in TYPE_CONFUSIONS])
 def test_2b_a_missing_or_non_object_route_is_out_of_bounds(payload: dict[str, Any]):
     claims = read_claims(json.dumps(payload).encode())
-    assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
-
-
-@pytest.mark.parametrize("name", ["tenant", "project", "producer"])
-def test_2b_a_missing_route_member_is_out_of_bounds(name: str):
-    claims = read_claims(canonical(without(f"route.{name}")))
     assert reason_of(claims.route) is Reason.IDENTITY_OUT_OF_BOUNDS
 
 
@@ -146,22 +125,9 @@ def test_2d_invalid_identities_are_out_of_bounds(name: str, value: object):
     assert reason_of(lambda: open_payload(raw)) is Reason.PAYLOAD_INVALID
 
 
-@pytest.mark.parametrize("name", ["eventId", "idempotencyKey", "sequence"])
-def test_2d_missing_identities_are_out_of_bounds(name: str):
-    claims = read_claims(canonical(without(name)))
-    assert reason_of(claims.identities) is Reason.IDENTITY_OUT_OF_BOUNDS
-
-
 def test_claims_ignore_everything_else():
     """Protocol, data and canonical form are checked in step 4, after the signature."""
-    payload = {
-        **sample(),
-        "protocol": "other",
-        "schemaVersion": 2,
-        "data": 1.5,
-        "extra": None,
-        "issuedAtMs": -1,
-    }
+    payload = {**sample(), "protocol": "other", "schemaVersion": 2, "data": 1.5, "extra": None, "issuedAtMs": -1}
     claims = read_claims(b" " + json.dumps(payload).encode())
     assert reason_of(claims.route) is None
     assert reason_of(claims.identities) is None
@@ -170,54 +136,28 @@ def test_claims_ignore_everything_else():
 # -- step 4
 
 
-@pytest.mark.parametrize("value", ["controlplane/v2", "ControlPlane/v1", "controlplane/v1\n", "", None, 1, [], {}])
+@pytest.mark.parametrize("value", [..., "controlplane/v2", "ControlPlane/v1", "controlplane/v1\n", "", None, 1, [], {}])
 def test_4_another_protocol_is_unsupported(value: object):
     payload = {**changed("protocol", value), "extra": 1.0}
     assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
-@pytest.mark.parametrize("value", [0, 2, -1, 1.0, True, "1", None, [], {}, 2**70])
+@pytest.mark.parametrize("value", [..., 0, 2, -1, 1.0, True, "1", None, [], {}, 2**70])
 def test_4_another_schema_version_is_unsupported(value: object):
     """Neither true nor 1.0 counts as 1."""
     payload = {**changed("schemaVersion", value), "data": None}
     assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
 
 
-@pytest.mark.parametrize("name", ["protocol", "schemaVersion"])
-def test_4_a_missing_version_is_reported_first(name: str):
-    payload = {**without(name), "extra": 1}
-    assert reason_of(lambda: open_payload(canonical(payload))) is Reason.SCHEMA_VERSION_UNSUPPORTED
-
-
-def data_of(kind: str, /, **members: object) -> dict[str, Any]:
-    """Make valid data of a kind, with some members changed; a member set to ... is left out."""
-    valid: dict[str, dict[str, object]] = {
-        "proposal": {
-            "proposalId": UUID_TEXT,
-            "revision": 1,
-            "action": "create",
-            "contentDigest": DIGEST,
-            "contentBytes": 0,
-        },
-        "proposal-decision": {
-            "proposalId": UUID_TEXT,
-            "revision": 1,
-            "decision": "rejected",
-            "reasonCode": "policy",
-        },
-        "task-status": {
-            "taskId": UUID_TEXT,
-            "attempt": 1,
-            "status": "failed",
-            "progress": 0,
-            "errorCode": "timeout",
-            "resultDigest": DIGEST,
-        },
-        "acknowledgement": {"ackEventId": UUID_TEXT, "verdict": "applied"},
-        "heartbeat": {"bootId": UUID_TEXT, "uptimeMs": 0, "queueDepth": 0},
-    }
-    merged = {"kind": kind, **valid[kind], **members}
-    return {name: value for name, value in merged.items() if value is not ...}
+PROPOSAL = {"proposalId": UUID_TEXT, "revision": 1}
+TASK = {"taskId": UUID_TEXT, "attempt": 1, "progress": 0}
+DATA: dict[str, dict[str, object]] = {
+    "proposal": PROPOSAL | {"action": "create", "contentDigest": DIGEST, "contentBytes": 0},
+    "proposal-decision": PROPOSAL | {"decision": "rejected", "reasonCode": "policy"},
+    "task-status": TASK | {"status": "failed", "errorCode": "timeout", "resultDigest": DIGEST},
+    "acknowledgement": {"ackEventId": UUID_TEXT, "verdict": "applied"},
+    "heartbeat": {"bootId": UUID_TEXT, "uptimeMs": 0, "queueDepth": 0},
+}
 
 
 def opens(payload: dict[str, Any]) -> bool:
@@ -227,72 +167,42 @@ def opens(payload: dict[str, Any]) -> bool:
     return reason is None
 
 
-KIND_MEMBERS: dict[str, dict[str, tuple[type, bool]]] = {
-    "proposal": {
-        "proposalId": (UUID, True),
-        "revision": (int, True),
-        "action": (str, True),
-        "contentDigest": (str, True),
-        "contentBytes": (int, True),
-    },
-    "proposal-decision": {
-        "proposalId": (UUID, True),
-        "revision": (int, True),
-        "decision": (str, True),
-        "reasonCode": (str, False),
-    },
-    "task-status": {
-        "taskId": (UUID, True),
-        "attempt": (int, True),
-        "status": (str, True),
-        "progress": (int, True),
-        "errorCode": (str, False),
-        "resultDigest": (str, False),
-    },
-    "acknowledgement": {"ackEventId": (UUID, True), "verdict": (str, True)},
-    "heartbeat": {"bootId": (UUID, True), "uptimeMs": (int, True), "queueDepth": (int, True)},
-}
-EACH_MEMBER = [(kind, name) for kind, members in KIND_MEMBERS.items() for name in members]
+SCHEMA = json.loads(payload_schema())
+VALIDATOR = OtherValidator(SCHEMA)
+# Omits integral floats: JSON Schema treats 1.0 as 1, and only the canonical form check rejects it.
+OTHER_VALUES: list[object] = [
+    None, True, False, 0, 1, -1, 7, 100, 101, 10**6, 10**6 + 1, 10**7, 10**7 + 1, 2**31 - 1, 2**31, 2**40,
+    2**40 + 1, 2**53 - 1, 2**53, 4_102_444_800_000, 4_102_444_800_001, 1.5, "", "a", "A", "a\n", "a" * 8,
+    "a" * 8 + "\n", "a" * 63, "a" * 64, "a" * 128, "a" * 129, "-a", "\u00e9", UUID_TEXT, UUID_TEXT.upper(),
+    UUID_TEXT + "\n", UUID_TEXT.replace("-", ""), DIGEST, DIGEST.upper(), DIGEST + "\n", "failed", "rejected",
+    "heartbeat", "proposal", "controlplane/v1", [], {}, ["a"], {"kind": "heartbeat"}, ..., DIGEST[:-1],
+    DIGEST + "0", DIGEST[7:], "0.._-", ".a", "a b", "a/b", "a" * 7, "aZ9._:-x", "Failed", "failed ",
+]  # fmt: skip
 
 
-@pytest.mark.parametrize(("kind", "name"), EACH_MEMBER)
-def test_members_are_typed_non_null_and_required_unless_optional(kind: str, name: str):
-    kept_type, required = KIND_MEMBERS[kind][name]
-    assert opens(changed("data", data_of(kind)))
-    assert opens(changed("data", data_of(kind, **{name: ...}))) is not required
-    wrong: list[object] = [None, True, 1.5, [], {}, "", " ", "x\n", -1]
-    if kept_type is not int:
-        wrong += [0, 1, UUID_TEXT.upper(), UUID_TEXT + "\n", "a" * 4000]
-    for value in wrong:
-        assert not opens(changed("data", data_of(kind, **{name: value}))), value
-
-
-@pytest.mark.parametrize("kind", KIND_MEMBERS)
-def test_every_kind_rejects_unknown_members(kind: str):
-    assert not opens(changed("data", data_of(kind, extra=1)))
-    assert not opens(changed("data", data_of(kind, note="free text")))
-    other = "bootId" if kind != "heartbeat" else "taskId"
-    assert not opens(changed("data", data_of(kind, **{other: UUID_TEXT})))
-    assert not opens(changed("data", data_of(kind, kind=...)))
-    for unknown in ("unknown", "Heartbeat", "", None, 1):
-        assert not opens(changed("data", data_of(kind, kind=unknown)))
-
-
-BOUNDS: list[tuple[str, str, int, int]] = [
-    ("proposal", "revision", 1, 2**31 - 1),
-    ("proposal", "contentBytes", 0, 2**40),
-    ("proposal-decision", "revision", 1, 2**31 - 1),
-    ("task-status", "attempt", 1, 10**6),
-    ("task-status", "progress", 0, 100),
-    ("heartbeat", "uptimeMs", 0, 2**53 - 1),
-    ("heartbeat", "queueDepth", 0, 10**7),
+MEMBERS = [
+    *((kind, f"data.{name}") for kind, data in DATA.items() for name in [*data, "kind", "extra"]),
+    *(("heartbeat", f"route.{name}") for name in [*sample()["route"], "audience", "extra"]),
+    *(("heartbeat", name) for name in [*sample(), "extra"]),
 ]
 
 
-@pytest.mark.parametrize(("kind", "name", "low", "high"), BOUNDS)
-def test_data_bounds_are_inclusive(kind: str, name: str, low: int, high: int):
-    for value, inside in ((low, True), (high, True), (low - 1, False), (high + 1, False)):
-        assert opens(changed("data", data_of(kind, **{name: value}))) is inside, value
+def test_the_published_schema_is_valid():
+    assert SCHEMA["$schema"] == "https://json-schema.org/draft/2020-12/schema"
+    OtherValidator.check_schema(SCHEMA)
+
+
+@pytest.mark.parametrize(("kind", "path"), MEMBERS)
+def test_the_code_and_the_published_schema_agree_on_every_member(kind: str, path: str):
+    assert opens(changed("sequence", 1, kind))
+    assert opens(changed("data.extra", 1, kind)) is False
+    for value in OTHER_VALUES:
+        raw = canonical(payload := changed(path, value, kind))
+        read = partial(open_delivery if b'"audience"' in raw else open_payload, raw)
+        if VALIDATOR.is_valid(payload):
+            assert encode_payload(read()) == raw
+        else:
+            assert reason_of(read) in {Reason.PAYLOAD_INVALID, Reason.SCHEMA_VERSION_UNSUPPORTED}, value
 
 
 WORDS: list[tuple[str, str, str]] = [
@@ -308,37 +218,9 @@ WORDS: list[tuple[str, str, str]] = [
 @pytest.mark.parametrize(("kind", "name", "words"), WORDS)
 def test_enum_values_must_match_exactly(kind: str, name: str, words: str):
     for word in words.split():
-        assert opens(changed("data", data_of(kind, **{name: word})))
-        assert not opens(changed("data", data_of(kind, **{name: word.capitalize()})))
-        assert not opens(changed("data", data_of(kind, **{name: word + " "})))
-
-
-@pytest.mark.parametrize(("kind", "name"), [("proposal", "contentDigest"), ("task-status", "resultDigest")])
-def test_a_digest_is_prefixed_lower_case_sha256_hex(kind: str, name: str):
-    for bad in (DIGEST[:-1], DIGEST + "0", DIGEST + "\n", DIGEST.upper(), DIGEST[7:], "sha512:" + DIGEST[7:]):
-        assert not opens(changed("data", data_of(kind, **{name: bad})))
-
-
-@pytest.mark.parametrize("name", ["tenant", "project", "producer"])
-def test_bounds_of_ids(name: str):
-    """Ids have 1 to 63 characters of the protocol's alphabet, the first a letter or digit."""
-    for good in ("a", "0", "a" * 63, "a.b_c-d", "0..", "a--"):
-        assert opens(changed(f"route.{name}", good)), good
-    for bad in ("", "a" * 64, "A", "-a", ".a", "_a", "a b", "a\n", "a/b", "\u00e9"):
-        assert not opens(changed(f"route.{name}", bad)), bad
-    assert not opens(without(f"route.{name}"))
-
-
-def test_sequence_time_and_idempotency_key_bounds_are_inclusive():
-    for name, low, high in (("sequence", 1, 2**53 - 1), ("issuedAtMs", 0, 4_102_444_800_000)):
-        for value, inside in ((low, True), (high, True), (low - 1, False), (high + 1, False)):
-            assert opens(changed(name, value)) is inside, (name, value)
-    for key, inside in (("a" * 8, True), ("aZ9._:-x" * 16, True), ("a" * 7, False), ("a" * 129, False)):
-        assert opens(changed("idempotencyKey", key)) is inside, key
-    assert not opens(without("issuedAtMs"))
-    assert not opens(without("data"))
-    assert not opens(changed("extra", 1))
-    assert not opens(changed("route.extra", "x"))
+        assert opens(payload := changed(f"data.{name}", word, kind))
+        assert VALIDATOR.is_valid(payload)
+        assert not opens(changed(f"data.{name}", word.capitalize(), kind))
 
 
 def test_audience_is_required_outbound_and_forbidden_inbound():
@@ -418,7 +300,7 @@ def test_an_error_names_the_invalid_member():
     with pytest.raises(Refused, match=r"\$\.data\.kind is not a known kind"):
         open_payload(canonical(changed("data.kind", "nonsense")))
     with pytest.raises(Refused, match=r"\$\.data has no queueDepth"):
-        open_payload(canonical(without("data.queueDepth")))
+        open_payload(canonical(changed("data.queueDepth", ...)))
     with pytest.raises(Refused, match=r"\$\.data has an unknown member"):
         open_payload(canonical(changed("data.queueDeph", 1)))
 
@@ -441,7 +323,7 @@ def test_an_error_names_the_invalid_member():
     ],
 )
 def test_encode_payload_rejects_invalid_payloads(changes: dict[str, Any]):
-    payload = msgspec.structs.replace(open_payload(CANONICAL), **copy.copy(changes))
+    payload = msgspec.structs.replace(open_payload(CANONICAL), **changes)
     with pytest.raises(ValueError):  # noqa: PT011  # the type is the promise; texts differ by cause
         encode_payload(payload)
 
@@ -450,8 +332,3 @@ def test_encode_payload_enforces_the_size_limit():
     payload = msgspec.structs.replace(open_payload(CANONICAL), idempotency_key="a" * 4096)
     with pytest.raises(ValueError, match="more than 4096"):
         encode_payload(payload)
-
-
-def test_encode_payload_accepts_both_directions():
-    outbound = open_delivery(canonical(changed("route.audience", "device-01")))
-    assert encode_payload(outbound) == canonical(changed("route.audience", "device-01"))
