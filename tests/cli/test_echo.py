@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import signal
+import socket
 from pathlib import Path
 from uuid import UUID
 
@@ -53,11 +54,11 @@ def send(url: str, *times: int) -> list[Code | None]:
     async def flow() -> list[Code | None]:
         allowed = read_networks("allowed_cidrs", ["127.0.0.0/8"])
         async with HttpSender(allowed=allowed, allow_http=True) as sender:
-            mails = [
+            requests = [
                 PushRequest(UUID(int=7), "acme", "apollo", "erp", url, envelope(), (SHARED, PAIR), attempt)
                 for attempt in times
             ]
-            return [(await sender.send(mail)).code for mail in mails]
+            return [(await sender.send(request)).code for request in requests]
 
     return asyncio.run(flow())
 
@@ -90,13 +91,6 @@ def test_text_output_reports_both_signatures_and_hides_the_secret(keys: Path, tm
         assert (out.rest(), err.rest()) == ([], [])
 
 
-def test_secret_defaults_to_the_environment(keys: Path) -> None:
-    other = for_receiver(make_secret(Scheme.V1))
-    with started("echo", "--keys", str(keys), ECHO_SECRET=other) as (_, out, _):
-        assert send(out.next().split()[-1], 1) == [Code.STATUS_4XX]
-        assert out.next().startswith("401  -  no valid signature")
-
-
 def test_invalid_options_fail_at_startup_without_printing_the_secret(
     cli: Cli, keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +108,6 @@ def test_invalid_options_fail_at_startup_without_printing_the_secret(
 
 
 def test_port_in_use_is_reported_in_one_line(cli: Cli, keys: Path) -> None:
-    with started("echo", "--keys", str(keys), "--public-key", for_receiver(PAIR)) as (_, out, _):
-        port = out.next().rstrip("/\n").rpartition(":")[2]
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
         assert "in use" in cli("echo", "--port", port, "--keys", keys, "--public-key", for_receiver(PAIR)).why

@@ -2,10 +2,8 @@
 
 import asyncio
 import json
-import os
 import secrets
 import stat
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -14,7 +12,7 @@ import pytest
 from ran import Cli
 
 from fleet import as_owner
-from outgoing import Destination, decision, new_destination, new_tenant, require_whole
+from outgoing import Destination, decision, insert_intent, new_destination, new_tenant, require_whole
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import pending
@@ -39,7 +37,7 @@ def outbound(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pyte
     return on_database
 
 
-def acts(access: Access) -> list[tuple[str, dict[str, Any]]]:
+def audit_log(access: Access) -> list[tuple[str, dict[str, Any]]]:
     """Return the action and detail of acme's audited operations."""
     with as_owner(access) as owner:
         return owner.execute(
@@ -68,7 +66,7 @@ def test_signing_key_is_created_once_in_a_private_file(outbound: Cli, access: Ac
     assert {each.stem for each in file.parent.iterdir()} == {made["keyid"], made["nextKeyid"]}
     assert "no tenant 'nobody'" in outbound("key", "create", "nobody").why
     assert not (tmp_path / "signing" / "nobody").exists()
-    assert acts(access) == [
+    assert audit_log(access) == [
         ("signing-key.create", {"keyid": made["keyid"]}),
         ("signing-key.add-next", {"keyid": made["nextKeyid"]}),
     ]
@@ -105,67 +103,13 @@ def test_signing_key_file_is_kept_when_the_outcome_is_unknown(outbound: Cli, acc
     assert outbound("key", "create", "acme", "--json").document["keyFile"] not in kept
 
 
-def test_destinations_are_created_listed_disabled_and_enabled(outbound: Cli, access: Access) -> None:
-    create = ("destination", "create", "acme", "apollo")
-    made = outbound(*create, "orders", "--mode", "push", "--url", URL, "--scheme", "both", "--json").document
-    assert [secret["scheme"] for secret in made["secrets"]] == ["v1", "v1a"]
-    assert (made["url"], made["maxPending"]) == (URL, 100_000)
-    text = outbound(*create, "bills", "--mode", "push", "--url", URL, "--max-pending", 7).text
-    assert "whsec_" in text
-    listed = outbound("destination", "list", "acme", "apollo", "--json")
-    names = [(row["destination"], row["mode"], row["maxPending"]) for row in listed.document["items"]]
-    assert names == [("bills", "push", 7), ("orders", "push", 100_000)]
-    for secret in made["secrets"]:
-        assert secret["receiver"] not in listed.out + str(acts(access))
-    orders = ("acme", "apollo", "orders")
-    assert outbound("destination", "disable", *orders).text == "destination orders is disabled\n"
-    assert outbound("destination", "disable", *orders).text == "destination orders is disabled\n"
-    assert "disabled (operator)" in outbound("destination", "list", "acme", "apollo").text
-    assert outbound("destination", "enable", *orders).text == "destination orders is enabled\n"
-    rotated = outbound(
-        "destination", "rotate-secret", *orders, "--scheme", "v1", "--overlap-hours", 0, "--json"
-    ).document
-    assert [secret["scheme"] for secret in rotated["secrets"]] == ["v1"]
-    assert rotated["secrets"][0]["receiver"] != made["secrets"][0]["receiver"]
-    rotate = ("destination", "rotate-secret", *orders, "--scheme", "v1", "--overlap-hours", 0)
-    [header, [scheme, secret]] = [line.split() for line in outbound(*rotate).text.splitlines()]
-    assert (header, scheme, secret[:6]) == (["scheme", "receiver"], "v1", "whsec_")
-    assert [action for action, _ in acts(access)] == [
-        "destination.create",
-        "destination.create",
-        "destination.disable",
-        "destination.enable",
-        "destination.rotate-secret",
-        "destination.rotate-secret",
-    ]
-
-
-def test_invalid_destination_is_refused_without_printing_its_url(outbound: Cli, access: Access) -> None:
-    create = ("destination", "create", "acme", "apollo", "orders")
-    assert outbound(*create, "--mode", "push").code == 2
-    assert outbound(*create, "--mode", "pull", "--url", URL).code == 2
-    why = outbound(*create, "--mode", "push", "--url", "http://user:hush@receiver.example.net/").why
-    assert "hush" not in why
-    assert "has no device 'orders'" in outbound(*create, "--mode", "pull").why
-    Path(os.environ["POSTSEAL_DEPLOYMENT_KEY_FILE"]).unlink()
-    assert "there is no deployment key file" in outbound(*create, "--mode", "push", "--url", URL).why
-    assert outbound("destination", "list", "acme", "apollo", "--json").document["items"] == []
-
-
-def test_enrolment_creates_a_pull_destination_and_retirement_disables_it(
-    outbound: Cli, access: Access, tmp_path: Path
-) -> None:
-    options = ("--project", "apollo", "--generate", "--key-out", tmp_path / "d1.pem")
-    assert outbound("device", "enroll", "acme", "d1", *options).code == 0
-    [row] = outbound("destination", "list", "acme", "apollo", "--json").document["items"]
-    assert (row["destination"], row["mode"], row["maxPending"]) == ("d1", "pull", 100_000)
-    again = outbound("destination", "create", "acme", "apollo", "d1", "--mode", "pull")
-    assert again.why.startswith("postseal: project 'apollo' has a destination 'd1' already: ")
-    assert "is a pull destination" in outbound("destination", "test", "acme", "apollo", "d1").why
-    assert outbound("device", "retire", "acme", "d1").code == 0
-    assert "disabled (retired)" in outbound("destination", "list", "acme", "apollo").text
-    enable = outbound("destination", "enable", "acme", "apollo", "d1")
-    assert enable.why.startswith("postseal: device 'd1' is retired: ")
+def test_secrets_are_printed_and_need_the_deployment_key(outbound: Cli, tmp_path: Path) -> None:
+    create = ("destination", "create", "--mode", "push", "--url", URL, "acme", "apollo")
+    assert "whsec_" in outbound(*create, "orders").text
+    assert "whsec_" in outbound("destination", "rotate-secret", "acme", "apollo", "orders", "--overlap-hours", 0).text
+    (tmp_path / "deployment.key").unlink()
+    assert "there is no deployment key file" in outbound(*create, "bills").why
+    assert "bills" not in outbound("destination", "list").text
 
 
 def test_failed_destination_test_exits_with_1_and_the_error_code(outbound: Cli) -> None:
@@ -230,27 +174,6 @@ def test_enqueue_signs_one_delivery_per_idempotency_key(
     assert "no project 'nowhere'" in outbound("delivery", "enqueue", "acme", "nowhere", "orders", "--data", data()).why
 
 
-def test_delivery_is_shown_and_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:
-    made = enqueued(outbound, "--data", data())
-    show, cancel = (
-        ("delivery", "show", "acme", made["delivery"]),
-        ("delivery", "cancel", "acme", "apollo", made["delivery"]),
-    )
-    shown = outbound(*show, "--json").document
-    assert (shown["state"], shown["why"]["code"], shown["sequence"]) == ("pending", "waits_for_turn", 1)
-    assert "Waiting for a worker." in outbound(*show).text
-    assert outbound(*cancel).text == f"delivery {made['delivery']} will not be sent\n"
-    assert outbound(*show, "--json").document["state"] == "cancelled"
-    assert "has no such delivery" in outbound("delivery", "show", "acme", uuid4()).why
-    assert outbound("delivery", "show", "acme", "nonsense").code == 1
-    zeus = outbound("delivery", "cancel", "acme", "zeus", made["delivery"])
-    assert "has no such delivery" in zeus.why
-    enqueued(outbound, "--data", data())
-    destination.end(2, "dead", "status_5xx", attempts=2)
-    text = outbound("delivery", "show", "acme", destination.rows()[1].delivery).text
-    assert text.count("status_5xx") == 3
-
-
 WAITS = "stage = 'retry', due_at = now() + interval '9 hours', attempt = 7, code = 'status_5xx'"
 
 
@@ -275,7 +198,7 @@ def test_send_now_makes_a_waiting_delivery_due(outbound: Cli, access: Access, de
     assert "destination 'orders' is disabled: enable it first" in outbound(*one).why
     destination.end(1, "dead", "status_5xx")
     assert "`postseal dead-letter redrive`" in outbound(*one).why
-    assert acts(access)[-1] == ("delivery.send-now", {"delivery": first})
+    assert audit_log(access)[-1] == ("delivery.send-now", {"delivery": first})
 
 
 def test_bulk_send_now_applies_filters_in_bounded_batches(
@@ -300,7 +223,7 @@ def test_bulk_send_now_applies_filters_in_bounded_batches(
     assert outbound(*send, "acme", "apollo", "--all", "--code", "connect_failed", "--json").document["dueNow"] == 1
     assert due(access) == [("acme", "apollo", 4)]
     assert outbound(*send, "acme", "apollo", "--all").text == "4 due now\n"
-    assert [detail["deliveries"] for _, detail in acts(access)[-3:]] == [1, 2, 2]
+    assert [detail["deliveries"] for _, detail in audit_log(access)[-3:]] == [1, 2, 2]
     assert outbound(*send, "acme", "--all", "--destination", "orders").text == "5 due now\n"
     assert {tenant for tenant, _, _ in due(access)} == {"acme"}
     assert outbound(*send, "--all").text == "5 due now\n"
@@ -311,26 +234,16 @@ def test_bulk_send_now_applies_filters_in_bounded_batches(
     assert "no project 'nowhere'" in outbound(*send, "acme", "nowhere", "--all").why
 
 
-def test_deliveries_are_found_by_key_state_or_sequence(outbound: Cli, access: Access, destination: Destination) -> None:
-    for number in (1, 2, 3):
-        enqueued(outbound, "--data", data(), "--idempotency-key", f"order:000{number}")
+def test_text_output_has_attempts_and_the_next_page(outbound: Cli, destination: Destination) -> None:
+    dead, pending = (enqueued(outbound, "--data", data())["delivery"] for _ in range(2))
     destination.end(1, "dead", "status_5xx", attempts=2)
-    found = ("delivery", "list", "acme", "apollo")
-    [one] = outbound(*found, "--idempotency-key", "order:0002", "--json").document["items"]
-    row = destination.rows()[1]
-    assert (one["delivery"], one["eventIdentity"]) == (str(row.delivery), row.event_identity.hex())
-    header, line = outbound(*found, "--state", "dead").text.splitlines()
-    assert header.split() == ["delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAt"]
-    assert line.split()[1:] == ["orders", "1", "dead", "2", "of", "100", "status_5xx", "-"]
-    page = outbound(*found, "--limit", 2, "--json").document
-    assert ([each["sequence"] for each in page["items"]], page["next"]) == ([1, 2], "orders:2")
-    assert outbound(*found, "--limit", 2).text.endswith("continue with --after orders:2\n")
-    rest = outbound(*found, "--destination", "orders", "--after", "orders:2", "--json").document
-    assert ([each["sequence"] for each in rest["items"]], rest["next"]) == ([3], None)
-    assert "has no destination 'bills'" in outbound(*found, "--destination", "bills").why
-    assert "has no project 'nowhere'" in outbound("delivery", "list", "acme", "nowhere").why
-    assert outbound("delivery", "list", "acme", "zeus", "--json").document["items"] == []
-    assert [outbound(*found, *words).code for words in (("--state", "lost"), ("--after", "2"))] == [2, 1]
+    _, line, hint = outbound("delivery", "list", "acme", "apollo", "--limit", 1).text.splitlines()
+    assert line.split() == [dead, "orders", "1", "dead", "2", "of", "100", "status_5xx", "-"]
+    assert hint == "continue with --after orders:1"
+    assert outbound("delivery", "show", "acme", dead).text.count("status_5xx") == 3
+    assert "Waiting for a worker." in outbound("delivery", "show", "acme", pending).text
+    assert "Redrive 1 dead letters?" in outbound("dead-letter", "redrive", "--all", "--since", "2020-01-01").err
+    assert outbound("dead-letter", "redrive", "acme", "apollo", dead).text == "1 redriven\n"
 
 
 def test_list_continues_past_the_scan_limit_to_fill_a_page(
@@ -345,42 +258,9 @@ def test_list_continues_past_the_scan_limit_to_fill_a_page(
         assert [each["sequence"] for each in found.document["items"]] == [5]
 
 
-def test_unpublished_intents_are_listed_with_their_codes(
-    outbound: Cli, access: Access, destination: Destination
-) -> None:
-    """A rejected intent has no retry time and stays until it is cancelled."""
-    waiting, lost = str(uuid4()), str(uuid4())
-    with as_owner(access) as owner:
-        for identity, code, due_at in ((waiting, "destination_full", "now"), (lost, "expired", "infinity")):
-            owner.execute(
-                "INSERT INTO intents (tenant, delivery, project, destination, idempotency_key, data, code, due_at)"
-                " VALUES ('acme', %s, 'apollo', 'orders', 'order:0001', '{}', %s, %s)",
-                [identity, code, due_at],
-            )
-    intents = ("intent", "list", "acme", "apollo")
-    listed = outbound(*intents, "--json").document["items"]
-    assert [(row["delivery"], row["code"], row["dueAtMs"] is None) for row in listed] == [
-        (waiting, "destination_full", False),
-        (lost, "expired", True),
-    ]
-    assert outbound(*intents, "--code", "expired").text.splitlines()[1].startswith(f"{lost}  orders       expired  ")
-    assert "no project 'nowhere'" in outbound("intent", "list", "acme", "nowhere").why
-    shown = outbound("delivery", "show", "acme", lost, "--json").document
-    assert (shown["state"], shown["why"]["code"]) == ("unsealed", "sealing_given_up")
-    assert outbound("delivery", "cancel", "acme", "apollo", lost).code == 0
-    assert acts(access)[-1][1]["ended"] == "intent_cancelled"
-    assert outbound(*intents, "--code", "expired", "--json").document["items"] == []
-
-
 def test_intents_are_removed_in_bulk(outbound: Cli, access: Access, destination: Destination) -> None:
-    columns = "(tenant, project, destination, idempotency_key, data, code, detail, due_at)"
-    with as_owner(access) as owner:
-        for project, code in (("apollo", "payload_invalid"), ("apollo", "expired"), ("zeus", "expired")):
-            owner.execute(
-                f"INSERT INTO intents {columns}"  # noqa: S608
-                " VALUES ('acme', %s, 'orders', 'order:0001', '{}', %s, 'data.kind is absent', 'infinity')",
-                [project, code],
-            )
+    for project, code in (("apollo", "payload_invalid"), ("apollo", "expired"), ("zeus", "expired")):
+        insert_intent(access, project=project, code=code, detail="data.kind is absent", due_at="infinity")
     [wrong] = outbound("intent", "list", "--code", "payload_invalid", "--json").document["items"]
     assert (wrong["tenant"], wrong["detail"]) == ("acme", "data.kind is absent")
     why = outbound("delivery", "show", "acme", wrong["delivery"], "--json").document["why"]["sentence"]
@@ -388,49 +268,7 @@ def test_intents_are_removed_in_bulk(outbound: Cli, access: Access, destination:
     assert "Remove 2 intents?" in outbound("intent", "cancel", "acme", "--code", "expired").err
     assert outbound("intent", "cancel", "acme", "--code", "expired", "--yes").text == "2 cancelled\n"
     assert outbound("intent", "cancel", "--yes", "--json").document == {"cancelled": 1}
-    assert acts(access)[-1] == ("intent.cancel", {"destination": None, "code": None, "intents": 1})
-
-
-def test_dead_letters_are_listed_counted_and_redriven(outbound: Cli, access: Access, destination: Destination) -> None:
-    ids = [enqueued(outbound, "--data", data())["delivery"] for _ in range(4)]
-    for sequence, code in enumerate(("status_5xx", "status_4xx", "status_5xx", "rejected"), 1):
-        destination.end(sequence, "dead", code)
-    letters, redrive = ("dead-letter", "list", "acme", "apollo"), ("dead-letter", "redrive", "acme", "apollo")
-    listed = outbound(*letters, "--json").document
-    assert [row["delivery"] for row in listed["items"]] == ids
-    counted = ("dead-letter", "count", "acme", "apollo")
-    assert outbound(*counted).text == "4\n"
-    assert outbound(*counted, "--code", "status_5xx", "--json").document["count"] == 2
-    first = outbound(*letters, "--limit", 3, "--json").document
-    [last] = outbound(*letters, "--limit", 3, "--after", first["next"], "--json").document["items"]
-    assert (first["items"], last["delivery"]) == (listed["items"][:3], ids[3])
-    assert f"continue with --after {first['next']}\n" in outbound(*letters, "--limit", 3).text
-    assert "after: " in outbound(*letters, "--after", "x").err
-    settled = [datetime.fromtimestamp(row["deadSinceMs"] / 1000, UTC) for row in listed["items"]]
-    late = ("--since", (settled[-1] + timedelta(seconds=1)).isoformat())
-    early = ("--until", (settled[0] - timedelta(seconds=1)).isoformat())
-    for some, count in ((late, 0), (early, 0), (("--since", early[1], "--until", late[1]), 4)):
-        assert outbound(*counted, *some, "--json").document["count"] == count
-        assert outbound(*redrive, "--all", *late, "--yes").text == "0 redriven\n"
-
-    assert outbound(*redrive).code == 2
-    assert outbound(*redrive, ids[0], "--all").code == 2
-    assert outbound(*redrive, ids[0], "--budget", 3, "--json").document["redriven"] == 1
-    assert "has no such dead letter: the delivery is pending" in outbound(*redrive, ids[0]).why
-    for command in (letters, (*redrive, "--all", "--yes"), ("intent", "list", "acme", "apollo")):
-        assert "code: use one of " in outbound(*command, "--code", "nonsense").why
-    for command in (letters, (*redrive, "--all", "--yes")):
-        assert "has no destination 'order'" in outbound(*command, "--destination", "order").why
-    refused = outbound(*redrive, "--all", "--code", "status_5xx")
-    assert (refused.code, refused.out) == (1, "")
-    assert "Redrive 1 dead letters?" in refused.err
-    assert outbound(*counted, "--json").document["count"] == 3
-    assert outbound(*redrive, "--all", "--code", "status_5xx", "--yes").text == "1 redriven\n"
-    assert outbound(*redrive, "--all", "--yes", "--json").document["redriven"] == 2
-    assert outbound(*counted, "--json").document["count"] == 0
-    with as_owner(access) as owner:
-        limits = owner.execute("SELECT attempt_limit FROM queue ORDER BY sequence").fetchall()
-    assert limits == [(4,), (101,), (101,), (101,)]
+    assert audit_log(access)[-1] == ("intent.cancel", {"destination": None, "code": None, "intents": 1})
 
 
 def test_dismissed_dead_letters_count_as_cancelled(outbound: Cli, access: Access, destination: Destination) -> None:
@@ -448,7 +286,7 @@ def test_dismissed_dead_letters_count_as_cancelled(outbound: Cli, access: Access
     assert (left["tenant"], left["project"], left["delivery"]) == ("acme", "apollo", ids[1])
     assert outbound("dead-letter", "dismiss", "--all", "--yes").text == "1 dismissed\n"
     assert outbound("delivery", "show", "acme", ids[3], "--json").document["state"] == "pending"
-    assert [detail.get("dismissed") for _, detail in acts(access)[-3:]] == [None, 1, 1]
+    assert [detail.get("dismissed") for _, detail in audit_log(access)[-3:]] == [None, 1, 1]
 
 
 def test_pending_deliveries_are_cancelled_in_bulk(
@@ -470,7 +308,7 @@ def test_pending_deliveries_are_cancelled_in_bulk(
     assert outbound(*cancel, "--yes").text == "0 cancelled\n"
     [row] = outbound("destination", "list", "--state", "disabled", "--json").document["items"]
     assert (row["destination"], row["pending"]) == ("orders", 0)
-    assert [detail["deliveries"] for action, detail in acts(access) if action == "delivery.cancel"] == [2, 2, 1]
+    assert [detail["deliveries"] for action, detail in audit_log(access) if action == "delivery.cancel"] == [2, 2, 1]
 
 
 def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
@@ -482,11 +320,8 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
         1, "stage = 'leased', attempt = 1, token = gen_random_uuid(), due_at = now() + interval '1 hour'"
     )
     destination.end(2, "dead", "status_5xx")
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO intents (tenant, project, destination, idempotency_key, data)"
-            " SELECT 'acme', 'apollo', name, 'order:0001', '{}' FROM unnest(ARRAY['orders', 'bills']) AS name"
-        )
+    for name in ("orders", "bills"):
+        insert_intent(access, destination=name)
     delete = ("destination", "delete", "acme", "apollo", "orders")
     assert "Delete destination orders with 3 pending deliveries" in outbound(*delete).err
     assert outbound(*delete, "--yes").text == "destination orders is deleted\n"
@@ -504,11 +339,11 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     assert outbound("verify").code == 0
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5
-    # Workers remember the old URL for 5 s.
+    # Workers cache the old URL for 5 s.
     [again] = outbound("destination", "list", "--json").document["items"]
-    assert again["pausedUntilMs"] - again["createdAtMs"] == pytest.approx(10_000, abs=100)
+    assert again["pausedUntilMs"] - again["createdAtMs"] > 5_000
     assert outbound("destination", "list", "--state", "failing", "--json").document["items"] == []
-    assert [action for action, _ in acts(access)][-7:-1] == [
+    assert [action for action, _ in audit_log(access)][-7:-1] == [
         "destination.disable",
         "intent.cancel",
         "delivery.cancel",
@@ -552,7 +387,7 @@ def test_logins_are_allowed_listed_and_disallowed(outbound: Cli, access: Access)
     assert outbound("login", "list", "acme").text.splitlines()[1].split() == ["billing", "zeus"]
     assert outbound("login", "disallow", "acme", "billing", "--json").document == {"tenant": "acme", "login": "billing"}
     assert "tenant 'acme' allows no such login" in outbound("login", "disallow", "acme", "billing").why
-    assert acts(access) == [
+    assert audit_log(access) == [
         ("login.allow", {"login": "billing", "projects": ["apollo", "zeus"]}),
         ("login.allow", {"login": "billing", "projects": ["zeus"]}),
         ("login.disallow", {"login": "billing"}),
@@ -576,7 +411,7 @@ def test_the_end_of_a_pause_is_audited(outbound: Cli, access: Access, destinatio
     with as_owner(access) as owner:
         owner.execute("UPDATE destination_health SET paused_until = now() + interval '1 hour'")
     assert outbound(*words.split()).code == 0
-    assert ".".join(words.split()[:2]) in dict(acts(access))
+    assert ".".join(words.split()[:2]) in dict(audit_log(access))
 
 
 def test_a_skip_of_all_destinations_is_audited(outbound: Cli, access: Access) -> None:

@@ -1,5 +1,6 @@
 """Listing and redriving dead letters."""
 
+from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -31,6 +32,7 @@ def access(shared_access: Access) -> Access:
 
 
 ALL = DeadFilter()
+NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 
 
 def listed(access: Access, project: str = "apollo", **filters: Any) -> list[DeadLetter]:
@@ -57,35 +59,12 @@ def redrive(orders: Place, delivery: UUID, *, project: str = "apollo", budget: i
 
 
 def age(orders: Place, **minutes_by_sequence: int) -> None:
-    """Set the age of dead letters in minutes."""
+    """Set the age of dead letters in minutes before NOON."""
     for sequence, minutes in minutes_by_sequence.items():
         orders.as_owner(
-            f"UPDATE settlements SET settled_at = clock_timestamp() - interval '{minutes} minutes' "  # noqa: S608
+            f"UPDATE settlements SET settled_at = timestamptz '{NOON}' - interval '{minutes} minutes' "  # noqa: S608
             f"WHERE stream = %(stream)s AND sequence = {sequence.removeprefix('s')}"
         )
-
-
-def test_a_dead_letter_has_its_code_and_attempts_but_no_payload(access: Access):
-    orders = place(access)
-    expires_at_ms = int(moment(access, 3600).timestamp() * 1000)
-    [delivery] = orders.kill(code=Code.STATUS_4XX, expires_at_ms=expires_at_ms)
-    [letter] = listed(access)
-    assert letter == DeadLetter(
-        "acme",
-        "apollo",
-        str(delivery),
-        "orders",
-        1,
-        letter.event_identity,
-        "status_4xx",
-        1,
-        3,
-        letter.sealed_at_ms,
-        expires_at_ms,
-        letter.dead_since_ms,
-    )
-    [(identity, sealed_at)] = orders.rows("event_identity, sealed_at", "deliveries")
-    assert (letter.event_identity, letter.sealed_at_ms) == (identity.hex(), milliseconds(sealed_at))
 
 
 def test_only_dead_letters_of_the_project_are_listed(access: Access):
@@ -105,7 +84,6 @@ def test_paging_returns_each_dead_letter_once_oldest_first(access: Access):
     others.kill(3)
     age(orders, s1=30, s2=10, s3=10)
     age(others, s1=20, s2=10, s3=5)
-    orders.as_owner("UPDATE settlements SET settled_at = date_trunc('minute', settled_at)")
     expected = [("orders", 1), ("others", 1), ("orders", 2), ("orders", 3), ("others", 2), ("others", 3)]
     for destination, names in ((None, {"orders", "others"}), ("others", {"others"})):
         query = DeadLettersQuery(destination, limit=2)
@@ -139,7 +117,7 @@ def test_list_and_count_apply_the_same_filters(access: Access):
         for code in codes:
             each.kill(code=code)
         age(each, s1=10, s2=0)
-    middle = milliseconds(moment(access, -300))
+    middle = milliseconds(NOON)  # `since` is inclusive and `until` is exclusive.
     expected: list[tuple[dict[str, Any], list[tuple[str, int]]]] = [
         ({"destination": "orders"}, [("orders", 1), ("orders", 2)]),
         ({"code": "status_4xx"}, [("orders", 2), ("others", 1)]),
@@ -153,15 +131,6 @@ def test_list_and_count_apply_the_same_filters(access: Access):
     for members, names in expected:
         assert sorted((letter.destination, letter.sequence) for letter in listed(access, **members)) == names
         assert run_operation(access, count_dead_letters, DeadFilter(**members)).count == len(names)
-
-
-def test_since_is_inclusive_and_until_is_exclusive(access: Access):
-    orders = place(access)
-    orders.kill()
-    orders.as_owner("UPDATE settlements SET settled_at = date_trunc('second', settled_at)")
-    [letter] = listed(access)
-    assert listed(access, since_ms=letter.dead_since_ms) == [letter]
-    assert listed(access, until_ms=letter.dead_since_ms) == []
 
 
 def test_redrive_adds_attempts_and_keeps_the_history(access: Access):

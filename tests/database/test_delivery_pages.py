@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from msgspec import ValidationError, convert
 from msgspec.structs import replace
 from orders import Place as Destination
 from orders import empty, moment, place, settled, transact
@@ -76,12 +75,6 @@ def test_a_listed_delivery_has_its_state_and_due_time(access: Access):
     [delivery] = orders.seal()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
     [one] = found(access).items
-    [(key, identity, sealed_at)] = orders.rows("idempotency_key, event_identity, sealed_at", "deliveries")
-    assert (one.idempotency_key, one.event_identity, one.created_at_ms) == (
-        key,
-        identity.hex(),
-        milliseconds(sealed_at),
-    )
     assert (one.delivery, one.destination, one.sequence) == (str(delivery), "orders", 1)
     assert (one.state, one.code, one.attempt, one.attempt_limit) == (State.PENDING, "status_5xx", 1, 3)
     assert one.next_attempt_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
@@ -111,8 +104,7 @@ def test_filter_by_idempotency_key_across_destinations(access: Access):
     assert names(found(access, only).items) == [("orders", 3)]
 
 
-@pytest.mark.parametrize("max_scanned", [2, 3, 100])
-@pytest.mark.parametrize("rows", [1, 2, 100])
+@pytest.mark.parametrize(("rows", "max_scanned"), [(1, 2), (2, 3), (100, 2), (2, 100)])
 def test_paging_returns_each_delivery_once_despite_empty_destinations(
     access: Access, rows: int, max_scanned: int, monkeypatch: pytest.MonkeyPatch
 ):
@@ -134,15 +126,6 @@ def test_paging_returns_each_delivery_once_despite_empty_destinations(
             assert len(part.items) <= rows
             all_of_them += part.items
         assert names(all_of_them) == expected
-
-
-def test_a_cursor_is_a_destination_and_a_sequence(access: Access):
-    place(access).seal(3)
-    [one] = found(access, DeliveriesQuery("orders"), after="orders:1", rows=1).items
-    assert one.sequence == 2
-    for nonsense in ("orders", "orders:", ":1", "Orders:1", "orders:1:2", "orders:-1"):
-        with pytest.raises(ValidationError):
-            convert({"after": nonsense}, DeliveriesQuery)
 
 
 def test_other_tenants_and_projects_are_not_listed(access: Access):

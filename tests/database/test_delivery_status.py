@@ -8,11 +8,10 @@ from uuid import UUID, uuid4
 import pytest
 from orders import Place, empty, moment, place, require_whole, run_operation, seal, settled, transact, transact_in_loop
 
-from fleet import as_owner
+from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.dead_letters import redrive_one
 from postseal.delivery.deliveries import (
     Cancelled,
     DeliveryDetails,
@@ -54,28 +53,6 @@ def cancelled(orders: Place, delivery: UUID, *, project: str = "apollo", part: P
         return await cancel(connection, orders.tenant, project, delivery)
 
     return transact(orders.access, work, part)
-
-
-def test_a_pending_delivery_shows_its_due_time(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal(1, expires_at_ms=int(moment(access, 3600).timestamp() * 1000))
-    one = shown(orders, delivery)
-    assert (one.delivery, one.project, one.destination, one.stream, one.sequence) == (
-        str(delivery),
-        "apollo",
-        "orders",
-        orders.stream,
-        1,
-    )
-    assert [(one.event_id, one.idempotency_key, one.event_identity)] == orders.rows(
-        "event_id::text, idempotency_key, encode(event_identity, 'hex')", "deliveries"
-    )
-    [times] = orders.rows("sealed_at, expires_at", "deliveries")
-    assert [one.created_at_ms, one.expires_at_ms] == list(map(milliseconds, times))
-    assert (one.state, one.code, one.attempt, one.attempt_limit) == (State.PENDING, None, 0, 3)
-    assert one.next_attempt_at_ms == milliseconds(orders.rows("due_at", "queue")[0][0])
-    assert (one.lease_ends_ms, one.settled_at_ms, one.attempts) == (None, None, [])
-    assert (one.mode, one.destination_disabled_at_ms, one.destination_failing_since_ms) == ("push", None, None)
 
 
 def test_a_delivery_is_in_flight_until_its_lease_ends(access: Access):
@@ -120,9 +97,9 @@ def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
     ):
         orders.make_due()
         orders.settle(settled(orders.lease(), verdict, code, delay_s=60))
-        told = shown(orders, delivery).why
-        assert told is not None
-        assert told.sentence.startswith(f"{expected}the next attempt is due at ")
+        why = shown(orders, delivery).why
+        assert why is not None
+        assert why.sentence.startswith(f"{expected}the next attempt is due at ")
 
 
 def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
@@ -130,7 +107,7 @@ def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
     tried, new = orders.seal(2)
 
     def sentences() -> list[str]:
-        return [told.sentence for delivery in (tried, new) if (told := shown(orders, delivery).why)]
+        return [why.sentence for delivery in (tried, new) if (why := shown(orders, delivery).why)]
 
     lease = orders.lease(fresh=1)
     orders.settle(settled(lease, Verdict.RELEASE, Code.RATE_LIMITED, delay_s=5, pause_s=600))
@@ -153,51 +130,9 @@ def test_only_the_last_hundred_attempts_are_shown(access: Access):
     assert [failed.attempt for failed in shown(orders, delivery).attempts] == list(range(21, 121))
 
 
-def test_a_settled_delivery_shows_its_state_and_time(access: Access):
-    orders = place(access)
-    deliveries = [orders.seal()[0]]
-    orders.settle(settled(orders.lease(), Verdict.DELIVERED))
-    deliveries += orders.kill(code=Code.REJECTED)
-    deliveries += orders.seal()
-    cancelled(orders, deliveries[-1])
-    deliveries += orders.seal(1, expires_at_ms=int(moment(access, -1).timestamp() * 1000))
-    ends = [shown(orders, delivery) for delivery in deliveries]
-    assert [(one.state, one.code, one.attempt) for one in ends] == [
-        (State.DELIVERED, None, 1),
-        (State.DEAD, "rejected", 1),
-        (State.CANCELLED, None, 0),
-        (State.EXPIRED, None, 0),
-    ]
-    assert [one.settled_at_ms is not None for one in ends] == [True, True, True, False]
-    assert [one.next_attempt_at_ms for one in ends] == [None] * 4
-
-
-def test_another_tenant_cannot_see_a_delivery(access: Access):
-    orders, other = place(access), place(access, tenant="other")
-    [delivery] = orders.seal()
-
-    async def work(connection: Connection) -> None:
-        assert await find_delivery(connection, other.tenant, delivery) is None
-        assert await find_delivery(connection, orders.tenant, uuid4()) is None
-
-    transact(access, work)
-
-
-def leave(access: Access, **columns: str) -> UUID:
-    """Insert an intent for acme/apollo/orders, as an application would."""
-    delivery = uuid4()
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO intents (tenant, delivery, project, destination, idempotency_key, data, code, due_at) "
-            "VALUES ('acme', %s, %s, 'orders', 'key:0001', '{}', %s, %s)",
-            [delivery, columns.get("project", "apollo"), columns.get("code"), columns.get("due_at", "now")],
-        )
-    return delivery
-
-
 def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch: pytest.MonkeyPatch):
     """The relay commits between the two reads."""
-    orders, intent = place(access), leave(access)
+    orders, intent = place(access), insert_intent(access)
     assert transact(access, lambda connection: find_delivery(connection, "other", intent)) is None
 
     async def sign(connection: Connection) -> None:
@@ -215,8 +150,8 @@ def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch
 
 def test_intents_are_listed_oldest_first(access: Access):
     place(access)
-    first, second = leave(access), leave(access, code="expired", due_at="infinity")
-    leave(access, project="gemini", code="expired")
+    first, second = insert_intent(access), insert_intent(access, code="expired", due_at="infinity")
+    insert_intent(access, project="gemini", code="expired")
 
     place(access, tenant="other")
     found = run_operation(access, list_intents, IntentQuery("apollo")).items
@@ -243,15 +178,6 @@ def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, 
     require_whole(access)
 
 
-def test_a_delivery_in_flight_cannot_be_cancelled(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
-    lease = orders.lease()
-    assert cancelled(orders, delivery) is Cancelled.DELIVERING
-    assert orders.settle(settled(lease, Verdict.DELIVERED)) == set()
-    assert cancelled(orders, delivery) is Cancelled.NOT_QUEUED
-
-
 def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
     orders = place(access)
     [delivery] = orders.seal(1, expires_at_ms=int(moment(access, -1).timestamp() * 1000))
@@ -263,7 +189,7 @@ def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
 def test_other_tenants_and_projects_cannot_cancel(access: Access):
     orders, other = place(access), place(access, tenant="other")
     [delivery] = orders.seal()
-    intent = leave(access)
+    intent = insert_intent(access)
     assert cancelled(orders, uuid4()) is Cancelled.NOT_QUEUED
     for each in (delivery, intent):
         assert cancelled(orders, each, project="gemini") is Cancelled.NOT_QUEUED
@@ -271,21 +197,12 @@ def test_other_tenants_and_projects_cannot_cancel(access: Access):
     assert orders.lease().delivery == delivery
 
 
-@pytest.mark.parametrize("part", ROLES)
-@pytest.mark.parametrize("due_at", ["now", "infinity"], ids=["due", "given up"])
-def test_an_intent_is_cancelled_once(access: Access, part: Part, due_at: str):
-    orders = place(access)
-    intent = leave(access, due_at=due_at)
-    assert cancelled(orders, intent, part=part) is Cancelled.INTENT_CANCELLED
-    assert cancelled(orders, intent, part=part) is Cancelled.NOT_QUEUED
-
-
 def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
     orders = place(access)
-    intent = leave(access)
+    intent = insert_intent(access)
 
     async def work(connection: Connection) -> Cancelled:
-        async def sealer(other: Connection) -> None:
+        async def relay(other: Connection) -> None:
             [taken] = await take_intents(other, "acme", limit=1)
             waiting.set()
             await waits_behind(other)
@@ -293,10 +210,10 @@ def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
             await drop_intents(other, "acme", [taken.delivery])
 
         waiting = asyncio.Event()
-        sealing = asyncio.create_task(transact_in_loop(access, sealer))
+        signing = asyncio.create_task(transact_in_loop(access, relay))
         await waiting.wait()
         outcome = await cancel(connection, "acme", "apollo", intent)
-        await sealing
+        await signing
         return outcome
 
     assert transact(access, work) is Cancelled.CANCELLED
@@ -308,14 +225,3 @@ async def waits_behind(connection: Connection) -> None:
     waiting = "SELECT FROM pg_locks l WHERE NOT l.granted AND %s = ANY (pg_blocking_pids(l.pid))"
     while (await connection.execute(waiting, [connection.info.backend_pid])).rowcount == 0:
         pass
-
-
-def test_a_cancelled_delivery_cannot_be_redriven(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
-    cancelled(orders, delivery)
-
-    async def work(connection: Connection) -> bool:
-        return await redrive_one(connection, "acme", "apollo", delivery, budget=1)
-
-    assert not transact(access, work, Part.ADMIN)

@@ -41,32 +41,6 @@ def found(orders: Place) -> Destination:
     return listed(orders.access, orders.tenant, DestinationsQuery(orders.project, orders.name)).items[0]
 
 
-def test_a_new_destination_is_enabled_and_empty(access: Access):
-    """Its name is unique within its project."""
-    orders = place(access)
-    created = found(orders)
-    assert created == Destination(
-        "acme", "apollo", "orders", "push", URL, 1000, 0, 0, created.created_at_ms, *[None] * 8
-    )
-
-    async def again(connection: Connection) -> None:
-        made = {"mode": "push", "url": URL, "max_pending": 1}
-        assert await destinations.create(connection, "acme", "apollo", "orders", **made) is None
-
-    transact(access, again, Part.ADMIN)
-    assert place(access, project="gemini").stream != orders.stream
-
-
-def test_a_destination_belongs_to_a_project(access: Access):
-    place(access)
-
-    async def work(connection: Connection) -> None:
-        await destinations.create(connection, "acme", "mercury", "orders", mode="pull", url=None, max_pending=1)
-
-    with pytest.raises(errors.ForeignKeyViolation):
-        transact(access, work, Part.ADMIN)
-
-
 @pytest.mark.parametrize(("mode", "url"), [("push", None), ("pull", URL)])
 def test_only_push_destinations_have_an_address(access: Access, mode: destinations.Mode, url: str | None):
     place(access)

@@ -1,4 +1,4 @@
-"""An application with a database login of its own, which may leave intents and nothing else."""
+"""An application with a database login of its own, which may insert intents and nothing else."""
 
 import secrets
 from collections.abc import Iterator
@@ -27,12 +27,12 @@ class Application:
 
     @property
     def conninfo(self) -> str:
-        """How it connects."""
+        """The connection string."""
         return make_conninfo(self.access.owner, user=self.login, password=self.password, passfile="")
 
     @property
     def parts(self) -> dict[str, Any]:
-        """The same in parts, for other drivers."""
+        """The connection parameters, for other drivers."""
         return conninfo_to_dict(self.conninfo)
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
@@ -40,15 +40,15 @@ class Application:
         return psycopg.connect(self.conninfo)
 
     def allow(self, *projects: str, tenant: str = TENANT) -> None:
-        """Let it leave intents for these projects, apollo where none are named."""
+        """Allow intents for these projects, by default apollo."""
         with as_owner(self.access) as owner:
             owner.execute(
                 "INSERT INTO enqueue_logins (login, tenant, projects) VALUES (%s, %s, %s)",
                 [self.login, tenant, list(projects or [PROJECT])],
             )
 
-    def leave(self, *intents: Intent) -> None:
-        """Leave them, in one transaction."""
+    def insert(self, *intents: Intent) -> None:
+        """Insert intents in one transaction."""
         with self.connect() as connection:
             for each in intents:
                 connection.execute(*each.psycopg())
@@ -70,8 +70,8 @@ def new_application(access: Access) -> Iterator[Application]:
             owner.execute(sql.SQL("DROP ROLE {}").format(role))
 
 
-def wanted(destination: str = DESTINATION, **members: Any) -> Intent:
-    """An intent of a decision under a fresh key; `members` replaces what it has."""
+def new_intent(destination: str = DESTINATION, **members: Any) -> Intent:
+    """An intent of a decision under a fresh key; `members` overrides fields."""
     given: dict[str, Any] = {
         "tenant": TENANT,
         "project": PROJECT,

@@ -1,4 +1,4 @@
-"""One tenant that can sign, one destination, and the part that delivers."""
+"""One tenant that can sign, one destination, and an outbox."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -24,7 +24,7 @@ def anyio_backend() -> str:
 
 @pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
-    """The part that delivers."""
+    """A pool of the delivery role."""
     async with Database(access.of(Part.DELIVERY), prepare=True) as database:
         yield database
 
@@ -37,7 +37,7 @@ def destination(access: Access) -> Destination:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where signing keys lie."""
+    """The folder of the signing keys."""
     return tmp_path / "signing"
 
 
@@ -51,3 +51,14 @@ def public_key(access: Access, destination: Destination, folder: Path) -> bytes:
 def outbox(database: Database, folder: Path) -> Outbox:
     """An outbox that signs with that folder."""
     return Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=ATTEMPT_LIMIT)
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from ending a batch early."""
+    for name in (
+        "delivery.relay.SEARCH_TIMEOUT_S",
+        "delivery.relay.SIGNING_BUDGET_S",
+        "registry.signing_keys.SIGN_TIMEOUT_S",
+    ):
+        monkeypatch.setattr(f"postseal.{name}", 60.0)

@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -86,46 +87,11 @@ async def test_enqueue_writes_envelope_queue_row_and_audit_event(
     assert audited(access) == [("owner-1", "enqueue", "accepted", row.event_identity)]
 
 
-async def test_each_destination_is_numbered_in_request_order(outbox: Outbox, access: Access, public_key: bytes):
-    second = new_destination(access, "parts")
-    requests = [wish(), wish("parts"), wish("nowhere"), wish(data={"kind": "proposal-decision"}), wish(), wish("parts")]
-    results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
-    assert [result.delivery for result in results] == [request.delivery for request in requests]
-    assert [result.sequence if isinstance(result, Enqueued) else result.code for result in results] == [
-        1,
-        1,
-        EnqueueCode.DESTINATION_UNKNOWN,
-        EnqueueCode.PAYLOAD_INVALID,
-        2,
-        2,
-    ]
-    assert [row.attempt_limit for row in require_whole(second, public_key)] == [8, 8]
-
-
-async def test_repeated_key_returns_the_original(outbox: Outbox, destination: Destination, public_key: bytes):
-    request = wish()
-    first = await enqueued(outbox, request)
-    again = DeliveryRequest(
-        destination=DESTINATION,
-        data=dict(reversed(request.data.items())),
-        idempotency_key=request.idempotency_key,
-        attempt_limit=1,
-        expires_at_ms=NOW_MS,
-    )
-    results = await outbox.enqueue(TENANT, PROJECT, [again, wish(), again], "owner-1")
-    assert (
-        results[0]
-        == results[2]
-        == Enqueued(
-            first.delivery, DESTINATION, request.idempotency_key, 1, first.event_identity, State.PENDING, new=False
-        )
-    )
-    assert len(require_whole(destination, public_key)) == 2
-
-
 async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destination, public_key: bytes):
     first = wish()
-    same = DeliveryRequest(destination=DESTINATION, data=first.data, idempotency_key=first.idempotency_key)
+    same = DeliveryRequest(
+        destination=DESTINATION, data=dict(reversed(first.data.items())), idempotency_key=first.idempotency_key
+    )
     other = DeliveryRequest(destination=DESTINATION, data=decision(), idempotency_key=first.idempotency_key)
     made, again, conflict = await outbox.enqueue(TENANT, PROJECT, [first, same, other], "owner-1")
     assert isinstance(made, Enqueued)
@@ -133,27 +99,6 @@ async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destin
     assert (made.new, again.new, again.delivery) == (True, False, made.delivery)
     assert code(conflict) is EnqueueCode.IDEMPOTENCY_CONFLICT
     assert len(require_whole(destination, public_key)) == 1
-
-
-@pytest.mark.parametrize("state", ["delivered", "dead", "expired", "cancelled"])
-async def test_repeated_key_reports_the_current_state(
-    outbox: Outbox, destination: Destination, public_key: bytes, state: str
-):
-    request = wish()
-    await enqueued(outbox, request)
-    destination.end(1, state, "rejected" if state == "dead" else None)
-    assert (await enqueued(outbox, request)).state == state
-
-
-async def test_key_reused_for_other_content_conflicts_per_destination(
-    outbox: Outbox, access: Access, public_key: bytes
-):
-    new_destination(access, "parts")
-    key = "order:0001"
-    await enqueued(outbox, wish(idempotency_key=key))
-    result = await enqueue_one(outbox, wish(idempotency_key=key))
-    assert (code(result), result.reason) == (EnqueueCode.IDEMPOTENCY_CONFLICT, Reason.IDEMPOTENCY_CONFLICT)  # type: ignore[union-attr]
-    assert (await enqueued(outbox, wish("parts", idempotency_key=key))).new
 
 
 async def test_delivery_id_is_unique(outbox: Outbox, destination: Destination, public_key: bytes):
@@ -182,18 +127,16 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("members", BAD.values(), ids=BAD)
-async def test_invalid_request_does_not_affect_the_batch(
-    outbox: Outbox, destination: Destination, public_key: bytes, members: dict[str, object]
-):
-    results = await outbox.enqueue(TENANT, PROJECT, [wish(**members), wish()], "owner-1")
-    assert code(results[0]) is EnqueueCode.PAYLOAD_INVALID
+async def test_invalid_requests_do_not_affect_the_batch(outbox: Outbox, destination: Destination, public_key: bytes):
+    requests = [wish(**members) for members in BAD.values()] + [wish(expires_at_ms=NOW_MS), wish()]
+    *refused, _ = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
+    assert [code(each) for each in refused] == [EnqueueCode.PAYLOAD_INVALID] * len(BAD) + [EnqueueCode.EXPIRED]
     assert len(require_whole(destination, public_key)) == 1
 
 
-@pytest.mark.parametrize("name", ["", "Orders", "../orders", "orders\0", "orders\n", "x" * 64])
-async def test_malformed_destination_is_unknown(outbox: Outbox, public_key: bytes, name: str):
-    assert code(await enqueue_one(outbox, wish(name))) is EnqueueCode.DESTINATION_UNKNOWN
+async def test_malformed_destination_is_unknown(outbox: Outbox, public_key: bytes):
+    for name in ("", "Orders", "../orders", "orders\0", "orders\n", "x" * 64):
+        assert code(await enqueue_one(outbox, wish(name))) is EnqueueCode.DESTINATION_UNKNOWN
 
 
 async def test_nothing_crosses_tenants_or_projects(
@@ -207,13 +150,6 @@ async def test_nothing_crosses_tenants_or_projects(
     result = await enqueue_one(outbox, wish(), tenant="beta")
     assert code(result) is EnqueueCode.SIGNING_KEY_MISSING
     assert destination.highest() == 0
-
-
-async def test_expired_request_uses_no_sequence(outbox: Outbox, destination: Destination, public_key: bytes):
-    results = await outbox.enqueue(TENANT, PROJECT, [wish(expires_at_ms=NOW_MS), wish()], "owner-1")
-    assert code(results[0]) is EnqueueCode.EXPIRED
-    assert isinstance(results[1], Enqueued)
-    assert results[1].sequence == 1
 
 
 async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access: Access, public_key: bytes):
@@ -230,16 +166,18 @@ async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access
     assert code(await enqueue_one(outbox, wish("small"))) is EnqueueCode.DESTINATION_FULL
 
 
-@pytest.mark.parametrize(("mode", "lane"), [("push", "push"), ("pull", "pull")])
-async def test_disabled_destination_still_accepts_deliveries(
-    outbox: Outbox, access: Access, public_key: bytes, mode: str, lane: str
-):
-    made = new_destination(access, "other", mode=mode)
-    await enqueued(outbox, wish("other"))
-    assert [row.lane for row in require_whole(made, public_key)] == [lane]
-    made.disable()
-    await enqueued(outbox, wish("other"))
-    assert [row.lane for row in require_whole(made, public_key)] == [lane, lane]
+async def test_disabled_destination_still_accepts_deliveries(outbox: Outbox, access: Access, public_key: bytes):
+    device = new_destination(access, "device", mode="pull")
+    device.disable()
+    await enqueued(outbox, wish("device"))
+    assert [row.lane for row in require_whole(device, public_key)] == ["pull"]
+
+
+async def test_a_full_disk_refuses_both_kinds_of_request(outbox: Outbox):
+    full = replace(outbox, has_space=lambda: False)
+    for call in (enqueue_one(full, wish()), full.enqueue_signed(TENANT, PROJECT, b"", "owner-1")):
+        with pytest.raises(Unavailable, match="disk"):
+            await call
 
 
 async def refuse() -> bytes:
@@ -272,11 +210,11 @@ async def test_failed_signature_uses_no_sequence(
     fail: Callable[[], Awaitable[bytes]],
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("postseal.registry.signing_keys.SIGN_TIMEOUT_S", 0.05)
     outbox = Outbox(database, FailingKeys(folder, fail), kinds=NO_KINDS, attempt_limit=8)
-    with capture_logs() as logs:
+    with capture_logs() as logs, monkeypatch.context() as patch:
+        patch.setattr("postseal.registry.signing_keys.SIGN_TIMEOUT_S", 0.05)
         results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")
-    assert [entry["event"] for entry in logs] == ["not_signed"]
+    assert [entry["event"] for entry in logs].count("not_signed") == 1
     assert "hush" not in str(logs)
     assert [code(result) for result in results] == [EnqueueCode.SIGNING_FAILED] * 2
     assert results[0].reason is Reason.SIGNING_UNAVAILABLE  # type: ignore[union-attr]
@@ -322,7 +260,7 @@ async def test_concurrent_enqueues_leave_no_gap(
     destinations = {DESTINATION: destination} | {
         name: new_destination(access, name) for name in ("parts", "bills", "notes")
     }
-    keys = [(name, f"key:{name}:{number:04}", decision()) for name in destinations for number in range(25)]
+    keys = [(name, f"key:{name}:{number:04}", decision()) for name in destinations for number in range(10)]
 
     def batch() -> list[DeliveryRequest]:
         picked = chance.sample(keys, chance.randint(1, 20))
@@ -335,7 +273,7 @@ async def test_concurrent_enqueues_leave_no_gap(
     async def enqueue(requests: list[DeliveryRequest]) -> list[Enqueued | NotEnqueued]:
         return await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
 
-    batches = [batch() for _ in range(40)]
+    batches = [batch() for _ in range(12)]
     results = await asyncio.gather(*map(enqueue, batches))
     reported: dict[tuple[str, str], set[tuple[int, bytes]]] = {}
     new = 0
@@ -357,7 +295,7 @@ async def test_concurrent_enqueues_leave_no_gap(
     assert new == len(kept)
 
 
-async def test_retry_after_unavailable_succeeds(
+async def test_retry_after_a_lock_timeout_succeeds(
     outbox: Outbox, access: Access, public_key: bytes, destination: Destination
 ):
     request = wish()

@@ -4,14 +4,14 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import astuple, replace
 from datetime import UTC, datetime
 from typing import Any
 
 import asyncpg
 import pytest
 import sqlalchemy
-from applications import Application, new_application, wanted
+from applications import Application, new_application, new_intent
 from psycopg import errors
 
 from fleet import as_owner
@@ -43,59 +43,37 @@ def application(its_login: Application) -> Iterator[Application]:
         owner.execute("DELETE FROM intents")
 
 
-LEFT = """
-SELECT tenant, project, destination, idempotency_key, data, attempt_limit, expires_at, delivery, login, tries, code
+STORED = """
+SELECT tenant, project, destination, data, idempotency_key, attempt_limit, expires_at, delivery, login, tries, code
 FROM intents
 """
 
 
-def left(application: Application) -> list[tuple[Any, ...]]:
+def stored(application: Application) -> list[tuple[Any, ...]]:
     with as_owner(application.access) as owner:
-        return owner.execute(LEFT).fetchall()
+        return owner.execute(STORED).fetchall()
 
 
-def row_of(left: Intent, login: str) -> tuple[Any, ...]:
-    return (
-        left.tenant,
-        left.project,
-        left.destination,
-        left.idempotency_key,
-        left.data,
-        left.attempt_limit,
-        left.expires_at,
-        left.delivery,
-        login,
-        0,
-        None,
-    )
+def row_of(one: Intent, login: str) -> tuple[Any, ...]:
+    return (*astuple(one), login, 0, None)
 
 
-HIDDEN = [
-    "psycopg",
-    "psycopg_pool",
-    "starlette",
-    "structlog",
-    "aiohappyeyeballs",
-    "prometheus_client",
-    "nacl",
-    "msgspec",
-    "typer",
-]
+HIDDEN = ["psycopg", "psycopg_pool", "starlette", "structlog", "prometheus_client", "nacl", "msgspec", "typer"]
 FULL = {"attempt_limit": 3, "expires_at": EXPIRES_AT, "data": decision() | {"text": 'ünïcode \\ " % $1 :name'}}
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
 def test_insert_with_psycopg(application: Application, members: dict[str, Any]) -> None:
-    one = wanted(**members)
-    application.leave(one)
-    assert left(application) == [row_of(one, application.login)]
+    one = new_intent(**members)
+    application.insert(one)
+    assert stored(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
 def test_insert_with_asyncpg(application: Application, members: dict[str, Any]) -> None:
-    one, parts = wanted(**members), application.parts
+    one, parts = new_intent(**members), application.parts
 
-    async def leave() -> None:
+    async def insert() -> None:
         connection = await asyncpg.connect(
             host=parts["host"],
             port=int(parts["port"]),
@@ -109,27 +87,20 @@ def test_insert_with_asyncpg(application: Application, members: dict[str, Any]) 
         finally:
             await connection.close()
 
-    asyncio.run(leave())
-    assert left(application) == [row_of(one, application.login)]
+    asyncio.run(insert())
+    assert stored(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize("members", [{}, FULL], ids=["least", "most"])
 def test_insert_with_sqlalchemy(application: Application, members: dict[str, Any]) -> None:
-    one = wanted(**members)
+    one = new_intent(**members)
     engine = sqlalchemy.create_engine(
         "postgresql+psycopg://", creator=application.connect, poolclass=sqlalchemy.NullPool
     )
     statement, parameters = one.named()
     with engine.begin() as connection:
         connection.execute(sqlalchemy.text(statement), parameters)
-    assert left(application) == [row_of(one, application.login)]
-
-
-def test_rollback_leaves_no_intent(application: Application) -> None:
-    with application.connect() as connection:
-        connection.execute(*wanted().psycopg())
-        connection.rollback()
-    assert left(application) == []
+    assert stored(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize(
@@ -139,8 +110,8 @@ def test_rollback_leaves_no_intent(application: Application) -> None:
 )
 def test_other_tenants_and_projects_are_denied(application: Application, members: dict[str, Any]) -> None:
     with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege):
-        connection.execute(*wanted(**members).psycopg())
-    assert left(application) == []
+        connection.execute(*new_intent(**members).psycopg())
+    assert stored(application) == []
 
 
 def test_login_without_a_grant_is_denied(application: Application) -> None:
@@ -149,7 +120,7 @@ def test_login_without_a_grant_is_denied(application: Application) -> None:
         stranger.connect() as connection,
         pytest.raises(errors.InsufficientPrivilege),
     ):
-        connection.execute(*wanted().psycopg())
+        connection.execute(*new_intent().psycopg())
 
 
 INSERT = "INSERT INTO postseal.intents (tenant, project, destination, idempotency_key, data, {}) VALUES {}"
@@ -161,6 +132,10 @@ DENIED = [
     "TRUNCATE postseal.intents",
     INSERT.format("login", MINE) % "'somebody-else'",
     INSERT.format("due_at", MINE) % "'-infinity'",
+    INSERT.format("code", MINE) % "'x'",
+    INSERT.format("tries", MINE) % "1",
+    INSERT.format("attempt_limit", MINE) % "1" + " RETURNING tenant",
+    "INSERT INTO postseal.enqueue_logins VALUES (session_user, 'beta', ARRAY['apollo'])",
     "SELECT FROM postseal.enqueue_logins",
     "SELECT FROM postseal.destinations",
     "SELECT FROM postseal.deliveries",
@@ -172,12 +147,11 @@ DENIED = [
 
 @pytest.mark.parametrize("statement", DENIED)
 def test_application_can_only_insert(application: Application, statement: str) -> None:
-    application.leave(wanted())
     with application.connect() as connection, pytest.raises(errors.InsufficientPrivilege):
         connection.execute(statement.encode())
 
 
-UNFIT = {
+INVALID = {
     "an expiry that is no time": {"expires_at": "infinity"},
     "an expiry before all times": {"expires_at": "-infinity"},
     "an expiry behind all times": {"expires_at": "2100-01-02Z"},
@@ -190,21 +164,21 @@ UNFIT = {
 }
 
 
-@pytest.mark.parametrize("members", UNFIT.values(), ids=UNFIT)
+@pytest.mark.parametrize("members", INVALID.values(), ids=INVALID)
 def test_invalid_columns_fail_in_the_applications_transaction(
     application: Application, members: dict[str, Any]
 ) -> None:
-    unfit = replace(wanted(), **members)
+    invalid = replace(new_intent(), **members)
     with application.connect() as connection, pytest.raises(errors.CheckViolation):
-        connection.execute(*unfit.psycopg())
-    assert left(application) == []
+        connection.execute(*invalid.psycopg())
+    assert stored(application) == []
 
 
 def test_insert_does_not_wait_for_a_locked_destination(application: Application, its_destination: Destination) -> None:
     with as_owner(application.access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE stream = %s FOR UPDATE", [its_destination.stream])
-        application.leave(wanted())
-    assert len(left(application)) == 1
+        application.insert(new_intent())
+    assert len(stored(application)) == 1
 
 
 def test_expiry_needs_a_time_zone() -> None:
@@ -213,19 +187,19 @@ def test_expiry_needs_a_time_zone() -> None:
 
 
 def test_non_ascii_text_is_not_inflated(application: Application) -> None:
-    one = wanted(data={"kind": "x", "text": "ж" * 2000, "more": "漢" * 1000})
-    application.leave(one)
-    assert left(application) == [row_of(one, application.login)]
+    one = new_intent(data={"kind": "x", "text": "ж" * 2000, "more": "漢" * 1000})
+    application.insert(one)
+    assert stored(application) == [row_of(one, application.login)]
 
 
 @pytest.mark.parametrize("value", [float("nan"), "half \ud800"], ids=["NaN", "half a surrogate pair"])
 def test_non_json_data_fails_before_the_insert(value: object) -> None:
     with pytest.raises(ValueError, match="JSON"):
-        wanted(data={"kind": "x", "revision": value}).psycopg()
+        new_intent(data={"kind": "x", "revision": value}).psycopg()
 
 
 def test_repr_hides_the_data() -> None:
-    assert "proposalId" not in repr(wanted())
+    assert "proposalId" not in repr(new_intent())
 
 
 def test_import_needs_no_server_dependency() -> None:

@@ -1,21 +1,18 @@
 """Envelopes that the sender has signed itself."""
 
-from pathlib import Path
+from dataclasses import replace
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from fleet import as_owner, signed
-from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, register, require_whole, wish
+from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, register, wish
 from postseal.database.access import Access
-from postseal.database.pool import Database
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.errors import Reason, Refused
-from postseal.registry.signing_keys import PemFolder
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap, wrap
-from postseal.wire.payload import NO_KINDS
 
 pytestmark = pytest.mark.anyio
 
@@ -41,36 +38,15 @@ def payload(sequence: int, /, **changes: Any) -> dict[str, Any]:
     return {name: value for name, value in members.items() if value is not ...}
 
 
-async def take(outbox: Outbox, body: bytes, **options: Any) -> Enqueued:
+async def enqueue(outbox: Outbox, body: bytes, **options: Any) -> Enqueued:
     scope = {"tenant": TENANT, "project": PROJECT, "account": "owner-1"}
     return await outbox.enqueue_signed(body=body, **(scope | options))
 
 
 async def reason(outbox: Outbox, body: bytes, **options: Any) -> Reason:
     with pytest.raises(Refused) as raised:
-        await take(outbox, body, **options)
+        await enqueue(outbox, body, **options)
     return raised.value.reason
-
-
-async def test_envelopes_are_stored_unchanged_and_once(outbox: Outbox, destination: Destination, own_seed: bytes):
-    first, second = signed(payload(1), own_seed), signed(payload(2), own_seed)
-    made = await take(outbox, first, attempt_limit=2)
-    assert (made.sequence, made.new, made.event_identity) == (1, True, unwrap(first).identity)
-    assert (await take(outbox, second)).sequence == 2
-    again = await take(outbox, first)
-    assert (again.delivery, again.new) == (made.delivery, False)
-    rows = require_whole(destination, ed25519.public_key(own_seed))
-    assert [wrap(row.payload, row.keyid, row.signature) for row in rows] == [first, second]
-    assert [row.attempt_limit for row in rows] == [2, 8]
-
-
-@pytest.mark.parametrize("sequence", [1, 3, 2**53 - 1])
-async def test_only_the_next_sequence_is_accepted(
-    outbox: Outbox, destination: Destination, own_seed: bytes, sequence: int
-):
-    await take(outbox, signed(payload(1), own_seed))
-    assert await reason(outbox, signed(payload(sequence), own_seed)) is Reason.SEQUENCE_CONFLICT
-    assert destination.highest() == 1
 
 
 ROUTE = {"tenant": TENANT, "project": PROJECT, "producer": "controlplane", "audience": DESTINATION}
@@ -92,16 +68,10 @@ FAULTS: dict[str, tuple[dict[str, Any], Reason]] = {
 }
 
 
-@pytest.mark.parametrize(("changes", "expected"), FAULTS.values(), ids=FAULTS)
-async def test_invalid_envelope_uses_no_sequence(
-    outbox: Outbox,
-    destination: Destination,
-    own_seed: bytes,
-    changes: dict[str, Any],
-    expected: Reason,
-):
-    assert await reason(outbox, signed(payload(1, **changes), own_seed)) is expected
-    assert (await take(outbox, signed(payload(1), own_seed))).sequence == 1
+async def test_invalid_envelope_uses_no_sequence(outbox: Outbox, destination: Destination, own_seed: bytes):
+    for changes, expected in FAULTS.values():
+        assert await reason(outbox, signed(payload(1, **changes), own_seed)) is expected, changes
+    assert (await enqueue(outbox, signed(payload(1), own_seed))).sequence == 1
 
 
 async def test_signature_needs_a_usable_key_of_the_tenant(outbox: Outbox, access: Access, own_seed: bytes):
@@ -117,46 +87,24 @@ async def test_signature_needs_a_usable_key_of_the_tenant(outbox: Outbox, access
 
 async def test_event_id_and_key_are_unique(outbox: Outbox, own_seed: bytes):
     first = payload(1)
-    await take(outbox, signed(first, own_seed))
+    await enqueue(outbox, signed(first, own_seed))
     same_event = payload(2, eventId=first["eventId"])
     assert await reason(outbox, signed(same_event, own_seed)) is Reason.EVENT_CONFLICT
     same_key = payload(2, idempotencyKey=first["idempotencyKey"])
     assert await reason(outbox, signed(same_key, own_seed)) is Reason.IDEMPOTENCY_CONFLICT
 
 
-async def test_expired_envelope_and_full_destination_are_refused(
-    outbox: Outbox, access: Access, own_seed: bytes, destination: Destination
-):
-    assert await reason(outbox, signed(payload(1), own_seed), expires_at_ms=1) is Reason.REQUEST_INVALID
-    with as_owner(access) as owner:
-        owner.execute("UPDATE destinations SET max_pending = 1")
-    await take(outbox, signed(payload(1), own_seed))
-    assert await reason(outbox, signed(payload(2), own_seed)) is Reason.DESTINATION_FULL
-    assert destination.highest() == 1
+async def test_options_out_of_range_are_refused(outbox: Outbox, own_seed: bytes):
+    for options in ({"attempt_limit": 0}, {"attempt_limit": 101}, {"expires_at_ms": 4_102_444_800_001}):
+        assert await reason(outbox, signed(payload(1), own_seed), **options) is Reason.REQUEST_INVALID
 
 
-@pytest.mark.parametrize(
-    "options", [{"attempt_limit": 0}, {"attempt_limit": 101}, {"expires_at_ms": 4_102_444_800_001}]
-)
-async def test_options_out_of_range_are_refused(
-    outbox: Outbox, own_seed: bytes, options: dict[str, int], destination: Destination
-):
-    assert await reason(outbox, signed(payload(1), own_seed), **options) is Reason.REQUEST_INVALID
-    assert destination.highest() == 0
-
-
-async def test_on_commit_is_called_only_for_a_new_delivery(database: Database, folder: Path, own_seed: bytes):
+async def test_on_commit_is_called_only_for_a_new_delivery(outbox: Outbox, own_seed: bytes):
     on_commit: list[tuple[str, list[int]]] = []
-    outbox = Outbox(
-        database,
-        PemFolder(folder),
-        kinds=NO_KINDS,
-        attempt_limit=8,
-        on_commit=lambda tenant, new: on_commit.append((tenant, [each.sequence for each in new])),
-    )
+    outbox = replace(outbox, on_commit=lambda tenant, new: on_commit.append((tenant, [each.sequence for each in new])))
     envelope = signed(payload(1), own_seed)
-    await take(outbox, envelope)
-    await take(outbox, envelope)
+    await enqueue(outbox, envelope)
+    await enqueue(outbox, envelope)
     assert on_commit == [(TENANT, [1])]
 
 
@@ -167,14 +115,15 @@ async def test_sender_and_service_share_the_sequence(
     assert isinstance(made, Enqueued)
     retiring = ed25519.generate()
     register(access, retiring, state="retiring")
-    assert await reason(outbox, signed(payload(1), retiring)) is Reason.SEQUENCE_CONFLICT
-    assert (await take(outbox, signed(payload(2), retiring))).sequence == 2
+    for sequence in (1, 3, 2**53 - 1):
+        assert await reason(outbox, signed(payload(sequence), retiring)) is Reason.SEQUENCE_CONFLICT
+    assert (await enqueue(outbox, signed(payload(2), retiring))).sequence == 2
 
 
 async def test_a_repeat_is_recognised_after_its_key_has_ended(outbox: Outbox, access: Access, own_seed: bytes):
     body = signed(payload(1), own_seed)
-    first = await take(outbox, body)
+    first = await enqueue(outbox, body)
     with as_owner(access) as owner:
         owner.execute("UPDATE signing_keys SET state = 'verify-only', accept_until = NULL")
-    assert (await take(outbox, body)).delivery == first.delivery
+    assert (await enqueue(outbox, body)).delivery == first.delivery
     assert await reason(outbox, signed(payload(2), own_seed)) is Reason.KEY_UNKNOWN

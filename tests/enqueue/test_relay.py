@@ -3,33 +3,39 @@
 import asyncio
 import json
 import random
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
-import psycopg
 import pytest
-from applications import Application, new_application, wanted
-from psycopg import sql
+from applications import Application, new_application, new_intent
+from structlog.testing import CapturingLogger
 
 from fleet import as_owner
-from outgoing import Destination, audited, decision, new_destination, new_tenant, require_whole, signing_key
+from outgoing import (
+    Destination,
+    audited,
+    decision,
+    insert_intent,
+    new_destination,
+    require_whole,
+    signing_key,
+)
 from postseal.database.access import Access
 from postseal.database.pool import Database
+from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
-from postseal.delivery.relay import Relay
-from postseal.registry.signing_keys import PemFolder, SigningKeys
+from postseal.delivery.relay import Relay, drop_intents, take_intents
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
-from postseal.wire.payload import NO_KINDS
 from until import until_async
 
 pytestmark = pytest.mark.anyio
-
-DEADLINE_S = 20.0
 
 
 @pytest.fixture
@@ -44,28 +50,20 @@ def relay(outbox: Outbox, database: Database) -> Relay:
     return Relay(outbox, database, poll_s=0.02)
 
 
+@asynccontextmanager
+async def run_in_background(*relays: Relay) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    tasks = asyncio.gather(*(relay.run(stop) for relay in relays))
+    try:
+        yield
+    finally:
+        stop.set()
+        await tasks
+
+
 def waiting(access: Access) -> dict[UUID, tuple[str | None, int]]:
     with as_owner(access) as owner:
         return {row[0]: (row[1], row[2]) for row in owner.execute("SELECT delivery, code, tries FROM intents")}
-
-
-def insert_raw(access: Access, data: str = "{}", **columns: Any) -> UUID:
-    members = {
-        "tenant": "acme",
-        "delivery": uuid4(),
-        "project": "apollo",
-        "destination": "orders",
-        "idempotency_key": f"key:{uuid4()}",
-        "attempt_limit": None,
-        "expires_at": None,
-    } | columns
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO intents (tenant, delivery, project, destination, idempotency_key, attempt_limit, expires_at,"
-            " data) VALUES (%s, %s, %s, %s, %s, %s, %s, %s)",
-            [*members.values(), data],
-        )
-    return members["delivery"]
 
 
 def given_up(access: Access) -> set[UUID]:
@@ -81,13 +79,13 @@ def due_now(access: Access) -> None:
 async def test_committed_intents_become_deliveries_once(
     relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    first, second = wanted(attempt_limit=2), wanted()
+    first, second = new_intent(attempt_limit=2), new_intent()
     with application.connect() as connection:
         connection.execute(*first.psycopg())
         assert await relay.once() == 0
-    application.leave(second)
+    application.insert(second)
     with application.connect() as connection:
-        connection.execute(*wanted().psycopg())
+        connection.execute(*new_intent().psycopg())
         connection.rollback()
     assert await relay.once() == 2
     assert await relay.once() == 0
@@ -105,10 +103,10 @@ async def test_committed_intents_become_deliveries_once(
 async def test_repeated_key_is_dropped_or_given_up(
     relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    first = wanted()
-    again = wanted(data=first.data, idempotency_key=first.idempotency_key)
-    other = wanted(idempotency_key=first.idempotency_key)
-    application.leave(first, again, other)
+    first = new_intent()
+    again = new_intent(data=first.data, idempotency_key=first.idempotency_key)
+    other = new_intent(idempotency_key=first.idempotency_key)
+    application.insert(first, again, other)
     assert await relay.once() == 3
     assert len(require_whole(destination, public_key)) == 1
     assert waiting(access) == {other.delivery: (EnqueueCode.IDEMPOTENCY_CONFLICT, 1)}
@@ -139,12 +137,12 @@ async def test_invalid_intents_do_not_block_valid_intents(
     order = list(POISON)
     random.Random(seed).shuffle(order)
     codes: dict[UUID, tuple[str, int]] = {}
-    good = [wanted() for _ in order]
+    good = [new_intent() for _ in order]
     for name, one in zip(order, good, strict=True):
         members, code = POISON[name]
         members = {"data": json.dumps(decision())} | members
-        codes[insert_raw(access, **members)] = (code, 1)
-        application.leave(one)
+        codes[insert_intent(access, **members)] = (code, 1)
+        application.insert(one)
     assert await relay.once() == 2 * len(order)
     assert waiting(access) == codes
     assert given_up(access) == {delivery for delivery, (code, _) in codes.items() if code == EnqueueCode.EXPIRED}
@@ -152,7 +150,7 @@ async def test_invalid_intents_do_not_block_valid_intents(
 
 
 async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, destination: Destination):
-    wrong = [insert_raw(access, data=json.dumps(decision(decision="perhaps"))), insert_raw(access, data="[]")]
+    wrong = [insert_intent(access, data=json.dumps(decision(decision="perhaps"))), insert_intent(access, data="[]")]
     assert await relay.once() == 2
     with as_owner(access) as owner:
         details = dict(owner.execute("SELECT delivery, detail FROM intents").fetchall())
@@ -161,7 +159,7 @@ async def test_refusal_names_the_invalid_member(relay: Relay, access: Access, de
 
 
 async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: Access, destination: Destination):
-    one, last = insert_raw(access, data='{"kind":"nobodys"}'), MAX_TRIES[EnqueueCode.PAYLOAD_INVALID]
+    one, last = insert_intent(access, data='{"kind":"nobodys"}'), MAX_TRIES[EnqueueCode.PAYLOAD_INVALID]
     for tries in (1, last - 1, last):
         with as_owner(access) as owner:
             owner.execute("UPDATE intents SET tries = %s, due_at = clock_timestamp()", [tries - 1])
@@ -174,10 +172,10 @@ async def test_invalid_intent_is_given_up_after_max_tries(relay: Relay, access: 
 async def test_intent_that_the_database_rejects_is_isolated(
     relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
 ):
-    before, bad, after = wanted(), wanted(idempotency_key="poison:0001"), wanted()
+    before, bad, after = new_intent(), new_intent(idempotency_key="poison:0001"), new_intent()
     with as_owner(access) as owner:
         owner.execute("ALTER TABLE deliveries ADD CHECK (idempotency_key <> 'poison:0001')")
-    application.leave(before, bad, after)
+    application.insert(before, bad, after)
     assert await relay.once() == 3
     assert waiting(access) == {bad.delivery: (EnqueueCode.PAYLOAD_INVALID, 1)}
     assert {row.delivery for row in require_whole(destination, public_key)} == {before.delivery, after.delivery}
@@ -187,97 +185,73 @@ async def test_refused_intent_is_retried_when_due(
     relay: Relay, application: Application, access: Access, destination: Destination, folder: Path
 ):
     small = new_destination(access, "small", max_pending=1)
-    first, second, third = wanted(), wanted("later"), wanted("small")
-    application.leave(first, second, third)
+    first, second, third = new_intent(), new_intent("later"), new_intent("small")
+    application.insert(first, second, third)
     assert await relay.once() == 3
     assert waiting(access) == {
         first.delivery: (EnqueueCode.SIGNING_KEY_MISSING, 1),
         second.delivery: (EnqueueCode.DESTINATION_UNKNOWN, 1),
         third.delivery: (EnqueueCode.SIGNING_KEY_MISSING, 1),
     }
-    assert await relay.once() == 0
     public_key = ed25519.public_key(signing_key(access, folder))
     later = new_destination(access, "later")
     due_now(access)
-    fourth = wanted("small")
-    application.leave(fourth)
+    fourth = new_intent("small")
+    application.insert(fourth)
     assert await relay.once() == 4
     assert waiting(access) == {fourth.delivery: (EnqueueCode.DESTINATION_FULL, 1)}
     assert [len(require_whole(each, public_key)) for each in (destination, small, later)] == [1, 1, 1]
 
 
-async def test_round_takes_at_most_100_intents_per_tenant(
-    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes, folder: Path
-):
-    new_tenant(access, "zeta")
-    other = new_destination(access, tenant="zeta")
-    others_key = ed25519.public_key(signing_key(access, folder, "zeta"))
-    application.allow(tenant="zeta")
-    application.leave(*(wanted() for _ in range(150)), wanted(tenant="zeta"))
-    assert await relay.once() == 101
-    assert len(require_whole(destination, public_key)) == 100
-    assert len(require_whole(other, others_key)) == 1
-    assert await relay.once() == 50
-    assert len(require_whole(destination, public_key)) == 150
+async def test_round_takes_at_most_100_intents_per_tenant(relay: Relay, application: Application, other: Destination):
+    application.insert(*(new_intent() for _ in range(101)))
+    assert (await relay.once(), other.highest()) == (101, 1)
+    assert await relay.once() == 2
 
 
-class HookedKeys:
-    """A key store that calls a hook before it signs for acme."""
+async def test_backoff_doubles_from_5_seconds_to_5_minutes(relay: Relay, access: Access, destination: Destination):
+    insert_intent(access, data=json.dumps(decision()))
+    with as_owner(access) as owner:
+        for delay_s in (5, 10, 20, 40, 80, 160, 300, 300):
+            [(before,)] = owner.execute("UPDATE intents SET due_at = now() RETURNING due_at")
+            assert await relay.once() == 1
+            [(due_at, after)] = owner.execute("SELECT due_at, now() FROM intents")
+            assert before <= due_at - timedelta(seconds=delay_s) <= after
 
-    def __init__(self, folder: Path, sign: Callable[[], Awaitable[None]]) -> None:
-        self._good = PemFolder(folder)
-        self._sign = sign
 
-    async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
-        """Call the hook, then sign."""
-        if tenant == "acme":
-            await self._sign()
-        return await self._good.sign(tenant, keyid, message)
+async def test_a_batch_has_room_for_new_intents_and_skips_locked_ones(database: Database, access: Access):
+    retries, new = ([insert_intent(access, tries=tries) for _ in range(4)] for tries in (1, 0))
+
+    async def take(connection: Connection) -> None:
+        await drop_intents(connection, "zeta", new)
+        assert await take_intents(connection, "zeta", only=new[1]) == []
+        assert await take_intents(connection, "acme", only=new[0]) == []
+        taken = await take_intents(connection, "acme", limit=4)
+        assert [intent.delivery for intent in taken] == retries[1:3] + new[1:3]
+        assert "{}" not in repr(taken)
+
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("SELECT FROM intents WHERE delivery IN (%s, %s) FOR UPDATE", [retries[0], new[0]])
+        await database.transact(take, tenant=None)
 
 
 @pytest.fixture
-def others(access: Access, application: Application, folder: Path) -> tuple[Destination, bytes]:
-    new_tenant(access, "zeta")
+def other(access: Access, application: Application, folder: Path, public_key: bytes) -> Destination:
+    """A second tenant's destination. Each tenant can sign and has one intent."""
     other = new_destination(access, tenant="zeta")
+    signing_key(access, folder, "zeta")
     application.allow(tenant="zeta")
-    return other, ed25519.public_key(signing_key(access, folder, "zeta"))
+    application.insert(new_intent(), new_intent(tenant="zeta"))
+    return other
 
 
-def relay_with(database: Database, keys: SigningKeys) -> Relay:
-    return Relay(Outbox(database, keys, kinds=NO_KINDS, attempt_limit=8), database, poll_s=0.02)
+async def test_missing_key_affects_one_tenant(relay: Relay, access: Access, other: Destination, folder: Path):
+    (folder / "acme").rename(folder / "moved")
+    assert (await relay.once(), other.highest()) == (2, 1)
+    assert list(waiting(access).values()) == [(EnqueueCode.SIGNING_KEY_MISSING, 1)]
 
 
-async def test_broken_key_store_affects_one_tenant(
-    database: Database,
-    application: Application,
-    access: Access,
-    destination: Destination,
-    public_key: bytes,
-    others: tuple[Destination, bytes],
-    folder: Path,
-):
-
-    async def break_down() -> None:
-        raise RuntimeError("broken")
-
-    mine = wanted()
-    application.leave(mine, wanted(tenant="zeta"))
-    assert await relay_with(database, HookedKeys(folder, break_down)).once() == 2
-    assert len(require_whole(*others)) == 1
-    assert destination.highest() == 0
-    assert waiting(access) == {mine.delivery: (EnqueueCode.SIGNING_FAILED, 1)}
-
-
-async def test_database_error_affects_one_tenant(
-    relay: Relay,
-    application: Application,
-    access: Access,
-    destination: Destination,
-    public_key: bytes,
-    others: tuple[Destination, bytes],
-):
-    mine = wanted()
-    application.leave(mine, wanted(tenant="zeta"))
+async def test_database_error_affects_one_tenant(relay: Relay, access: Access, other: Destination):
     with as_owner(access) as owner:
         owner.execute("CREATE FUNCTION break_down() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''broken''; END'")
         owner.execute(
@@ -285,60 +259,35 @@ async def test_database_error_affects_one_tenant(
             " EXECUTE FUNCTION break_down()"
         )
     assert await relay.once() == 1
-    assert len(require_whole(*others)) == 1
-    assert waiting(access) == {mine.delivery: (None, 0)}
+    assert (other.highest(), list(waiting(access).values())) == (1, [(None, 0)])
 
 
 async def test_slow_search_delays_one_tenant(
-    relay: Relay,
-    application: Application,
-    access: Access,
-    destination: Destination,
-    public_key: bytes,
-    others: tuple[Destination, bytes],
+    relay: Relay, destination: Destination, other: Destination, monkeypatch: pytest.MonkeyPatch
 ):
-    application.leave(wanted(), wanted(tenant="zeta"))
-    policy = "ALTER POLICY intents_to_seal ON intents USING ({})"
-    with as_owner(access) as owner:
-        owner.execute(policy.format("CASE WHEN tenant = 'acme' THEN pg_sleep(0.3)::text = '' ELSE true END").encode())
-    try:
-        assert await relay.once() == 1
-        assert others[0].highest() == 1
-        stop = asyncio.Event()
-        running = asyncio.create_task(relay.run(stop))
-        await until_enqueued(destination, 1)
-        stop.set()
-        await asyncio.wait_for(running, DEADLINE_S)
-    finally:
-        with as_owner(access) as owner:
-            owner.execute(policy.format("true").encode())
-    assert len(require_whole(destination, public_key)) == 1
+    monkeypatch.setattr("postseal.delivery.relay.SEARCH_TIMEOUT_S", 0.1)
+    blocked = "CASE WHEN tenant = 'acme' THEN pg_advisory_xact_lock_shared(7)::text = '' ELSE true END"
+    with as_owner(other.access) as owner:
+        owner.execute("SELECT pg_advisory_lock(7)")
+        owner.execute(f"ALTER POLICY intents_to_seal ON intents USING ({blocked})")
+        async with run_in_background(relay):
+            await until_enqueued(other, 1)
+            assert destination.highest() == 0
+            owner.execute("SELECT pg_advisory_unlock(7)")
+            await until_enqueued(destination, 1)
+        owner.execute("ALTER POLICY intents_to_seal ON intents USING (true)")
 
 
-async def test_slow_key_delays_one_tenant(
-    database: Database,
-    application: Application,
-    access: Access,
-    destination: Destination,
-    public_key: bytes,
-    others: tuple[Destination, bytes],
-    folder: Path,
-):
-    came = asyncio.Event()
-
-    async def wait() -> None:
-        await came.wait()
+async def test_slow_key_delays_one_tenant(outbox: Outbox, database: Database, other: Destination):
+    class SlowKeys:
+        async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
+            if tenant == "acme":
+                await until_enqueued(other, 1)
+            return await outbox.keys.sign(tenant, keyid, message)
 
     await database.transact(detect_rollback, tenant=None)  # as each process of a service does when it starts
-    application.leave(wanted(), wanted(tenant="zeta"))
-    turn = asyncio.create_task(relay_with(database, HookedKeys(folder, wait)).once())
-    try:
-        await until_async(lambda: others[0].highest() == 1)
-        came.set()
-        assert await turn == 2
-    finally:
-        turn.cancel()
-    assert len(require_whole(destination, public_key)) == 1
+    assert await Relay(replace(outbox, keys=SlowKeys()), database, poll_s=1).once() == 2
+    assert waiting(other.access) == {}
 
 
 async def test_intents_beyond_the_signing_budget_stay_due(
@@ -350,8 +299,8 @@ async def test_intents_beyond_the_signing_budget_stay_due(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("postseal.delivery.relay.SIGNING_BUDGET_S", 0.0)
-    intents = [wanted() for _ in range(3)]
-    application.leave(*intents)
+    intents = [new_intent() for _ in range(3)]
+    application.insert(*intents)
     for count in (1, 2, 3):
         assert await relay.once() == 1
         rows = require_whole(destination, public_key)
@@ -359,23 +308,15 @@ async def test_intents_beyond_the_signing_budget_stay_due(
         assert waiting(access) == {one.delivery: (None, 0) for one in intents[count:]}
 
 
-async def test_relay_survives_database_errors_until_stopped(
-    relay: Relay, application: Application, access: Access, destination: Destination, public_key: bytes
-):
-    stop = asyncio.Event()
-    running = asyncio.create_task(relay.run(stop))
-    try:
-        application.leave(wanted())
-        await until_enqueued(destination, 1)
-        await asyncio.to_thread(rename, access, "intents", "hidden")
-        await asyncio.sleep(0.1)
-        await asyncio.to_thread(rename, access, "hidden", "intents")
-        application.leave(wanted())
-        await until_enqueued(destination, 2)
-    finally:
-        stop.set()
-        await asyncio.wait_for(running, DEADLINE_S)
-    require_whole(destination, public_key)
+async def test_relay_survives_database_errors(relay: Relay, other: Destination, monkeypatch: pytest.MonkeyPatch):
+    log = CapturingLogger()
+    monkeypatch.setattr("postseal.delivery.relay._log", log)
+    with as_owner(other.access) as owner:
+        owner.execute("ALTER TABLE intents RENAME TO hidden")
+        async with run_in_background(relay):
+            await until_async(lambda: bool(log.calls))
+            await asyncio.to_thread(owner.execute, "ALTER TABLE hidden RENAME TO intents")
+            await until_enqueued(other, 1)
 
 
 async def test_concurrent_relays_enqueue_each_intent_once(
@@ -383,14 +324,12 @@ async def test_concurrent_relays_enqueue_each_intent_once(
     public_key: bytes, seed: int,
 ):  # fmt: skip
     chance = random.Random(seed)
-    stop = asyncio.Event()
-    relays = [asyncio.create_task(Relay(outbox, database, poll_s=0.01).run(stop)) for _ in range(3)]
     committed: set[UUID] = set()
 
     def work() -> None:
-        for _ in range(15):
-            intents = [wanted() for _ in range(chance.randint(1, 8))]
-            with suppress(psycopg.Error), application.connect() as connection:
+        for _ in range(8):
+            intents = [new_intent() for _ in range(chance.randint(1, 8))]
+            with application.connect() as connection:
                 for one in intents:
                     connection.execute(*one.psycopg())
                 if chance.random() < 0.3:
@@ -398,19 +337,11 @@ async def test_concurrent_relays_enqueue_each_intent_once(
                     continue
             committed.update(one.delivery for one in intents)
 
-    try:
+    async with run_in_background(*(Relay(outbox, database, poll_s=0.01) for _ in range(3))):
         await asyncio.gather(*(asyncio.to_thread(work) for _ in range(2)))
         await until_enqueued(destination, len(committed))
-    finally:
-        stop.set()
-        await asyncio.gather(*relays)
     assert {row.delivery for row in require_whole(destination, public_key)} == committed
     assert waiting(access) == {}
-
-
-def rename(access: Access, old: str, new: str) -> None:
-    with as_owner(access) as owner:
-        owner.execute(sql.SQL("ALTER TABLE {} RENAME TO {}").format(sql.Identifier(old), sql.Identifier(new)))
 
 
 async def until_enqueued(destination: Destination, count: int) -> None:

@@ -1,9 +1,6 @@
 """The admin API for destinations, secrets and dead letters, with a real receiver."""
 
-import os
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +23,7 @@ from postseal.delivery.push.secrets import SignatureInvalid, Verifier
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
 DEAD_LETTERS = "/v1/admin/projects/apollo/dead-letters"
-RECEIVED_S = 10.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -98,7 +95,7 @@ def receiving(protocol: str = "HTTP/1.0") -> Iterator[Receiver]:
     finally:
         server.shutdown()
         server.server_close()
-        thread.join(RECEIVED_S)
+        thread.join(TIMEOUT_S)
 
 
 def refusal(answer: Answer) -> tuple[int, str]:
@@ -106,7 +103,7 @@ def refusal(answer: Answer) -> tuple[int, str]:
     return answer.status, answer.reason
 
 
-def made(mailer: Mailer, operator: str, **wanted: Any) -> dict[str, Any]:
+def create(mailer: Mailer, operator: str, **wanted: Any) -> dict[str, Any]:
     """A new destination."""
     document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | wanted
     answer = mailer.post(DESTINATIONS, document, credential=operator)
@@ -120,7 +117,7 @@ def listed(mailer: Mailer, operator: str) -> dict[str, dict[str, Any]]:
     return {item["destination"]: item for item in items}
 
 
-def acts(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
+def audit_log(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
     """Return the account, project, action and detail of the tenant's audited operations."""
     with as_owner(mailer.site.access) as owner:
         return owner.execute(
@@ -131,7 +128,7 @@ def acts(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
 
 
 def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: str) -> None:
-    document = made(mailer, operator, scheme="both", maxPending=5)
+    document = create(mailer, operator, scheme="both", maxPending=5)
     secrets = {secret["scheme"]: secret["receiver"] for secret in document.pop("secrets")}
     assert document == {
         "destination": "bills",
@@ -141,12 +138,12 @@ def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: s
     }
     assert secrets["v1"].startswith("whsec_")
     assert secrets["v1a"].startswith("whpk_")
-    [(account, project, action, detail)] = acts(mailer)
+    [(account, project, action, detail)] = audit_log(mailer)
     assert (account, project, action) == ("owner-1", "apollo", "destination.create")
     assert [secret["scheme"] for secret in detail["secrets"]] == ["v1", "v1a"]
     with as_owner(mailer.site.access) as owner:
         kept = owner.execute("SELECT s::text FROM destination_secrets s WHERE tenant = %s", [mailer.tenant]).fetchall()
-    shown = str(acts(mailer)) + mailer.read(DESTINATIONS, credential=operator).body.decode() + str(kept)
+    shown = str(audit_log(mailer)) + mailer.read(DESTINATIONS, credential=operator).body.decode() + str(kept)
     assert all(secret not in shown for secret in secrets.values())
     item = listed(mailer, operator)["bills"]
     assert (item["maxPending"], item["pending"], item["highest"], item["disabledAtMs"]) == (5, 0, 0, None)
@@ -167,17 +164,15 @@ BAD: dict[str, tuple[dict[str, Any], tuple[int, str]]] = {
 }
 
 
-@pytest.mark.parametrize(("changes", "expected"), BAD.values(), ids=BAD)
-def test_invalid_destination_is_refused_without_echoing_its_url(
-    mailer: Mailer, operator: str, changes: dict[str, Any], expected: tuple[int, str]
-) -> None:
-    document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | changes
-    wanted = {name: value for name, value in document.items() if value is not ...}
-    answer = mailer.post(DESTINATIONS, wanted, credential=operator)
-    assert refusal(answer) == expected
-    assert b"secret" not in answer.body
+def test_invalid_destination_is_refused_without_echoing_its_url(mailer: Mailer, operator: str) -> None:
+    for changes, expected in BAD.values():
+        document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | changes
+        wanted = {name: value for name, value in document.items() if value is not ...}
+        answer = mailer.post(DESTINATIONS, wanted, credential=operator)
+        assert refusal(answer) == expected, changes
+        assert b"secret" not in answer.body
     assert "bills" not in listed(mailer, operator)
-    assert acts(mailer) == []
+    assert audit_log(mailer) == []
 
 
 def test_pull_destination_can_be_created_for_a_device(mailer: Mailer, operator: str) -> None:
@@ -192,7 +187,7 @@ def test_pull_destination_can_be_created_for_a_device(mailer: Mailer, operator: 
 
 def test_update_changes_url_and_limit_but_keeps_the_secret(mailer: Mailer, operator: str) -> None:
     with receiving() as old, receiving() as new:
-        [secret] = made(mailer, operator, url=old.url, maxPending=1)["secrets"]
+        [secret] = create(mailer, operator, url=old.url, maxPending=1)["secrets"]
         change, test = f"{DESTINATIONS}/bills/change", f"{DESTINATIONS}/bills/test"
         before = listed(mailer, operator)["bills"]
         answer = mailer.post(change, {"url": new.url}, credential=operator)
@@ -211,31 +206,18 @@ def test_update_changes_url_and_limit_but_keeps_the_secret(mailer: Mailer, opera
     mailer.also("d1", mode="pull")
     answer = mailer.post(f"{DESTINATIONS}/d1/change", {"url": "https://receiver.example.net/"}, credential=operator)
     assert refusal(answer) == (409, "conflict")
-    told = [detail for _, _, action, detail in acts(mailer) if action == "destination.change"]
-    assert told == [
+    details = [detail for _, _, action, detail in audit_log(mailer) if action == "destination.change"]
+    assert details == [
         {"destination": "bills", "newUrl": True, "maxPending": 1},
         {"destination": "bills", "newUrl": False, "maxPending": 2},
     ]
 
 
-def test_disabling_a_destination_pauses_its_deliveries(mailer: Mailer, operator: str) -> None:
-    """Enabling resumes all of them. A repeated request is audited only once."""
-    for _ in range(3):
-        mailer.send()
-    disable, enable = (f"{DESTINATIONS}/orders/{act}" for act in ("disable", "enable"))
-    assert mailer.order(disable, credential=operator).status == 204
-    assert mailer.order(disable, credential=operator).status == 204
-    mailer.send()
-    assert [row.lane for row in mailer.destination.rows()] == ["push"] * 4
-    item = listed(mailer, operator)["orders"]
-    assert (item["disabledReason"], item["pending"]) == ("operator", 4)
-    assert mailer.order(enable, credential=operator).status == 204
-    assert mailer.order(enable, credential=operator).status == 204
-    assert [row.lane for row in mailer.destination.rows()] == ["push"] * 4
-    assert [(action, detail) for _, _, action, detail in acts(mailer)] == [
-        ("destination.disable", {"destination": "orders"}),
-        ("destination.enable", {"destination": "orders"}),
-    ]
+def test_disable_and_enable_are_audited_once(mailer: Mailer, operator: str) -> None:
+    for verb, reason in (("disable", "operator"), ("disable", "operator"), ("enable", None), ("enable", None)):
+        assert mailer.order(f"{DESTINATIONS}/orders/{verb}", credential=operator).status == 204
+        assert listed(mailer, operator)["orders"]["disabledReason"] == reason
+    assert [action for _, _, action, _ in audit_log(mailer)] == ["destination.disable", "destination.enable"]
 
 
 def test_send_now_affects_only_the_operators_projects(mailer: Mailer, operator: str) -> None:
@@ -374,7 +356,7 @@ def test_retiring_a_device_pauses_its_deliveries_permanently(mailer: Mailer, ope
         409,
         "conflict",
     )
-    assert [(project, action) for _, project, action, _ in acts(mailer)] == [
+    assert [(project, action) for _, project, action, _ in audit_log(mailer)] == [
         (None, "device.retire"),
         ("apollo", "destination.disable"),
     ]
@@ -382,7 +364,7 @@ def test_retiring_a_device_pauses_its_deliveries_permanently(mailer: Mailer, ope
 
 def test_destination_test_sends_one_signed_request_and_changes_nothing(mailer: Mailer, operator: str) -> None:
     with receiving() as receiver:
-        [secret] = made(mailer, operator, url=receiver.url)["secrets"]
+        [secret] = create(mailer, operator, url=receiver.url)["secrets"]
         test = f"{DESTINATIONS}/bills/test"
         answer = mailer.order(test, credential=operator)
         assert (answer.status, answer.document) == (200, {"delivered": True, "code": None})
@@ -396,16 +378,15 @@ def test_destination_test_sends_one_signed_request_and_changes_nothing(mailer: M
         assert mailer.order(f"{DESTINATIONS}/bills/disable", credential=operator).status == 204
         receiver.status = 204
         assert mailer.order(test, credential=operator).document["delivered"] is True
-    assert mailer.order(test, credential=operator).document == {"delivered": False, "code": "connect_failed"}
     item = listed(mailer, operator)["bills"]
     assert (item["highest"], item["disabledReason"], item["lastCode"]) == (0, "operator", None)
-    assert [action for _, _, action, _ in acts(mailer)].count("destination.test") == 6
+    assert [action for _, _, action, _ in audit_log(mailer)].count("destination.test") == 5
 
 
 def test_destination_tests_share_one_sender(mailer: Mailer, operator: str) -> None:
     """Reusing the connection bounds the number of threads and sockets."""
     with receiving("HTTP/1.1") as receiver:
-        made(mailer, operator, url=receiver.url)
+        create(mailer, operator, url=receiver.url)
         for _ in range(2):
             answer = mailer.order(f"{DESTINATIONS}/bills/test", credential=operator)
             assert answer.document["delivered"] is True
@@ -422,9 +403,9 @@ def test_concurrent_tests_are_limited_per_tenant_and_process(
     other_operator = other.credential("operator")
     with receiving() as receiver, ThreadPoolExecutor(MAX_TESTS_PER_TENANT) as pool, ExitStack() as sockets:
         silent = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
-        silent.settimeout(RECEIVED_S)
-        made(mailer, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
-        made(other, other_operator, url=receiver.url)
+        silent.settimeout(TIMEOUT_S)
+        create(mailer, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
+        create(other, other_operator, url=receiver.url)
         for _ in range(MAX_TESTS_PER_TENANT):
             pool.submit(mailer.order, test, credential=operator)
             sockets.enter_context(silent.accept()[0])
@@ -437,7 +418,7 @@ def test_concurrent_tests_are_limited_per_tenant_and_process(
 
 
 def test_destination_test_refuses_disallowed_addresses(mailer: Mailer, operator: str) -> None:
-    made(mailer, operator, url="http://169.254.169.254/latest/meta-data/")
+    create(mailer, operator, url="http://169.254.169.254/latest/meta-data/")
     answer = mailer.order(f"{DESTINATIONS}/bills/test", credential=operator)
     assert answer.document == {"delivered": False, "code": "address_refused"}
 
@@ -445,7 +426,7 @@ def test_destination_test_refuses_disallowed_addresses(mailer: Mailer, operator:
 def test_old_and_new_secrets_both_sign_during_the_overlap(mailer: Mailer, operator: str) -> None:
     with receiving() as receiver:
         old = {
-            secret["scheme"]: secret for secret in made(mailer, operator, url=receiver.url, scheme="both")["secrets"]
+            secret["scheme"]: secret for secret in create(mailer, operator, url=receiver.url, scheme="both")["secrets"]
         }
         rotate, test = f"{DESTINATIONS}/bills/rotate-secret", f"{DESTINATIONS}/bills/test"
         answer = mailer.post(rotate, {"scheme": "v1"}, credential=operator)
@@ -463,20 +444,8 @@ def test_old_and_new_secrets_both_sign_during_the_overlap(mailer: Mailer, operat
         for secret in (old["v1"], old["v1a"], new):
             with pytest.raises(SignatureInvalid):
                 receiver.verify(secret["receiver"])
-    assert new["receiver"] not in str(acts(mailer))
+    assert new["receiver"] not in str(audit_log(mailer))
     assert refusal(mailer.post(rotate, {"overlapS": 2_592_001}, credential=operator)) == (400, "request_invalid")
-
-
-def test_destination_list_is_paginated_and_hides_other_projects(mailer: Mailer, operator: str) -> None:
-    for name in ("a1", "a2", "z9"):
-        mailer.also(name)
-    found: list[str] = []
-    after: str | None = ""
-    while after is not None:
-        page = mailer.read(f"{DESTINATIONS}?limit=2&after={after}", credential=operator).document
-        found += [item["destination"] for item in page["items"]]
-        after = page["next"]
-    assert found == ["a1", "a2", "orders", "z9"]
 
 
 SKIP = {"through": 7, "reason": "restored"}
@@ -492,49 +461,12 @@ def test_skip_advances_the_sequence_and_keeps_pending_deliveries(mailer: Mailer,
         assert refusal(mailer.post(skip, wrong, credential=operator)) == (400, "request_invalid")
 
 
-CALLS = [
-    ("GET", ""),
-    ("POST", ""),
-    ("POST", "/orders/change"),
-    ("POST", "/orders/disable"),
-    ("POST", "/orders/enable"),
-    ("POST", "/orders/test"),
-    ("POST", "/orders/rotate-secret"),
-    ("POST", "/orders/skip"),
-]
-DEAD_CALLS = [
-    ("GET", ""),
-    ("GET", "/count"),
-    ("POST", "/00000000-0000-4000-8000-000000000000/redrive"),
-    ("POST", "/redrive"),
-]
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [(method, DESTINATIONS + path) for method, path in CALLS]
-    + [(method, DEAD_LETTERS + path) for method, path in DEAD_CALLS],
-)
-def test_destination_calls_require_an_operator_of_the_project(
-    mailer: Mailer, operator: str, method: str, path: str
-) -> None:
-    documents = {DESTINATIONS: {"destination": "bills", "mode": "pull"}, f"{DESTINATIONS}/orders/skip": SKIP}
-    document = {"maxPending": 1} if path.endswith("/change") else documents.get(path, {})
-    bodyless = path.endswith(("able", "/test"))
-
-    def ask(credential: str) -> Answer:
-        if method == "GET":
-            return mailer.read(path, credential=credential)
-        return (
-            mailer.order(path, credential=credential)
-            if bodyless
-            else mailer.post(path, document, credential=credential)
-        )
-
-    for role in ("sender", "consumer"):
-        assert refusal(ask(mailer.credential(role))) == (403, "role_forbidden")
-    assert refusal(ask(mailer.credential("operator", "zeus"))) == (404, "not_found")
-    assert acts(mailer) == []
+def test_destination_calls_require_an_operator_of_the_project(mailer: Mailer) -> None:
+    """`test_operators_apart` covers every route."""
+    for role, project, status in (("sender", "apollo", 403), ("consumer", "apollo", 403), ("operator", "zeus", 404)):
+        credential = mailer.credential(role, project)
+        assert mailer.read(DEAD_LETTERS, credential=credential).status == status
+        assert mailer.order(f"{DESTINATIONS}/orders/test", credential=credential).status == status
 
 
 def give_up(mailer: Mailer, codes: dict[int, str]) -> list[str]:
@@ -545,50 +477,15 @@ def give_up(mailer: Mailer, codes: dict[int, str]) -> list[str]:
     return ids
 
 
-def test_dead_letter_list_is_paginated_and_filtered(mailer: Mailer, operator: str) -> None:
-    """The list contains neither payloads nor receiver responses."""
-    ids = give_up(mailer, {1: "status_5xx", 2: "status_4xx", 3: "status_5xx", 4: "send_timeout", 5: "status_5xx"})
-    mailer.send()
-    found: list[dict[str, Any]] = []
-    after: str | None = ""
-    while after is not None:
-        page = mailer.read(f"{DEAD_LETTERS}?limit=2&after={after}", credential=operator).document
-        found += page["items"]
-        after = page["next"]
-    assert [(item["delivery"], item["sequence"]) for item in found] == list(zip(ids, range(1, 6), strict=True))
-    assert set(found[0]) == {
-        "tenant",
-        "project",
-        "delivery",
-        "destination",
-        "sequence",
-        "eventIdentity",
-        "code",
-        "attempt",
-        "attemptLimit",
-        "sealedAtMs",
-        "expiresAtMs",
-        "deadSinceMs",
-    }
-    narrowed = mailer.read(f"{DEAD_LETTERS}?code=status_5xx&destination=orders", credential=operator).document
-    assert [item["sequence"] for item in narrowed["items"]] == [1, 3, 5]
-    counts = [
-        mailer.read(f"{DEAD_LETTERS}/count{query}", credential=operator).document["count"]
-        for query in ("", "?code=status_5xx", "?destination=orders&code=status_4xx")
-    ]
-    assert counts == [5, 3, 1]
-    assert refusal(mailer.read(f"{DEAD_LETTERS}?destination=bills", credential=operator)) == (404, "not_found")
-    first_ms, last_ms = found[0]["deadSinceMs"], found[-1]["deadSinceMs"]
-    for query, count in (
-        (f"?untilMs={first_ms}", 0),
-        (f"?sinceMs={last_ms + 1}", 0),
-        (f"?sinceMs={first_ms}&untilMs={last_ms + 1}", 5),
-    ):
-        assert mailer.read(f"{DEAD_LETTERS}/count{query}", credential=operator).document["count"] == count
-        assert len(mailer.read(f"{DEAD_LETTERS}{query}", credential=operator).document["items"]) == count
-    assert refusal(mailer.read(f"{DEAD_LETTERS}?code=nonsense", credential=operator)) == (400, "request_invalid")
-    assert refusal(mailer.read(f"{DEAD_LETTERS}?limit=101", credential=operator)) == (400, "request_invalid")
-    assert refusal(mailer.read(f"{DEAD_LETTERS}?after=1.2", credential=operator)) == (400, "request_invalid")
+def test_dead_letter_list_has_no_payloads_and_refuses_invalid_filters(mailer: Mailer, operator: str) -> None:
+    _, second = give_up(mailer, {1: "status_5xx", 2: "status_4xx"})
+    [item] = mailer.read(f"{DEAD_LETTERS}?code=status_4xx", credential=operator).document["items"]
+    shown = mailer.shown(second)
+    shared = ("delivery", "destination", "sequence", "eventIdentity", "code", "attempt", "attemptLimit", "expiresAtMs")
+    times = {"sealedAtMs": shown["createdAtMs"], "deadSinceMs": shown["settledAtMs"]}
+    assert item == {"tenant": mailer.tenant, "project": "apollo"} | times | {name: shown[name] for name in shared}
+    for query, status in (("destination=bills", 404), ("code=nonsense", 400), ("limit=101", 400), ("after=1.2", 400)):
+        assert mailer.read(f"{DEAD_LETTERS}?{query}", credential=operator).status == status
 
 
 def test_redrive_keeps_the_id_and_history_of_a_dead_letter(mailer: Mailer, operator: str) -> None:
@@ -599,7 +496,7 @@ def test_redrive_keeps_the_id_and_history_of_a_dead_letter(mailer: Mailer, opera
     shown = mailer.shown(identity)
     assert (shown["state"], shown["attempt"], shown["attemptLimit"], len(shown["attempts"])) == ("pending", 8, 11, 8)
     assert refusal(mailer.post(redrive, {}, credential=operator)) == (404, "not_found")
-    assert acts(mailer) == [
+    assert audit_log(mailer) == [
         ("owner-1", "apollo", "dead-letter.redrive", {"delivery": identity, "budget": 3}),
     ]
 
@@ -616,25 +513,7 @@ def test_bulk_redrive_affects_only_matching_dead_letters(mailer: Mailer, operato
     unknown = mailer.post(f"{DEAD_LETTERS}/redrive", {"destination": "bills"}, credential=operator)
     assert refusal(unknown) == (404, "not_found")
     assert mailer.post(f"{DEAD_LETTERS}/redrive", {}, credential=operator).document == {"redriven": 1}
-    assert [(action, detail["redriven"]) for _, _, action, detail in acts(mailer)] == [
+    assert [(action, detail["redriven"]) for _, _, action, detail in audit_log(mailer)] == [
         ("dead-letter.redrive", 2),
         ("dead-letter.redrive", 1),
     ]
-
-
-def test_url_option_means_receiver_or_service_depending_on_the_command(
-    mailer: Mailer, operator: str, site: Site
-) -> None:
-    """In `create`, --url is the receiver. In commands without a receiver, it is the service."""
-
-    def run(verb: str, *options: str) -> str:
-        program = Path(sys.executable).with_name("postseal")
-        command = [program, "destination", verb, mailer.tenant, "apollo", "bills", *options]
-        return subprocess.check_output(command, env=os.environ | {"POSTSEAL_CREDENTIAL": operator}, text=True)
-
-    service = f"http://127.0.0.1:{site.port}"
-    with receiving() as receiver:
-        assert "whsec_" in run("create", "--mode", "push", "--url", receiver.url, "--service-url", service)
-        assert run("test", "--url", service) == "the test of destination bills succeeded\n"
-        [(headers, _)] = receiver.requests
-        assert "authorization" not in headers

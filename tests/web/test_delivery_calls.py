@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -12,9 +12,11 @@ from posting import DELIVERIES, Mailer, delivery, new_mailer, signing_site
 from served import Site
 from wire import Answer, request
 
-from fleet import as_owner, issue
-from outgoing import decision, new_destination, require_whole
+from fleet import as_owner, issue, signed
+from outgoing import decision, insert_intent, new_destination, require_whole
 from postseal.database.access import Access
+from postseal.wire import ed25519
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, unwrap, wrap
 
 NOW_MS = 1_000
 DATA = decision()
@@ -129,11 +131,9 @@ BAD: dict[str, tuple[object, tuple[int, str]]] = {
 }
 
 
-@pytest.mark.parametrize(("document", "expected"), BAD.values(), ids=BAD)
-def test_refused_delivery_uses_no_sequence_and_echoes_no_input(
-    mailer: Mailer, document: object, expected: tuple[int, str]
-) -> None:
-    assert refusal(mailer.post(DELIVERIES, document, idempotency_key="order:0001")) == expected
+def test_refused_delivery_uses_no_sequence(mailer: Mailer) -> None:
+    for document, expected in BAD.values():
+        assert refusal(mailer.post(DELIVERIES, document, idempotency_key="order:0001")) == expected, str(document)[:80]
     assert mailer.destination.highest() == 0
 
 
@@ -147,8 +147,8 @@ def test_full_destination_gets_429_until_it_has_capacity(mailer: Mailer) -> None
     answer = mailer.send(delivery("small"))
     assert refusal(answer) == (429, "destination_full")
     assert answer.document["retryable"] is True
-    told = [answer.headers[name] for name in ("retry-after", "ratelimit-policy", "ratelimit")]
-    assert told == ["5", '"pending";q=1', '"pending";r=0;t=5']
+    headers = [answer.headers[name] for name in ("retry-after", "ratelimit-policy", "ratelimit")]
+    assert headers == ["5", '"pending";q=1', '"pending";r=0;t=5']
     small.end(1, "delivered")
     assert mailer.send(delivery("small")).status == 201
 
@@ -315,9 +315,9 @@ def test_new_delivery_shows_its_identifiers_and_timestamps(mailer: Mailer) -> No
     }
 
 
-LEASED = "stage = 'leased', attempt = 1, token = gen_random_uuid(), due_at = now() + interval '1 minute'"
+LEASED = "stage = 'leased', attempt = 1, token = gen_random_uuid(), due_at = now() + interval '1 hour'"
 WAITS: dict[str, tuple[str | None, dict[str, Any], str, str | None]] = {
-    "it is out": (LEASED, {}, "delivering", "being_delivered"),
+    "in flight": (LEASED, {}, "delivering", "being_delivered"),
     "its attempt failed": (
         "stage = 'retry', attempt = 2, code = 'lease_expired', due_at = now() + interval '1 hour'",
         {},
@@ -392,28 +392,120 @@ def test_cancel_is_idempotent_and_frees_capacity(mailer: Mailer) -> None:
     assert settled == [(1,)]
 
 
-def test_unpublished_intent_can_be_shown_and_cancelled(mailer: Mailer) -> None:
-    fresh, stuck, lost = str(uuid4()), str(uuid4()), str(uuid4())
+def test_unsigned_intent_can_be_shown_and_cancelled(mailer: Mailer) -> None:
+    for code, due_at, why in (
+        (None, "now", "not_sealed"),
+        ("destination_unknown", "now", "sealing_failed"),
+        ("expired", "infinity", "sealing_given_up"),
+    ):
+        intent = str(insert_intent(mailer.site.access, tenant=mailer.tenant, code=code, due_at=due_at))
+        shown = mailer.shown(intent)
+        assert (shown["state"], shown["code"], shown["why"]["code"], shown["sequence"]) == ("unsealed", code, why, None)
+        assert [mailer.order(f"{DELIVERIES}/{intent}/cancel").status for _ in range(2)] == [204, 404]
+
+
+# Envelopes that the sender signs itself
+
+NEXT = "/v1/projects/apollo/destinations/orders/next-sequence"
+
+
+def envelope(mailer: Mailer, sequence: int = 1, **route: str) -> bytes:
+    [key_file] = (mailer.folder / "signing" / mailer.tenant).iterdir()
+    own = {"tenant": mailer.tenant, "project": "apollo", "producer": "controlplane", "audience": "orders"}
+    payload = {
+        "protocol": "controlplane/v1",
+        "schemaVersion": 1,
+        "route": own | route,
+        "eventId": str(uuid4()),
+        "idempotencyKey": str(uuid4()),
+        "sequence": sequence,
+        "issuedAtMs": 1,
+        "data": decision(),
+    }
+    return signed(payload, ed25519.seed_from_pem(key_file.read_bytes()))
+
+
+def post(mailer: Mailer, body: bytes, path: str = DELIVERIES, credential: str | None = None) -> Answer:
+    return mailer.post(path, body, credential=credential, content_type=ENVELOPE_MEDIA_TYPE)
+
+
+def test_envelope_is_stored_unchanged_and_a_replay_adds_nothing(mailer: Mailer):
+    mailer.send()
+    assert mailer.read(NEXT).document == {"destination": "orders", "nextSequence": 2}
+    body = envelope(mailer, 2)
+    first = post(mailer, body, f"{DELIVERIES}?attemptLimit=3&expiresAtMs=4000000000000")
+    assert first.status == 201
+    _, row = require_whole(mailer.destination, mailer.public_key)
+    assert wrap(row.payload, row.keyid, row.signature) == body
+    assert (row.attempt_limit, row.expires_at.timestamp()) == (3, 4_000_000_000)
+    mailer.destination.end(2, "delivered")
+    replay = post(mailer, body)
+    assert (replay.status, replay.document) == (200, first.document | {"state": "delivered"})
+    assert mailer.read(NEXT).document["nextSequence"] == 3
+
+
+def test_one_of_several_concurrent_envelopes_gets_the_sequence(mailer: Mailer):
+    with ThreadPoolExecutor(3) as pool:
+        responses = list(pool.map(post, [mailer] * 3, [envelope(mailer) for _ in range(3)]))
+    assert [each.reason for each in responses if each.status != 201] == ["sequence_conflict"] * 2
+    assert len(require_whole(mailer.destination, mailer.public_key)) == 1
+
+
+def test_other_tenants_and_their_keys_are_refused(mailer: Mailer, site: Site, folder: Path):
+    other = new_mailer(site, folder)
+    assert post(mailer, envelope(other)).reason == "route_mismatch"
+    foreign = envelope(other, tenant=mailer.tenant)
+    assert post(mailer, foreign).reason == "key_unknown"
+    parts = unwrap(foreign)
+    forged = wrap(parts.payload, ed25519.thumbprint(mailer.public_key), parts.signature)
+    assert post(mailer, forged).reason == "signature_invalid"
+    other.also("private")
+    assert mailer.read(NEXT.replace("orders", "private")).reason == "not_found"
+    assert mailer.destination.highest() == other.destination.highest() == 0
+
+
+def test_other_projects_and_roles_are_refused(mailer: Mailer):
+    zeus = mailer.also("orders", project="zeus")
+    body = envelope(mailer, project="zeus")
+    assert post(mailer, body).reason == "route_mismatch"
+    assert post(mailer, body, DELIVERIES.replace("apollo", "zeus")).reason == "not_found"
+    assert mailer.read(NEXT.replace("apollo", "zeus")).reason == "not_found"
+    for credential, reason in ((mailer.credential("operator"), "role_forbidden"), ("invalid", "unauthenticated")):
+        assert post(mailer, envelope(mailer), credential=credential).reason == reason
+        assert mailer.read(NEXT, credential=credential).reason == reason
+    assert mailer.destination.highest() == zeus.highest() == 0
+
+
+def test_signed_envelopes_have_limits(mailer: Mailer):
+    mailer.also("small", max_pending=1)
+    body = envelope(mailer, audience="small")
+    for query in ("attemptLimit=0", "attemptLimit=101", "expiresAtMs=1"):
+        assert post(mailer, body, f"{DELIVERIES}?{query}").reason == "request_invalid"
+    assert post(mailer, body.ljust(MAX_ENVELOPE_BYTES + 1)).reason == "body_too_large"
+    assert post(mailer, body.ljust(MAX_ENVELOPE_BYTES)).status == 201
+    assert post(mailer, envelope(mailer, 2, audience="small")).reason == "destination_full"
+
+
+def test_query_options_are_refused_with_a_json_body(mailer: Mailer):
+    response = mailer.post(f"{DELIVERIES}?attemptLimit=1", delivery(), idempotency_key="order:0001")
+    assert response.reason == "request_invalid"
+
+
+@pytest.mark.parametrize("source", ["next-sequence", "conflict"])
+def test_reported_sequence_is_usable_after_a_restore(mailer: Mailer, source: str):
+    """The destination skips to a sequence that depends on the clock, so the skip must be committed."""
+    mailer.also("other")
+    mailer.send(delivery("other"))  # creates the first timeline without locking "orders"
     with as_owner(mailer.site.access) as owner:
-        for identity, code, due_at in (
-            (fresh, None, "now"),
-            (stuck, "destination_unknown", "now"),
-            (lost, "expired", "infinity"),
-        ):
-            owner.execute(
-                "INSERT INTO intents (tenant, delivery, project, destination, idempotency_key, data, code, due_at,"
-                " expires_at) VALUES (%s, %s, 'apollo', 'nowhere', 'order:0001', '{}', %s, %s, %s)",
-                [mailer.tenant, identity, code, due_at, datetime.now(UTC) + timedelta(days=1)],
-            )
-    shown = mailer.shown(fresh)
-    assert (shown["state"], shown["why"]["code"], shown["sequence"]) == ("unsealed", "not_sealed", None)
-    shown = mailer.shown(stuck)
-    assert (shown["state"], shown["code"], shown["why"]["code"]) == (
-        "unsealed",
-        "destination_unknown",
-        "sealing_failed",
-    )
-    shown = mailer.shown(lost)
-    assert (shown["state"], shown["code"], shown["why"]["code"]) == ("unsealed", "expired", "sealing_given_up")
-    assert mailer.order(f"{DELIVERIES}/{stuck}/cancel").status == 204
-    assert refusal(mailer.read(f"{DELIVERIES}/{stuck}")) == (404, "not_found")
+        owner.execute("INSERT INTO timelines (timeline, server) SELECT max(timeline) + 1, max(server) FROM timelines")
+    if source == "conflict":
+        sequence = int(post(mailer, envelope(mailer, 2)).document["detail"].split()[-1])
+    else:
+        sequence = mailer.read(NEXT).document["nextSequence"]
+    assert sequence > 1_000_000
+    assert post(mailer, envelope(mailer, sequence)).status == 201
+
+
+def test_openapi_has_both_media_types(mailer: Mailer):
+    operation = mailer.read("/openapi.json").document["paths"]["/v1/projects/{project}/deliveries"]["post"]
+    assert list(operation["requestBody"]["content"]) == ["application/json", ENVELOPE_MEDIA_TYPE]

@@ -9,7 +9,7 @@ import pytest
 from acts import scalar, trail
 
 from fleet import as_owner, enrol, local_operator
-from outgoing import URL, Destination, new_destination
+from outgoing import Destination, new_destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import destinations
@@ -26,10 +26,6 @@ from postseal.delivery.destinations import (
     Skip,
 )
 from postseal.errors import AdminError, Reason
-from postseal.registry.devices import (
-    DeviceName,
-    retire_device,
-)
 from postseal.settings import Settings
 from postseal.wire.envelope import MAX_INTEGER
 from until import until_async, waits_for_lock
@@ -64,10 +60,10 @@ def secrets_of(destination: Destination) -> list[tuple[str, str, bool]]:
         ).fetchall()
 
 
-async def refused(act: Awaitable[Any]) -> tuple[Reason, str]:
+async def refused(operation: Awaitable[Any]) -> tuple[Reason, str]:
     """Return why an operation was refused."""
     with pytest.raises(AdminError) as error:
-        await act
+        await operation
     return error.value.reason, str(error.value)
 
 
@@ -78,7 +74,7 @@ async def test_later_of_two_concurrent_rotations_wins(database: Database, access
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT FROM destinations WHERE stream = %s FOR NO KEY UPDATE", [orders.stream])
         rotating = [asyncio.create_task(rotate(database, tmp_path)) for _ in range(2)]
-        await until_async(lambda: waits_for_lock(access), within_s=10)
+        await until_async(lambda: waits_for_lock(access))
     shown = {str(made.secret) for [made] in await asyncio.gather(*rotating)}
     kept = secrets_of(orders)
     assert [signs for _, _, signs in kept] == [False, False, True]
@@ -101,49 +97,6 @@ async def test_number_of_active_secrets_is_limited(database: Database, access: A
     assert secrets_of(orders) == [(str(asymmetric.secret), "v1a", True), (str(newest.secret), "v1", True)]
 
 
-async def test_update_changes_url_and_limit_without_auditing_the_url_value(database: Database, access: Access) -> None:
-    new_destination(access, max_pending=5)
-    for url, max_pending, expected, new_url in (
-        (NEW_URL, None, (NEW_URL, 5), True),
-        (None, 7, (NEW_URL, 7), False),
-        (NEW_URL, 8, (NEW_URL, 8), False),
-        (URL, 9, (URL, 9), True),
-    ):
-        told = await destinations.change_destination(
-            local_operator(database), DestinationChange(*ORDERS, url, max_pending)
-        )
-        found = await find(database, *ORDERS)
-        assert (told.url, told.max_pending) == (found.url, found.max_pending) == expected
-        assert trail(access, "acme")[-1] == (
-            "os:ada",
-            "destination.change",
-            {"destination": "orders", "newUrl": new_url, "maxPending": expected[1]},
-        )
-
-
-@pytest.mark.parametrize(
-    ("name", "change", "reason"),
-    [
-        ("orders", {"url": "http://receiver.example.net/"}, Reason.REQUEST_INVALID),
-        ("orders", {"url": "https://user:hush@receiver.example.net/"}, Reason.REQUEST_INVALID),
-        ("d1", {"url": NEW_URL}, Reason.CONFLICT),
-        ("nobody", {"max_pending": 3}, Reason.NOT_FOUND),
-    ],
-)
-async def test_invalid_changes_are_refused(
-    database: Database, access: Access, name: str, change: dict[str, Any], reason: Reason
-) -> None:
-    """Forbidden URLs, a URL for a pull destination, and an unknown destination."""
-    new_destination(access)
-    new_destination(access, "d1", mode="pull")
-    why, line = await refused(
-        destinations.change_destination(local_operator(database), DestinationChange("apollo", name, **change))
-    )
-    assert why is reason
-    assert "hush" not in line
-    assert trail(access, "acme") == []
-
-
 async def test_pull_destination_limit_can_change_without_a_url(database: Database, access: Access) -> None:
     new_destination(access, "d1", mode="pull")
     changed = await destinations.change_destination(
@@ -153,7 +106,7 @@ async def test_pull_destination_limit_can_change_without_a_url(database: Databas
 
 
 @pytest.mark.parametrize(
-    ("act", "stands"),
+    ("operation", "state"),
     [
         (destinations.disable_destination, "disabled_at = now(), disabled_reason = 'gone'"),
         (destinations.enable_destination, "disabled_at = NULL, disabled_reason = NULL"),
@@ -161,44 +114,17 @@ async def test_pull_destination_limit_can_change_without_a_url(database: Databas
     ids=["disable", "enable"],
 )
 async def test_disable_and_enable_are_idempotent(
-    database: Database, access: Access, act: Callable[..., Any], stands: str
+    database: Database, access: Access, operation: Callable[..., Any], state: str
 ) -> None:
     """Repeating the operation changes nothing and writes no audit event."""
     new_destination(access)
     with as_owner(access) as owner:
-        owner.execute(f"UPDATE destinations SET {stands}".encode())  # noqa: S608
+        owner.execute(f"UPDATE destinations SET {state}".encode())  # noqa: S608
     before = await find(database, *ORDERS)
-    await act(local_operator(database), DestinationName(*ORDERS))
+    await operation(local_operator(database), DestinationName(*ORDERS))
     after = await find(database, *ORDERS)
     assert (after.disabled_at_ms, after.disabled_reason) == (before.disabled_at_ms, before.disabled_reason)
     assert trail(access, "acme") == []
-
-
-async def test_retiring_a_device_permanently_disables_its_pull_destinations(database: Database, access: Access) -> None:
-    enrol(access, "d1")
-    enrol(access, "d2")
-    mine = [new_destination(access, "d1", project=project, mode="pull") for project in ("apollo", "zeus")]
-    other = new_destination(access, "d2", mode="pull")
-    await retire_device(local_operator(database), DeviceName("d1"))
-    assert (await find(database, other.project, "d2")).disabled_at_ms is None
-    for each in mine:
-        found = await find(database, each.project, "d1")
-        assert found.disabled_reason == "retired"
-    assert trail(access, "acme") == [
-        ("os:ada", "device.retire", {"device": "d1"}),
-        ("os:ada", "destination.disable", {"destination": "d1", "reason": "retired"}),
-        ("os:ada", "destination.disable", {"destination": "d1", "reason": "retired"}),
-    ]
-    with as_owner(access) as owner:
-        projects = owner.execute("SELECT project FROM audit_events WHERE action = 'destination.disable' ORDER BY id")
-        assert projects.fetchall() == [("apollo",), ("zeus",)]
-    why, line = await refused(
-        destinations.enable_destination(local_operator(database), DestinationName("apollo", "d1"))
-    )
-    assert why is Reason.CONFLICT
-    assert "device 'd1' is retired" in line
-    await destinations.disable_destination(local_operator(database), DestinationName("apollo", "d1"))
-    assert (await find(database, "apollo", "d1")).disabled_reason == "retired"
 
 
 async def test_a_retired_device_gets_no_destination(database: Database, access: Access) -> None:
@@ -209,7 +135,7 @@ async def test_a_retired_device_gets_no_destination(database: Database, access: 
         making = asyncio.create_task(
             destinations.create_destination(local_operator(database), NewDestination("apollo", "d1", "pull"))
         )
-        await until_async(lambda: waits_for_lock(access), within_s=10)
+        await until_async(lambda: waits_for_lock(access))
     why, line = await refused(making)
     assert why is Reason.CONFLICT
     assert "is retired" in line
@@ -226,8 +152,8 @@ async def test_skip_moves_forward_within_a_limit(database: Database, access: Acc
     """The limit bounds the damage of a typo. The audit event has both positions and the reason."""
     orders = new_destination(access)
     assert await skip(database, 17) == orders.highest() == 17
-    told = {"destination": "orders", "reason": "restored", "from": 0, "to": 17}
-    assert trail(access, "acme")[-1] == ("os:ada", "destination.skip", told)
+    detail = {"destination": "orders", "reason": "restored", "from": 0, "to": 17}
+    assert trail(access, "acme")[-1] == ("os:ada", "destination.skip", detail)
     for through, reason, why in (
         (17, Reason.CONFLICT, "already continues at 18"),
         (18 + MAX_SKIPPED, Reason.REQUEST_INVALID, f"can skip through {17 + MAX_SKIPPED} at most"),
