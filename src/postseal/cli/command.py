@@ -42,10 +42,10 @@ class Session:
             return f"os:{uid}"
 
     @contextmanager
-    def access(self, *, migrates: bool = True) -> Generator[Access]:
+    def access(self, *, migrates: bool = True, creates: bool = False) -> Generator[Access]:
         """Open the database, and release it afterwards even if a signal stops the command."""
         log = structlog.get_logger()
-        with defer_signals(), open_access(self.settings, log=log, migrates=migrates) as access:
+        with defer_signals(), open_access(self.settings, log=log, migrates=migrates, creates=creates) as access:
             yield access
 
     def print(self, document: Record) -> None:

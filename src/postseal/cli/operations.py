@@ -279,7 +279,7 @@ def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, 
                 say(f"warning: {warning}")
             return pager.result
 
-    with session.access() as access:
+    with session.access(creates=operation.command.startswith("tenant create")) as access:
         access.check()
         return run_until_signal(run(access))
 

@@ -2,6 +2,7 @@
 
 # ruff: noqa: PLC0415 - each command imports its own dependencies, so that the others start quickly
 
+from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -84,7 +85,7 @@ def restore_database(
     from postseal.recovery.backup import restore
 
     archive = archive.expanduser().absolute()
-    with session.access(migrates=False) as access:  # `restore` migrates after checking that the database is unused
+    with session.access(migrates=False, creates=True) as access:  # `restore` migrates only an unused database
         restored = restore(access, archive, session.account, sha256=sha256, allow_violations=allow_violations)
     manifest, report = restored.manifest, restored.report
     result = {
@@ -116,10 +117,10 @@ def verify_database(
     ] = "all",
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
-    from postseal.recovery.verify import no_progress, verify
+    from postseal.recovery.verify import verify
 
     with session.access(migrates=False) as access, _progress_bar() as progress:
-        report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress or no_progress))
+        report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
     if session.as_json:
         print_json(record(report) | _findings(report))
     else:
@@ -129,16 +130,13 @@ def verify_database(
 
 
 @contextmanager
-def _progress_bar() -> Generator["Progress | None"]:
+def _progress_bar() -> Generator["Progress"]:
     from rich import progress
     from rich.console import Console
 
     console = Console(stderr=True)
-    if not console.is_terminal:
-        yield None
-        return
     columns = ("{task.description}", progress.BarColumn(), progress.MofNCompleteColumn(), progress.TimeElapsedColumn())
-    with progress.Progress(*columns, console=console, transient=True) as bar:
+    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)
         yield lambda check, done, total: bar.update(task, description=check, completed=done, total=total)
 
@@ -148,13 +146,10 @@ def _findings(report: "Report") -> dict[str, Any]:
 
 
 def _print_report(report: "Report") -> None:
-    omitted = report.counts.copy()
     for violation in report.violations:
         echo(str(violation))
-        omitted[violation.invariant] -= 1
-    for invariant, count in omitted.items():
-        if count:
-            echo(f"{invariant}: {count} more")
+    for invariant, count in (report.counts - Counter(each.invariant for each in report.violations)).items():
+        echo(f"{invariant}: {count} more")
     if report.went_back is not None:
         echo(WENT_BACK.format(text(report.went_back)))
     rows = ", ".join(f"{table.replace('_', ' ')} {count}" for table, count in report.rows.items())
@@ -251,7 +246,7 @@ def migrate(
     from postseal.delivery.destination_secrets import deployment_key_file
 
     key_file = deployment_key_file(session.settings)
-    with session.access() as access:
+    with session.access(creates=not plan) as access:
         if plan:
             with connect_at_startup(access.owner) as connection:
                 migrations = pending(connection)

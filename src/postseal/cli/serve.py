@@ -74,7 +74,7 @@ def serve(
         listener = stack.enter_context(bind(settings.host, settings.port))
         url = address_of(listener)
         announce = partial(_announce, session, {"url": url}, f"postseal listens on {url}")
-        access = stack.enter_context(session.access())
+        access = stack.enter_context(session.access(creates=True))
         access.check()
         if processes == 1:
             uvloop.run(run(settings, access, listener, announce))

@@ -15,7 +15,7 @@ from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
 from postseal.database.pool import Part, conninfo_for
 from postseal.database.reaper import Reaper
-from postseal.database.transaction import SET_UP, Session
+from postseal.database.transaction import SET_UP, Session, first_line
 from postseal.errors import StartupError
 from postseal.settings import Settings
 
@@ -45,11 +45,7 @@ class Access:
         """Apply the pending migrations as the owner, and return them."""
         with connect_at_startup(self.owner) as connection:
             return migrate(
-                connection,
-                prefix=self.prefix,
-                passfile=self.passfile,
-                new_passwords=new_passwords,
-                embedded=self.disk is not None,
+                connection, self.prefix, self.passfile, new_passwords=new_passwords, embedded=self.disk is not None
             )
 
     def reaper(self, log: FilteringBoundLogger, *, as_owner: bool) -> Reaper:
@@ -74,10 +70,13 @@ class Access:
 
 
 @contextmanager
-def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool = True) -> Generator[Access]:
+def open_access(
+    settings: Settings, *, log: FilteringBoundLogger, migrates: bool = True, creates: bool = True
+) -> Generator[Access]:
     """Open the configured database until the block ends. Raises StartupError.
 
-    An embedded database is started or joined, monitored, and migrated unless `migrates` is False.
+    An embedded database is started or joined, monitored, and migrated unless `migrates` is False. It must already
+    exist if `creates` is False.
     """
     home = home_of(settings)
     if settings.database_url is not None:
@@ -87,16 +86,17 @@ def open_access(settings: Settings, *, log: FilteringBoundLogger, migrates: bool
         with access.reaper(log, as_owner=not migrates).running():
             yield access
         return
-    server = start_or_join(home, log=log)
-    try:
-        disk = Disk(Home(server.home), min_free_bytes=settings.min_free_disk_mb * MIB, log=log)
+    if not creates and not Home(home).has_database():
+        raise StartupError(
+            f"There is no database in {home}. Check --data-dir, or create the database with `postseal migrate`."
+        )
+    with start_or_join(home, log=log) as server:
+        disk = Disk(Home(home), min_free_bytes=settings.min_free_disk_mb * MIB, log=log)
         access = Access(conninfo_for(server.dsn), home / "roles.pgpass", settings.role_prefix, disk)
         if migrates:
             access.migrate()
-        with monitor(Home(server.home), disk, log), access.reaper(log, as_owner=True).running():
+        with monitor(Home(home), disk, log), access.reaper(log, as_owner=True).running():
             yield access
-    finally:
-        server.release()
 
 
 @contextmanager
@@ -112,8 +112,3 @@ def connect_at_startup(conninfo: str) -> Generator[psycopg.Connection]:
         raise StartupError(f"cannot reach the database: {first_line(error)}") from None
     with connection:
         yield connection
-
-
-def first_line(error: Exception) -> str:
-    """Return libpq's message without its hints and the addresses it tried. It never contains a password."""
-    return str(error).partition("\n")[0] or type(error).__name__

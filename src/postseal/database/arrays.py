@@ -8,8 +8,8 @@ value with its size in bytes (-1 for NULL). Integers are big-endian. See `array_
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from struct import Struct
-from typing import ClassVar
 
+from psycopg import adapters
 from psycopg.abc import AdaptContext
 from psycopg.adapt import Buffer, Dumper
 from psycopg.pq import Format
@@ -23,48 +23,26 @@ _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
 
-class _Packed(bytes):
-    """A packed value. psycopg selects dumpers by class, so each PostgreSQL type has a subclass."""
+def _define_type(type_oid: int) -> type[bytes]:
+    """Return a subclass of bytes that psycopg sends unchanged, as a value of the given PostgreSQL type."""
 
-    __slots__ = ()
-    oid: ClassVar[int]
-    element_oid: ClassVar[int]
+    class PackedDumper(Dumper):
+        format, oid = Format.BINARY, type_oid
 
+        def dump(self, obj: bytes) -> Buffer:
+            return obj
 
-class _Int8(_Packed):
-    oid = 20
-
-
-class _Uuid(_Packed):
-    oid = 2950
+    packed = type(f"Packed{type_oid}", (bytes,), {"__slots__": ()})
+    _DUMPERS[packed] = PackedDumper
+    return packed
 
 
-class _Interval(_Packed):
-    oid = 1186
-
-
-class _Int8Array(_Packed):
-    oid, element_oid = 1016, 20
-
-
-class _BoolArray(_Packed):
-    oid, element_oid = 1000, 16
-
-
-class _TextArray(_Packed):
-    oid, element_oid = 1009, 25
-
-
-class _ByteaArray(_Packed):
-    oid, element_oid = 1001, 17
-
-
-class _UuidArray(_Packed):
-    oid, element_oid = 2951, 2950
-
-
-class _TimestampArray(_Packed):
-    oid, element_oid = 1185, 1184
+_DUMPERS: dict[type[bytes], type[Dumper]] = {}
+_Int8, _Uuid, _Interval = (_define_type(adapters.types[name].oid) for name in ("int8", "uuid", "interval"))
+_ARRAYS = {
+    name: (_define_type(adapters.types[name].array_oid), adapters.types[name].oid)
+    for name in ("bool", "bytea", "int8", "text", "timestamptz", "uuid")
+}
 
 
 def int8(value: int) -> bytes:
@@ -86,64 +64,52 @@ def int8s(values: Sequence[int]) -> bytes:
     """Pack integers of 64 bits."""
     lengths_and_values = [8] * (2 * len(values))
     lengths_and_values[1::2] = values
-    body = Struct(">" + "iq" * len(values)).pack(*lengths_and_values)
-    return _Int8Array(_header(_Int8Array, len(values), has_null=False) + body)
+    return _array("int8", len(values), Struct(">" + "iq" * len(values)).pack(*lengths_and_values))
 
 
 def bools(values: Sequence[bool]) -> bytes:
     """Pack booleans."""
-    body = b"".join([b"\0\0\0\1\1" if value else b"\0\0\0\1\0" for value in values])
-    return _BoolArray(_header(_BoolArray, len(values), has_null=False) + body)
+    return _array("bool", len(values), b"".join([b"\0\0\0\1\1" if value else b"\0\0\0\1\0" for value in values]))
 
 
 def texts(values: Sequence[str | None]) -> bytes:
     """Pack texts and NULLs."""
-    return _TextArray(_pack(_TextArray, [value if value is None else value.encode() for value in values]))
+    return _pack("text", [value if value is None else value.encode() for value in values])
 
 
 def repeated(value: str, count: int) -> bytes:
     """Pack `count` copies of one text."""
     text = value.encode()
-    return _TextArray(_header(_TextArray, count, has_null=False) + (_LENGTH.pack(len(text)) + text) * count)
+    return _array("text", count, (_LENGTH.pack(len(text)) + text) * count)
 
 
 def byteas(values: Sequence[bytes | None]) -> bytes:
     """Pack byte strings and NULLs."""
-    return _ByteaArray(_pack(_ByteaArray, values))
+    return _pack("bytea", values)
 
 
 def uuids(values: Sequence[bytes]) -> bytes:
     """Pack UUIDs, each given as its 16 bytes."""
-    length = _LENGTH.pack(16)
-    body = length + length.join(values) if values else b""
-    return _UuidArray(_header(_UuidArray, len(values), has_null=False) + body)
+    return _array("uuid", len(values), _LENGTH.pack(16).join([b"", *values]))
 
 
 def timestamps(values: Sequence[datetime | None]) -> bytes:
     """Pack timezone-aware datetimes and NULLs."""
-    packed = [value if value is None else _INT8.pack((value - _EPOCH) // _MICROSECOND) for value in values]
-    return _TimestampArray(_pack(_TimestampArray, packed))
+    return _pack("timestamptz", [value and _INT8.pack((value - _EPOCH) // _MICROSECOND) for value in values])
 
 
-def _pack(kind: type[_Packed], values: Sequence[bytes | None]) -> bytes:
+def _pack(element: str, values: Sequence[bytes | None]) -> bytes:
     length = _LENGTH.pack
-    packed = [_NULL if value is None else length(len(value)) + value for value in values]
-    return _header(kind, len(values), has_null=None in values) + b"".join(packed)
+    body = b"".join([_NULL if value is None else length(len(value)) + value for value in values])
+    return _array(element, len(values), body, has_null=None in values)
 
 
-def _header(kind: type[_Packed], count: int, *, has_null: bool) -> bytes:
-    return _HEADER.pack(1, has_null, kind.element_oid, count, 1)
-
-
-class _PackedDumper(Dumper):
-    format = Format.BINARY
-
-    def dump(self, obj: _Packed) -> Buffer:
-        return obj
+def _array(element: str, count: int, body: bytes, *, has_null: bool = False) -> bytes:
+    packed, element_oid = _ARRAYS[element]
+    return packed(_HEADER.pack(1, has_null, element_oid, count, 1) + body)
 
 
 def register(context: AdaptContext) -> None:
     """Make a connection send packed values unchanged."""
-    for kind in _Packed.__subclasses__():
-        dumper = type(f"{kind.__name__}Dumper", (_PackedDumper,), {"oid": kind.oid})
-        context.adapters.register_dumper(kind, dumper)
+    for packed, dumper in _DUMPERS.items():
+        context.adapters.register_dumper(packed, dumper)

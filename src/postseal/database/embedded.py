@@ -24,13 +24,14 @@ from collections.abc import Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Self
 
 import psycopg
 from psycopg import pq
 from psycopg.conninfo import make_conninfo
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database.transaction import first_line
 from postseal.errors import StartupError
 from postseal.private_files import close_to_group, sync_folder, write_private
 from postseal.process import exit_if_signalled
@@ -95,6 +96,16 @@ class Home:
             host=str(self.run), port=PORT, user="postgres", dbname="postseal", passfile=str(self.passfile)
         )
 
+    def has_database(self) -> bool:
+        """Return whether a database exists here, or a process has begun to create it."""
+        try:
+            (self.root / "lock" / "change").stat()
+        except FileNotFoundError:
+            return self.data.exists()
+        except OSError:
+            pass  # `start_or_join` explains why the directory is unusable
+        return True
+
     @contextmanager
     def lock_file(self, name: str) -> Generator[int]:
         """Open a lock file and yield its descriptor. Closing the last copy of the descriptor releases the lock."""
@@ -105,10 +116,10 @@ class Home:
             os.close(descriptor)
 
 
-def try_lock(descriptor: int, operation: int = fcntl.LOCK_EX) -> bool:
-    """Take a file lock without waiting. Return whether it was granted."""
+def try_lock(descriptor: int) -> bool:
+    """Take an exclusive file lock without waiting. Return whether it was granted."""
     try:
-        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
@@ -245,14 +256,6 @@ def _staging_folder(home: Home) -> Generator[Path]:
         shutil.rmtree(abandoned)
     with tempfile.TemporaryDirectory(prefix="staging-", dir=home.root) as folder:
         yield Path(folder)
-
-
-def data_major(home: Home) -> int | None:
-    """Return the major version of the existing cluster, or None if there is no cluster. Raises StartupError."""
-    try:
-        return int((home.data / "PG_VERSION").read_bytes()) if home.data.exists() else None
-    except (OSError, ValueError):
-        raise StartupError(f"{home.data} is not a PostgreSQL cluster. Move it or choose another --data-dir.") from None
 
 
 def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
@@ -405,13 +408,11 @@ def default_home() -> Path:
     """Return the current user's default data directory. Raises StartupError if the user has no home."""
     if os.geteuid() == 0:
         return Path("/var/lib/postseal")  # the server's account cannot enter /root
-    xdg = Path(os.environ.get("XDG_DATA_HOME", ""))
-    if xdg.is_absolute() and sys.platform != "darwin":
-        return xdg / "postseal"
     try:
-        return (
-            Path.home() / ("Library/Application Support" if sys.platform == "darwin" else ".local/share") / "postseal"
-        )
+        if sys.platform == "darwin":
+            return Path.home() / "Library/Application Support/postseal"
+        xdg = Path(os.environ.get("XDG_DATA_HOME", ""))
+        return (xdg if xdg.is_absolute() else Path.home() / ".local/share") / "postseal"
     except RuntimeError:
         raise StartupError(f"User id {os.geteuid()} has no home directory. Set POSTSEAL_DATA_DIR.") from None
 
@@ -446,7 +447,7 @@ def open_home(folder: Path) -> Home:
 
 
 class EmbeddedServer:
-    """Keeps the server running until `release`. `dsn` connects as the superuser and contains no password."""
+    """Keeps the server running until `release` or the block ends. `dsn` names the superuser, without a password."""
 
     def __init__(self, home: Home, log: FilteringBoundLogger) -> None:
         self.home = home.root
@@ -456,6 +457,12 @@ class EmbeddedServer:
         self._is_released = False
         self._hold = self._files.enter_context(home.lock_file("holders"))
         fcntl.flock(self._hold, fcntl.LOCK_SH)  # never waits, because the caller has the change lock
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.release()
 
     def release(self) -> bool:
         """Stop the server unless another process uses it. Return whether this call stopped it."""
@@ -492,9 +499,14 @@ def start_or_join(folder: Path, *, log: FilteringBoundLogger) -> EmbeddedServer:
             server = EmbeddedServer(home, log)
             undo.callback(server.release_locked)
             _ensure_running(home, log)
-            _ensure_database(home)
+            with psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True) as connection:
+                if not connection.execute("SELECT FROM pg_database WHERE datname = 'postseal'").rowcount:
+                    connection.execute("CREATE DATABASE postseal")
             undo.pop_all()
             return server
+    except psycopg.Error as error:
+        passfile, reason = Home(folder).passfile, first_line(error)
+        raise StartupError(f"Cannot use the embedded database with the password in {passfile}: {reason}") from None
     except OSError as error:
         raise StartupError(f"cannot use {folder}: {error}. Fix this or choose another --data-dir") from None
 
@@ -532,7 +544,10 @@ def _ensure_running(home: Home, log: FilteringBoundLogger) -> None:
 
 
 def _start_server(home: Home, log: FilteringBoundLogger) -> None:
-    major = data_major(home)
+    try:
+        major = int((home.data / "PG_VERSION").read_bytes()) if home.data.exists() else None
+    except (OSError, ValueError):
+        raise StartupError(f"{home.data} is not a PostgreSQL cluster. Move it or choose another --data-dir.") from None
     binaries = find_binaries(major)
     log.info("embedded_database_starting", home=str(home.root), version=binaries.version, new=major is None)
     rotate_log(home)
@@ -554,16 +569,6 @@ def _start_server(home: Home, log: FilteringBoundLogger) -> None:
     except BaseException:
         stop_postmaster(home, pid)
         raise
-
-
-def _ensure_database(home: Home) -> None:
-    try:
-        with psycopg.connect(home.dsn, dbname="postgres", connect_timeout=10, autocommit=True) as connection:
-            if not connection.execute("SELECT FROM pg_database WHERE datname = 'postseal'").rowcount:
-                connection.execute("CREATE DATABASE postseal")
-    except psycopg.Error as error:
-        reason = str(error).partition("\n")[0]
-        raise StartupError(f"Cannot use the embedded database with the password in {home.passfile}: {reason}") from None
 
 
 class Disk:
@@ -617,7 +622,7 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
                     continue  # PostgreSQL recovers from a crashed session by itself
             log.error("embedded_database_failed", log_file=str(home.log_file))
             failed.set()
-            _terminate_process()
+            os.kill(os.getpid(), signal.SIGTERM)
             return
 
     thread = threading.Thread(target=run, name="embedded-database-monitor", daemon=True)
@@ -632,7 +637,3 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
                 f"The embedded database has stopped or does not answer. Check {home.log_file} and the free disk "
                 "space, then start postseal again."
             )
-
-
-def _terminate_process() -> None:
-    os.kill(os.getpid(), signal.SIGTERM)

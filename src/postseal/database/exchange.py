@@ -83,35 +83,27 @@ async def exchange(connection: Connection, calls: Sequence[Call]) -> list[Result
     pgconn = connection.pgconn
     prepared = None if connection.prepare_threshold is None else _prepared.setdefault(connection, set())
     pgconn.enter_pipeline_mode()
-    prepares = [_send(pgconn, call, prepared) for call in calls]
+    is_call: list[bool] = []  # for each result; preparing a statement has a result of its own
+    for call in calls:
+        statement = call.statement
+        values = [call.parameters[name] for name in statement.parameters]
+        formats = [Format.BINARY] * len(values)
+        if prepared is None:
+            pgconn.send_query_params(statement.sql, values, None, formats, Format.BINARY)
+        else:
+            if statement.name not in prepared:
+                prepared.add(statement.name)  # at once: the same exchange may call it again
+                pgconn.send_prepare(statement.name, statement.sql)
+                is_call.append(False)
+            pgconn.send_query_prepared(statement.name, values, formats, Format.BINARY)
+        is_call.append(True)
     pgconn.pipeline_sync()
     results = await _read_results(pgconn)
     pgconn.exit_pipeline_mode()
-    answers: list[Result] = []
-    remaining = iter(results)
-    for prepare in prepares:
-        if prepare:
-            _require_success(next(remaining))
-        result = next(remaining)
-        _require_success(result)
-        answers.append(Result(connection, result))
-    return answers
-
-
-def _send(pgconn: PGconn, call: Call, prepared: set[bytes] | None) -> bool:
-    """Send one call. Returns whether it also prepared the statement, which produces an extra result first."""
-    statement = call.statement
-    values = [call.parameters[name] for name in statement.parameters]
-    formats = [Format.BINARY] * len(values)
-    if prepared is None:
-        pgconn.send_query_params(statement.sql, values, None, formats, Format.BINARY)
-        return False
-    prepare = statement.name not in prepared
-    if prepare:
-        prepared.add(statement.name)  # at once: the same exchange may call it again
-        pgconn.send_prepare(statement.name, statement.sql)
-    pgconn.send_query_prepared(statement.name, values, formats, Format.BINARY)
-    return prepare
+    for result in results:
+        if result.status not in _SUCCESS:
+            raise errors.error_from_result(result)
+    return [Result(connection, result) for result, is_kept in zip(results, is_call, strict=True) if is_kept]
 
 
 async def _read_results(pgconn: PGconn) -> list[PGresult]:
@@ -170,22 +162,11 @@ async def _read_more(pgconn: PGconn) -> None:
 
 async def _until_ready(descriptor: int) -> None:
     """Wait until the socket is readable or writable."""
-    loop = asyncio.get_running_loop()
-    ready: asyncio.Future[None] = loop.create_future()
-
-    def on_ready() -> None:
-        if not ready.done():
-            ready.set_result(None)
-
-    loop.add_reader(descriptor, on_ready)
-    loop.add_writer(descriptor, on_ready)
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(descriptor, ready.set)
+    loop.add_writer(descriptor, ready.set)
     try:
-        await ready
+        await ready.wait()
     finally:
         loop.remove_reader(descriptor)
         loop.remove_writer(descriptor)
-
-
-def _require_success(result: PGresult) -> None:
-    if result.status not in _SUCCESS:
-        raise errors.error_from_result(result)

@@ -77,7 +77,7 @@ def require_current_schema(connection: psycopg.Connection) -> None:
 
 
 def migrate(
-    connection: psycopg.Connection, *, prefix: str, passfile: Path, new_passwords: bool = False, embedded: bool = False
+    connection: psycopg.Connection, prefix: str, passfile: Path, *, new_passwords: bool = False, embedded: bool = False
 ) -> list[Migration]:
     """Create missing roles, then apply and return the pending migrations. Writes nothing if all is up to date.
 
@@ -93,7 +93,9 @@ def migrate(
         todo = pending(connection)
         _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
         if todo and embedded:
-            _limit_application_logins(connection, prefix)
+            connection.execute(LIMIT_APPLICATIONS)
+            for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
+                _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
         for migration in todo:
             _apply(connection, migration, prefix)
     finally:
@@ -207,11 +209,12 @@ def read_passwords(passfile: Path) -> dict[str, str]:
 
 
 # By default any login can fill the disk with temporary tables and large objects, or exhaust the server's lock table.
-BOUND_LOGINS: LiteralString = """
+LIMIT_APPLICATIONS: LiteralString = """
 DO $$
 DECLARE function regprocedure;
 BEGIN
   EXECUTE format('REVOKE TEMPORARY ON DATABASE %I FROM PUBLIC', current_database());
+  EXECUTE format('ALTER DATABASE %I SET temp_file_limit = %L', current_database(), '1GB');
   REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC;
   FOR function IN SELECT oid FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace
     AND proname ~ '^(lo_creat|lo_from_bytea|pg_advisory_(xact_)?lock|pg_try_advisory)'
@@ -220,26 +223,20 @@ END $$;
 """
 
 
-def _limit_application_logins(connection: psycopg.Connection, prefix: str) -> None:
-    connection.execute(BOUND_LOGINS)
-    _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
-    for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
-        _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
-
-
-def listed_grants() -> list[str]:
-    """Return the privileges and policies that the migrations create, as sorted lines of `object: role privilege`."""
+def listed_grants(prefix: str) -> set[str]:
+    """Return the privileges and policies that the migrations create, as lines of `object: role privilege`."""
     text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
-    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", "postseal")
+    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", prefix)
     policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
     lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
-    grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE )?(\S+) TO (\S+);", text)
-    for privileges, kind, name, roles in grants:
+    grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE |TABLE )?(\S+) TO (\S+);", text)
+    for privileges, kind, objects, roles in grants:
+        names = [objects] if kind else objects.split(",")
         for privilege, columns in re.findall(r"(\w+)(?: \((.+?)\))?", privileges):
-            targets = [f"column {name}.{column}" for column in columns.split(",") if column]
-            for target in targets or [f"{kind.lower() or 'table'} {name}"]:
+            targets = [f"column {name}.{column}" for name in names for column in columns.split(",") if column]
+            for target in targets or [f"{kind.lower() or 'table'} {name}" for name in names]:
                 lines.update(f"{target}: {role} {privilege}" for role in roles.split(","))
-    return sorted(lines)
+    return lines
 
 
 # Reads the catalogues, because the information schema omits some grants.
@@ -271,16 +268,7 @@ WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.re
 """
 
 
-async def read_grants(connection: Connection) -> list[str]:
-    """Return the database's grants in the format of `listed_grants`. The schema must be in the search path."""
-    prefix = await _read_role_prefix(connection)
-    return sorted(
-        f"{target}: {f'postseal_{role.removeprefix(prefix)}' if role.startswith(prefix) else role} {privilege}"
-        for target, role, privilege in await (await connection.execute(GRANTED)).fetchall()
-        if role != f"{prefix}owner"
-    )
-
-
+# Roles that can exceed their grants, such as superusers and members of other roles.
 SPECIAL: LiteralString = """
 SELECT r.rolname FROM pg_roles r
 WHERE r.rolname = ANY (%(roles)s::text[])
@@ -291,17 +279,20 @@ ORDER BY r.rolname
 """
 
 
-async def read_special_roles(connection: Connection) -> list[str]:
-    """Return the service's roles that can exceed their grants, such as superusers and members of other roles."""
-    prefix = await _read_role_prefix(connection)
-    cursor = await connection.execute(SPECIAL, {"roles": [f"{prefix}{role}" for role in (*Part, "owner")]})
-    return [role for (role,) in await cursor.fetchall()]
-
-
-async def _read_role_prefix(connection: Connection) -> str:
+async def compare_grants(connection: Connection) -> list[str]:
+    """Describe each privilege that differs from the migrations. The schema must be in the search path."""
     cursor = await connection.execute("SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'")
     [[owner]] = await cursor.fetchall()
-    return owner.removesuffix("owner")
+    prefix = owner.removesuffix("_owner")
+    granted = await connection.execute(GRANTED)
+    actual = {f"{target}: {role} {privilege}" async for target, role, privilege in granted if role != owner}
+    expected = listed_grants(prefix)
+    special = await connection.execute(SPECIAL, {"roles": [owner, *(f"{prefix}_{part}" for part in Part)]})
+    return [
+        *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
+        *(f"missing grant: {grant}" for grant in sorted(expected - actual)),
+        *(f"the role {role} has privileges beyond its grants" for (role,) in await special.fetchall()),
+    ]
 
 
 SETTINGS_OFF: LiteralString = """

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Self, TypeVar
+from weakref import WeakValueDictionary
 
 import psycopg
 import structlog
@@ -39,12 +40,11 @@ UNKNOWN_TENANT = ""
 """The tenant of callers that are not authenticated yet. They have one share together."""
 READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
-CONNECT_TIMEOUT_S = 5
 MAX_IDLE_S = 300.0
 
 KEEPALIVE = {
     # Detect an unreachable server within seconds. TCP's default is two hours.
-    "connect_timeout": str(CONNECT_TIMEOUT_S),
+    "connect_timeout": "5",
     "tcp_user_timeout": "3000",
     "keepalives_idle": "2",
     "keepalives_interval": "1",
@@ -135,20 +135,14 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
 
 def describe_error(error: psycopg.Error) -> str:
     """Describe an error without its message, which may quote a row."""
-    return (
-        POOLER_ADVICE if error.sqlstate in NO_SUCH_STATEMENT else f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
-    )
+    if error.sqlstate in NO_SUCH_STATEMENT:
+        return POOLER_ADVICE
+    return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
 
 
 async def connect(conninfo: str, *, prepare: bool) -> Connection:
     """Open a connection in autocommit mode. `prepare` is ignored behind a pooler. Raises psycopg.OperationalError."""
     return await Session.connect(conninfo, autocommit=True, prepare_threshold=0 if prepare else None)
-
-
-@dataclass(eq=False, slots=True)
-class _Share:
-    semaphore: asyncio.Semaphore
-    users: int = 0  # holders and waiters
 
 
 class Shares:
@@ -157,7 +151,7 @@ class Shares:
     def __init__(self, limit: int, *, wait_s: float) -> None:
         self._limit = limit
         self._wait_s = wait_s
-        self._shares: dict[str, _Share] = {}
+        self._semaphores = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by holders and waiters
 
     @asynccontextmanager
     async def place(self, tenant: str | None) -> AsyncGenerator[None]:
@@ -165,22 +159,16 @@ class Shares:
         if tenant is None:
             yield
             return
-        share = self._shares.setdefault(tenant, _Share(asyncio.Semaphore(self._limit)))
-        share.users += 1
+        semaphore = self._semaphores.setdefault(tenant, asyncio.Semaphore(self._limit))
         try:
-            try:
-                async with asyncio.timeout(self._wait_s):
-                    await share.semaphore.acquire()
-            except TimeoutError:
-                raise Unavailable("the tenant is using its full share of connections") from None
-            try:
-                yield
-            finally:
-                share.semaphore.release()
+            async with asyncio.timeout(self._wait_s):
+                await semaphore.acquire()
+        except TimeoutError:
+            raise Unavailable("the tenant is using its full share of connections") from None
+        try:
+            yield
         finally:
-            share.users -= 1
-            if not share.users:
-                del self._shares[tenant]
+            semaphore.release()
 
 
 class Database:

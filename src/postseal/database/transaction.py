@@ -247,7 +247,7 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         try:
             connection = await _race([partial(cls._connect_host, host, conninfo, options) for host in hosts])
         except psycopg.OperationalError as error:
-            Session.last_failure = str(error).partition("\n")[0]
+            Session.last_failure = first_line(error)
             raise
         Session.last_failure = None
         timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
@@ -304,6 +304,11 @@ def _end_by_sync(pipeline: Any) -> Any:
         yield from pipeline._fetch_gen(flush=False)  # noqa: SLF001
 
 
+def first_line(error: BaseException) -> str:
+    """Return libpq's message without its hints and the addresses it tried. It never contains a password."""
+    return str(error).partition("\n")[0] or type(error).__name__
+
+
 def has_ended(connection: Connection) -> bool:
     """Whether the server has closed an idle connection. Any readable data counts as its termination message."""
     if connection.closed:
@@ -320,7 +325,7 @@ async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
         return connection
     if len(errors) == 1 and errors[0] is not None:
         raise errors[0]
-    raise psycopg.OperationalError("; ".join(str(error).partition("\n")[0] for error in errors))
+    raise psycopg.OperationalError("; ".join(first_line(error) for error in errors if error))
 
 
 def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:

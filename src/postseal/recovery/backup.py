@@ -11,10 +11,7 @@ and verifies all rows, so a failed or killed restore leaves the database unused.
 Tables, their order and sequences come from the catalogue, so a new table needs no change here.
 """
 
-import fcntl
-import gzip
 import hashlib
-import io
 import os
 import shutil
 import stat
@@ -25,7 +22,7 @@ from dataclasses import dataclass
 from graphlib import TopologicalSorter
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated, BinaryIO, LiteralString
+from typing import Annotated, LiteralString
 
 import msgspec
 import psycopg
@@ -44,23 +41,17 @@ from postseal.process import exit_if_signalled, run_until_signal
 from postseal.recovery.verify import SCAN_SETTINGS, Report, run_checks
 from postseal.registry.operation import record_event
 
-FORMAT = "postseal-backup/2"
+FORMAT = "postseal-backup/3"
 MANIFEST = "manifest.json"
 ROWS_SUFFIX = ".copy.gz"
 UNFINISHED = ".unfinished"
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 16 * 1024  # small, because a compressed chunk can expand a thousandfold
+GZIP = 16 + zlib.MAX_WBITS  # selects the gzip format in zlib
 COMPRESSION = 1  # the fastest level, because signatures and digests hardly compress
 LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 NOT_EMPTY = "The database {} is not empty. Restore into a new one."
 YEAR_2100_MS = 4_102_444_800_000
-
-
-class Head(Struct, frozen=True):
-    """The highest event id and transaction id in an audit log, or 0 if it is empty."""
-
-    id: int
-    xid: int
 
 
 class StoredFile(Struct, frozen=True, rename="camel"):
@@ -80,8 +71,6 @@ class Manifest(Struct, frozen=True, kw_only=True, rename="camel"):
     taken_at_ms: Annotated[int, Meta(ge=0, le=YEAR_2100_MS)]
     rows: dict[str, int]  # row count by table
     sequences: dict[str, int]  # last value by PostgreSQL sequence
-    audit_head: Head
-    platform_audit_head: Head
     files: dict[str, StoredFile]
 
     @property
@@ -154,8 +143,6 @@ def back_up(access: Access, archive: Path) -> Manifest:
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES).fetchall())
-            audit_head = _audit_head(connection, "audit_events")
-            platform_audit_head = _audit_head(connection, "platform_audit_events")
         manifest = Manifest(
             postseal_version=metadata.version("postseal"),
             schema_version=version,
@@ -163,10 +150,9 @@ def back_up(access: Access, archive: Path) -> Manifest:
             taken_at_ms=round(taken_at.timestamp() * 1000),
             rows=rows,
             sequences=sequences,
-            audit_head=audit_head,
-            platform_audit_head=platform_audit_head,
             files={name: hash_file(path) for name, path in list_files(folder).items()},
         )
+        exit_if_signalled()
         write_manifest(folder, manifest)
         folder.rename(archive)
     sync_folder(archive.parent)
@@ -178,27 +164,15 @@ def _dump_table(connection: psycopg.Connection, table: str, folder: Path, files:
     descriptor = os.open(folder / f"{table}{ROWS_SUFFIX}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     files.callback(os.close, descriptor)
     files.callback(os.fsync, descriptor)
-    with (
-        os.fdopen(descriptor, "wb", closefd=False) as file,
-        gzip.GzipFile("", "wb", COMPRESSION, file, mtime=0) as compressed,
-        connection.cursor() as cursor,
-    ):
+    stream = zlib.compressobj(COMPRESSION, wbits=GZIP)
+    with os.fdopen(descriptor, "wb", closefd=False) as file, connection.cursor() as cursor:
         with cursor.copy(sql.SQL("COPY postseal.{} TO STDOUT (HEADER)").format(sql.Identifier(table))) as copy:
-            buffer = bytearray()
             for row in copy:
-                buffer += row
-                if len(buffer) >= CHUNK_BYTES:
+                if chunk := stream.compress(row):
                     exit_if_signalled()
-                    compressed.write(buffer)
-                    buffer = bytearray()
-            compressed.write(buffer)
+                    file.write(chunk)
+        file.write(stream.flush())
         return cursor.rowcount
-
-
-def _audit_head(connection: psycopg.Connection, table: str) -> Head:
-    query = sql.SQL("SELECT coalesce(max(id), 0), coalesce(max(xid), '0')::text FROM postseal.{}")
-    [[event_id, xid]] = connection.execute(query.format(sql.Identifier(table)))
-    return Head(event_id, int(xid))
 
 
 IS_MEMBER: LiteralString = "SELECT 1 FROM pg_roles WHERE rolname = %s AND pg_has_role(oid, 'MEMBER')"
@@ -259,9 +233,13 @@ def _unfinished_folder(archive: Path) -> Generator[Path]:
         if os.fstat(lock).st_uid != os.geteuid() or os.fstat(lock).st_mode & 0o022:
             raise ArchiveError(f"Other accounts can write to {folder}. Remove it, or choose another folder.")
         # Another backup may have finished and renamed the folder since we opened it.
-        if not try_lock(lock, fcntl.LOCK_EX) or not _is_same_file(folder, lock):
+        if not (try_lock(lock) and folder.exists() and os.path.samestat(os.fstat(lock), folder.lstat())):
             raise ArchiveError(f"Another backup is writing to {folder}. Wait until it ends.")
-        _remove_leftovers(folder)
+        leftovers = sorted(folder.iterdir())  # of a killed backup
+        if others := [file.name for file in leftovers if file.name != MANIFEST and not file.name.endswith(ROWS_SUFFIX)]:
+            raise ArchiveError(f"{folder} holds {others[0]}, which does not belong to a backup. Move it away.")
+        for file in leftovers:
+            file.unlink()
         try:
             yield folder
         except BaseException:
@@ -271,22 +249,6 @@ def _unfinished_folder(archive: Path) -> Generator[Path]:
         os.close(lock)
 
 
-def _is_same_file(folder: Path, descriptor: int) -> bool:
-    with suppress(FileNotFoundError):
-        return os.path.samestat(os.fstat(descriptor), folder.stat(follow_symlinks=False))
-    return False
-
-
-def _remove_leftovers(folder: Path) -> None:
-    """Remove the files of a killed backup. Raises ArchiveError if the folder contains anything else."""
-    files = sorted(folder.iterdir())
-    others = [file.name for file in files if file.name != MANIFEST and not file.name.endswith(ROWS_SUFFIX)]
-    if others:
-        raise ArchiveError(f"{folder} holds {others[0]}, which does not belong to a backup. Move it away.")
-    for file in files:
-        file.unlink()
-
-
 IN_USE: LiteralString = """
 SELECT EXISTS (SELECT FROM postseal.tenants) OR EXISTS (SELECT FROM postseal.platform_audit_events)
 """
@@ -294,12 +256,17 @@ SELECT EXISTS (SELECT FROM postseal.tenants) OR EXISTS (SELECT FROM postseal.pla
 FOREIGN_KEYS: LiteralString = """
 SELECT t.relname, r.relname FROM pg_constraint c
 JOIN pg_class t ON t.oid = c.conrelid JOIN pg_class r ON r.oid = c.confrelid
-WHERE c.contype = 'f' AND c.connamespace = 'postseal'::regnamespace
+WHERE c.contype = 'f' AND t.oid <> r.oid AND c.connamespace = 'postseal'::regnamespace
 """
 
 MISSING_LOGINS: LiteralString = """
 SELECT DISTINCT login FROM postseal.enqueue_logins
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
+"""
+
+SET_SEQUENCES: LiteralString = """
+SELECT setval(oid, value) FROM unnest(%s::text[], %s::bigint[]) AS s (relname, value) JOIN pg_class USING (relname)
+WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'S'
 """
 
 ADVANCE_AUDIT_ID: LiteralString = """
@@ -329,37 +296,6 @@ def restore(
     manifest = read_manifest(archive)
     if sha256 is not None and sha256 != manifest.sha256:
         raise ArchiveError(f"{archive} has the SHA-256 {manifest.sha256}, not the given one. It is another archive.")
-    _require_compatible(archive, manifest)
-    check_files(archive, manifest)
-    require_unused(access.owner)
-    access.migrate()
-    return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
-
-
-def read_manifest(archive: Path) -> Manifest:
-    """Read an archive's manifest and check its digest. Raises ArchiveError or OSError."""
-    path = archive / MANIFEST
-    try:
-        if not stat.S_ISREG(path.stat().st_mode):  # opening a pipe would block forever
-            raise ArchiveError(f"{path} is not a regular file, so it cannot be part of an archive.")
-        with path.open("rb") as file:
-            contents = msgspec.json.decode(file.read(MAX_MANIFEST_BYTES), type=ManifestFile)
-        if hashlib.sha256(contents.manifest).hexdigest() != contents.sha256:
-            raise ArchiveError(f"{path} was edited or damaged: its SHA-256 does not match.")
-        return msgspec.json.decode(contents.manifest, type=Manifest)
-    except FileNotFoundError:
-        raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}.") from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise ArchiveError(f"{path} cannot be read: it is truncated, edited, or from another release.") from None
-
-
-def _require_compatible(archive: Path, manifest: Manifest) -> None:
-    # Check the format first: schema versions were numbered differently in format 1.
-    if manifest.format != FORMAT:
-        raise ArchiveError(
-            f"{archive} has the format {manifest.format}, but this release reads only {FORMAT}. "
-            "Restore it with the build of postseal that wrote it."
-        )
     ours, theirs = migrations()[-1].version, manifest.schema_version
     if theirs < ours:
         raise ArchiveError(
@@ -370,6 +306,33 @@ def _require_compatible(archive: Path, manifest: Manifest) -> None:
         raise ArchiveError(
             f"{archive} has schema version {theirs}, newer than this release's {ours}. Upgrade postseal first."
         )
+    check_files(archive, manifest)
+    require_unused(access.owner)
+    access.migrate()
+    return run_until_signal(_load(access, archive, manifest, account, allow_violations=allow_violations))
+
+
+def read_manifest(archive: Path) -> Manifest:
+    """Read an archive's manifest and check its digest and format. Raises ArchiveError or OSError."""
+    path = archive / MANIFEST
+    try:
+        if not stat.S_ISREG(path.stat().st_mode):  # opening a pipe would block forever
+            raise ArchiveError(f"{path} is not a regular file, so it cannot be part of an archive.")
+        with path.open("rb") as file:
+            contents = msgspec.json.decode(file.read(MAX_MANIFEST_BYTES), type=ManifestFile)
+        if hashlib.sha256(contents.manifest).hexdigest() != contents.sha256:
+            raise ArchiveError(f"{path} was edited or damaged: its SHA-256 does not match.")
+        # Check the format first, because other formats have other members.
+        if (found := msgspec.json.decode(contents.manifest, type=dict[str, object]).get("format")) != FORMAT:
+            raise ArchiveError(
+                f"{archive} has the format {found!r}, but this release reads only {FORMAT!r}. "
+                "Restore it with the build of postseal that wrote it."
+            )
+        return msgspec.json.decode(contents.manifest, type=Manifest)
+    except FileNotFoundError:
+        raise ArchiveError(f"{archive} is not a complete archive: it has no {MANIFEST}.") from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise ArchiveError(f"{path} cannot be read: it is truncated, edited, or from another release.") from None
 
 
 def check_files(archive: Path, manifest: Manifest) -> None:
@@ -413,7 +376,7 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
             detail = {
                 "takenAtMs": manifest.taken_at_ms,
                 "postsealVersion": manifest.postseal_version,
-                "auditHead": msgspec.to_builtins(manifest.audit_head),
+                "sha256": manifest.sha256,
                 "violations": report.counts.total(),
             }
             await record_event(connection, tenant=None, account=account, action="database.restore", detail=detail)
@@ -443,13 +406,7 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
     for name in order.static_order():
         await _load_table(connection, name, archive, manifest)
 
-    async for (name,) in await connection.execute(
-        "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
-    ):
-        if name in manifest.sequences:
-            await connection.execute(
-                "SELECT setval(format('postseal.%%I', %s::text)::regclass, %s)", [name, manifest.sequences[name]]
-            )
+    await connection.execute(SET_SEQUENCES, [list(manifest.sequences), list(manifest.sequences.values())])
     await connection.execute(sql.SQL("ANALYZE {}").format(tables))
 
 
@@ -469,24 +426,12 @@ async def _load_table(connection: Connection, table: str, archive: Path, manifes
 
 def _decompress(path: Path, manifest: Manifest) -> Generator[bytes]:
     """Yield a file's contents, then check its digest again, because it may have changed since `check_files`."""
-    with path.open("rb") as file:
-        reader = _HashingReader(file)
-        try:
-            with gzip.GzipFile(fileobj=reader) as rows:
-                while chunk := rows.read(CHUNK_BYTES):
-                    yield chunk
-        except (EOFError, gzip.BadGzipFile, zlib.error):
-            raise ArchiveError(f"{path} cannot be decompressed.") from None
-        if StoredFile(file.tell(), reader.sha256.hexdigest()) != manifest.files.get(path.name):
-            raise ArchiveError(f"{path} was changed during the restore.")
-
-
-class _HashingReader(io.RawIOBase):
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self.sha256 = hashlib.sha256()
-
-    def read(self, size: int = -1) -> bytes:
-        chunk = self._file.read(size)
-        self.sha256.update(chunk)
-        return chunk
+    sha256, stream = hashlib.sha256(), zlib.decompressobj(GZIP)
+    with path.open("rb") as file, suppress(zlib.error):
+        while not stream.eof and (chunk := file.read(CHUNK_BYTES)):
+            sha256.update(chunk)
+            yield stream.decompress(chunk)
+    if not stream.eof or stream.unused_data:
+        raise ArchiveError(f"{path} cannot be decompressed.")
+    if path.name not in manifest.files or sha256.hexdigest() != manifest.files[path.name].sha256:
+        raise ArchiveError(f"{path} was changed during the restore.")

@@ -45,6 +45,33 @@ class Invariant(StrEnum):
     SIGNATURE_WRONG = "signature_wrong"
 
 
+CHECKS: dict[str, LiteralString] = {}
+
+# Returns a name and a query for the checks that apply to every table, so that a new table needs no entry here.
+# * No sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal.
+# * Each row's tenant exists.
+# Tables with row security are left out, because a read-only login cannot scan them.
+CATALOGUE_CHECKS: LiteralString = """
+WITH columns AS (
+    SELECT c.relname, a.attname, a.attnotnull,
+           CASE WHEN a.attidentity <> '' THEN pg_get_serial_sequence(c.oid::regclass::text, a.attname)
+                ELSE substring(pg_get_expr(d.adbin, d.adrelid) FROM '^nextval[(]''(.+)''') END::regclass AS generator
+    FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND NOT a.attisdropped
+    LEFT JOIN pg_attrdef d ON d.adrelid = c.oid AND d.adnum = a.attnum
+    WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind = 'r' AND NOT c.relrowsecurity
+)
+SELECT 'id sequences', string_agg(format($$
+    SELECT 'numbers_behind', NULL, NULL, NULL, NULL, NULL,
+           concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
+    FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I) AS t WHERE last_value + is_called::int <= used
+$$, generator, attname, relname), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
+UNION ALL
+SELECT 'tenants', string_agg(format($$
+    SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
+    FROM (SELECT tenant FROM %1$I EXCEPT SELECT tenant FROM tenants) AS t
+$$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull
+"""
+
 # Inbound and outbound streams share one range of ids.
 _ALL_STREAMS: LiteralString = """
     SELECT tenant, stream, project, producer, NULL AS destination FROM streams
@@ -52,32 +79,15 @@ _ALL_STREAMS: LiteralString = """
     SELECT tenant, stream, project, NULL, destination FROM destinations
 """
 
-STREAM_IDS: LiteralString = """
+CHECKS["stream ids"] = """
 WITH all_streams AS ({all_streams})
 SELECT 'stream_id_shared', p.tenant, p.project, p.producer, p.destination, NULL::bigint,
        format('stream id %s is not unique', p.stream)
 FROM (SELECT *, count(*) OVER (PARTITION BY stream) AS number FROM all_streams) AS p WHERE p.number > 1
 """.replace("{all_streams}", _ALL_STREAMS)
 
-# A PostgreSQL sequence that is behind would repeat ids. Sequences ignore snapshots, so being ahead is normal.
-ID_SEQUENCES: LiteralString = """
-SELECT 'numbers_behind', NULL, NULL, NULL, NULL, NULL::bigint,
-       format('the next value of %s is %s, but %s is in use', g.generator, g.upcoming, g.used)
-FROM (
-    SELECT 'stream_ids' AS generator, last_value + is_called::int AS upcoming, (
-               SELECT max(stream) FROM ({all_streams}) AS p
-           ) AS used FROM stream_ids
-    UNION ALL
-    SELECT 'audit_events_id_seq', last_value + is_called::int, (SELECT max(id) FROM audit_events)
-    FROM audit_events_id_seq
-    UNION ALL
-    SELECT 'platform_audit_events_id_seq', last_value + is_called::int, (SELECT max(id) FROM platform_audit_events)
-    FROM platform_audit_events_id_seq
-) AS g WHERE g.upcoming <= g.used
-""".replace("{all_streams}", _ALL_STREAMS)
-
 # References without a foreign key: busy tables have none, and arrays cannot have one.
-REFERENCES: LiteralString = """
+CHECKS["references"] = """
 SELECT 'reference_broken', s.tenant, s.project, s.producer, NULL, NULL::bigint,
        CASE WHEN p.project IS NULL THEN 'the tenant has no such project' ELSE 'the tenant has no such device' END
 FROM streams s LEFT JOIN projects p USING (tenant, project)
@@ -100,17 +110,13 @@ FROM (
     SELECT tenant, unnest(projects || reach), format('an invitation of device %s', device) FROM invitations
     UNION ALL
     SELECT tenant, unnest(projects), format('login %s', login) FROM enqueue_logins
+    UNION ALL
+    SELECT DISTINCT tenant, project, 'an audit event' FROM audit_events WHERE project IS NOT NULL
 ) AS n LEFT JOIN projects p USING (tenant, project) WHERE p.project IS NULL
-UNION ALL
-SELECT 'reference_broken', a.tenant, a.project, NULL, NULL, NULL,
-       format('%s audit events refer to an unknown tenant or project', a.number)
-FROM (SELECT tenant, project, count(*) AS number FROM audit_events GROUP BY tenant, project) AS a
-LEFT JOIN tenants t USING (tenant) LEFT JOIN projects p USING (tenant, project)
-WHERE t.tenant IS NULL OR (a.project IS NOT NULL AND p.project IS NULL)
 """
 
 # Computes the same value as `ed25519.thumbprint`.
-KEY_IDS: LiteralString = """
+CHECKS["key ids"] = """
 SELECT 'key_misnamed', k.tenant, NULL, k.device, NULL, NULL::bigint,
        format('key %s is not the thumbprint of its public key', k.keyid)
 FROM (
@@ -123,7 +129,7 @@ WHERE k.keyid <> rtrim(translate(encode(sha256(convert_to(format(
 ), 'UTF8')), 'base64'), '+/', '-_'), '=')
 """
 
-PAYLOADS: LiteralString = """
+CHECKS["payloads"] = """
 WITH all_streams AS ({all_streams})
 SELECT 'payload_orphaned', o.tenant, p.project, p.producer, p.destination, o.sequence,
        CASE WHEN p.destination IS NOT NULL THEN 'a payload without a delivery'
@@ -146,7 +152,7 @@ _OF_STREAM: LiteralString = "i.tenant = s.tenant AND i.stream = s.stream"
 
 # Sequences are unique per stream, so a count shows whether any is missing. Only streams with a wrong count are searched
 # for the first missing sequence. Identities at or below the replay floor are ignored.
-CURSORS: LiteralString = """
+CHECKS["cursors"] = """
 WITH counted AS MATERIALIZED (
     SELECT s.*, i.*
     FROM streams s
@@ -200,7 +206,7 @@ WHERE substr(s.above, octet_length(s.above)) = '\\x00'
    OR CASE WHEN s.above <> '' THEN get_bit(s.above, 0) = 1 ELSE false END
 """.replace("{marked}", _MARKED).replace("{of_stream}", _OF_STREAM)
 
-FLOORS: LiteralString = """
+CHECKS["floors"] = """
 SELECT 'floor_unexplained', s.tenant, s.project, s.producer, NULL, s.floor,
        format('the audited floor is %s', coalesce(a.floor, 0))
 FROM streams s
@@ -211,7 +217,7 @@ LEFT JOIN (
 WHERE s.floor <> coalesce(a.floor, 0)
 """
 
-EVENT_KEYS: LiteralString = """
+CHECKS["event keys"] = """
 SELECT CASE WHEN s.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
        i.tenant, s.project, s.producer, NULL, i.sequence,
        CASE WHEN s.stream IS NULL
@@ -227,7 +233,7 @@ WHERE k.keyid IS NULL
 
 # An identity and its audit event are committed together. If one is missing, data was lost. If either exists twice, the
 # event took effect twice.
-EVENT_ACCEPTANCE: LiteralString = """
+CHECKS["event acceptance"] = """
 SELECT CASE WHEN f.kept = 0 THEN 'accepted_lost' WHEN f.audited = 0 THEN 'audit_missing' ELSE 'accepted_twice' END,
        f.tenant, s.project, s.producer, NULL, f.sequence,
        format('event %s is stored %s times and was accepted %s times', encode(f.event_identity, 'hex'), f.kept,
@@ -248,7 +254,7 @@ FROM (
 LEFT JOIN streams s USING (tenant, stream)
 """
 
-EXPIRY: LiteralString = """
+CHECKS["expiry"] = """
 SELECT 'payload_expiry', s.tenant, s.project, s.producer, NULL, p.sequence, 'a payload that never expires'
 FROM payloads p JOIN streams s USING (tenant, stream) WHERE p.expires_at IS NULL
 """
@@ -275,7 +281,7 @@ skipped AS MATERIALIZED (
 )
 """
 
-SEQUENCES: LiteralString = """
+CHECKS["sequences"] = """
 WITH {skipped}, counted AS MATERIALIZED (
     SELECT d.*, v.number, v.last, v.numbered - coalesce(p.signed, 0) AS numbered,
            d.highest - coalesce(p.number, 0) AS assigned
@@ -313,7 +319,7 @@ SELECT 'delivery_unnumbered', d.tenant, d.project, NULL, d.destination, d.last,
 FROM counted d WHERE d.number <> d.numbered
 """.replace("{skipped}", _SKIPPED)
 
-DELIVERY_STATES: LiteralString = """
+CHECKS["delivery states"] = """
 SELECT CASE WHEN f.signed = 0 THEN 'delivery_unknown' WHEN f.queued + f.settled = 0 THEN 'delivery_nowhere'
             ELSE 'delivery_twice' END,
        f.tenant, d.project, NULL, d.destination, f.sequence,
@@ -335,7 +341,7 @@ FROM (
 LEFT JOIN destinations d USING (tenant, stream)
 """
 
-COUNTERS: LiteralString = """
+CHECKS["counters"] = """
 WITH {skipped}
 SELECT 'settled_wrong', d.tenant, d.project, NULL, d.destination, NULL::bigint,
        format('the settled counter is %s, with %s settled, %s skipped, %s assigned and %s queued',
@@ -353,7 +359,7 @@ CROSS JOIN LATERAL (
 WHERE h.settled IS DISTINCT FROM s.number + n.passed OR d.highest - h.settled IS DISTINCT FROM q.number
 """.replace("{skipped}", _SKIPPED)
 
-QUEUE: LiteralString = """
+CHECKS["queue"] = """
 SELECT f.invariant, q.tenant, d.project, NULL, d.destination, q.sequence, f.detail
 FROM queue q
 JOIN destinations d USING (tenant, stream)
@@ -380,7 +386,7 @@ CROSS JOIN LATERAL (VALUES
 WHERE f.broken
 """
 
-SETTLEMENTS: LiteralString = """
+CHECKS["settlements"] = """
 SELECT 'delivery_impossible', s.tenant, d.project, NULL, d.destination, s.sequence, f.detail
 FROM settlements s
 JOIN destinations d USING (tenant, stream)
@@ -395,7 +401,7 @@ CROSS JOIN LATERAL (VALUES
 WHERE f.broken
 """
 
-ATTEMPTS: LiteralString = """
+CHECKS["attempts"] = """
 SELECT 'delivery_impossible', a.tenant, d.project, NULL, d.destination, a.sequence,
        format('attempt %s is recorded as failed, but %s', a.attempt,
               CASE WHEN q.sequence IS NULL AND s.sequence IS NULL THEN 'there is no such delivery'
@@ -411,7 +417,7 @@ WHERE (q.sequence IS NULL AND s.sequence IS NULL)
    OR (a.attempt = s.attempt AND s.state = 'delivered')
 """
 
-DELIVERY_KEYS: LiteralString = """
+CHECKS["delivery keys"] = """
 SELECT CASE WHEN d.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
        v.tenant, d.project, NULL, d.destination, v.sequence,
        CASE WHEN d.stream IS NULL
@@ -425,8 +431,8 @@ LEFT JOIN signing_keys k USING (tenant, keyid)
 WHERE d.stream IS NULL OR k.keyid IS NULL
 """
 
-# Like EVENT_ACCEPTANCE. The event identity covers the destination, so grouping by project is enough.
-DELIVERY_ACCEPTANCE: LiteralString = """
+# Like "event acceptance". The event identity covers the destination, so grouping by project is enough.
+CHECKS["delivery acceptance"] = """
 SELECT CASE WHEN f.kept = 0 THEN 'accepted_lost' WHEN f.audited = 0 THEN 'audit_missing' ELSE 'accepted_twice' END,
        f.tenant, f.project, NULL, f.destination, f.sequence,
        format('event %s is stored %s times and was accepted %s times', encode(f.event_identity, 'hex'), f.kept,
@@ -445,24 +451,3 @@ FROM (
     HAVING sum(kept) <> 1 OR sum(audited) <> 1
 ) AS f
 """
-
-CHECKS: dict[str, LiteralString] = {
-    "stream ids": STREAM_IDS,
-    "id sequences": ID_SEQUENCES,
-    "references": REFERENCES,
-    "key ids": KEY_IDS,
-    "payloads": PAYLOADS,
-    "cursors": CURSORS,
-    "floors": FLOORS,
-    "event keys": EVENT_KEYS,
-    "event acceptance": EVENT_ACCEPTANCE,
-    "expiry": EXPIRY,
-    "sequences": SEQUENCES,
-    "delivery states": DELIVERY_STATES,
-    "counters": COUNTERS,
-    "queue": QUEUE,
-    "settlements": SETTLEMENTS,
-    "attempts": ATTEMPTS,
-    "delivery keys": DELIVERY_KEYS,
-    "delivery acceptance": DELIVERY_ACCEPTANCE,
-}

@@ -13,14 +13,13 @@ import msgspec
 import psycopg
 from msgspec import Struct
 
-from postseal.database.access import first_line
-from postseal.database.migrate import listed_grants, migrations, read_grants, read_special_roles
+from postseal.database.migrate import compare_grants, migrations
 from postseal.database.pool import connect
-from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT, Connection, first_line
 from postseal.delivery.enqueue import PRODUCER
 from postseal.delivery.failover import last_rollback
 from postseal.errors import StartupError
-from postseal.recovery.invariants import CHECKS, Invariant
+from postseal.recovery.invariants import CATALOGUE_CHECKS, CHECKS, Invariant
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae
 
@@ -29,7 +28,6 @@ SAMPLE_ONE_IN = 100
 BATCH_ROWS = 1_000
 COUNTED = ("streams", "identities", "payloads", "destinations", "deliveries", "queue", "settlements", "audit_events")
 
-BEGIN_SNAPSHOT: LiteralString = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 # With row_security off, a login that cannot see every row gets an error instead of a partial result.
 SCAN_SETTINGS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true), set_config('row_security', 'off', true),
@@ -92,7 +90,7 @@ class Report:
 
 async def open_snapshot(connection: Connection) -> None:
     """Begin a read-only transaction with settings for scanning whole tables."""
-    await connection.execute(BEGIN_SNAPSHOT)
+    await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
     await connection.execute(SCAN_SETTINGS)
 
 
@@ -124,15 +122,20 @@ async def run_checks(
     for table in COUNTED:
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
     report.went_back = await last_rollback(connection)
-    await _check_grants(connection, report)
-    for name, query in CHECKS.items():
+    for detail in await compare_grants(connection):
+        report.add(Violation(Invariant.GRANTS, detail=detail))
+    for name, query in (*CHECKS.items(), *await (await connection.execute(CATALOGUE_CHECKS)).fetchall()):
         progress(name, 0, 1)
         # A server-side cursor limits memory, and each fetch shows the reaper that this client is not frozen.
         async with connection.cursor("violations") as cursor:
             async for invariant, *columns in await cursor.execute(query):
                 report.add(Violation(Invariant(invariant), *columns))
-        progress(name, 1, 1)
-    await _check_payloads(connection, report, signatures, progress)
+    async with connection.cursor("contents", binary=True) as cursor:
+        await cursor.execute(PAYLOADS)
+        while rows := await cursor.fetchmany(BATCH_ROWS):
+            for row in rows:
+                _check_payload(_Stored(*row), report, signatures)
+            progress("payload contents", cursor.rownumber or 0, report.rows["payloads"])
     return report
 
 
@@ -141,26 +144,14 @@ async def _scalar(connection: Connection, query: LiteralString) -> Any:
     return value
 
 
-async def _check_grants(connection: Connection, report: Report) -> None:
-    actual, expected = set(await read_grants(connection)), set(listed_grants())
-    for grant in sorted(actual - expected):
-        report.add(Violation(Invariant.GRANTS, detail=f"unexpected grant: {grant}"))
-    for grant in sorted(expected - actual):
-        report.add(Violation(Invariant.GRANTS, detail=f"missing grant: {grant}"))
-    for role in await read_special_roles(connection):
-        report.add(Violation(Invariant.GRANTS, detail=f"the role {role} has privileges beyond its grants"))
-
-
-INBOUND: LiteralString = """
+PAYLOADS: LiteralString = """
 SELECT i.tenant, s.project, s.producer, NULL::text, i.sequence, i.event_id, i.idempotency_hash, NULL::text,
        i.event_identity, k.public_key, p.payload, p.signature
 FROM payloads p
 JOIN identities i USING (tenant, stream, sequence)
 JOIN streams s USING (tenant, stream)
 LEFT JOIN keys k ON k.tenant = i.tenant AND k.keyid = i.keyid AND k.device = s.producer
-"""
-
-OUTBOUND: LiteralString = """
+UNION ALL
 SELECT v.tenant, d.project, NULL::text, d.destination, v.sequence, v.event_id, NULL::uuid, v.idempotency_key,
        v.event_identity, k.public_key, p.payload, p.signature
 FROM payloads p
@@ -202,23 +193,6 @@ class _Claims(Struct, rename="camel"):
     sequence: int
 
 
-_CLAIMS = msgspec.json.Decoder(_Claims)
-
-
-async def _check_payloads(connection: Connection, report: Report, signatures: Signatures, progress: Progress) -> None:
-    total, done = report.rows["payloads"], 0
-    progress("payload contents", 0, total)
-    for query in (INBOUND, OUTBOUND):
-        async with connection.cursor("contents", binary=True) as cursor:
-            cursor.itersize = BATCH_ROWS
-            async for row in await cursor.execute(query):
-                _check_payload(_Stored(*row), report, signatures)
-                done += 1
-                if done % BATCH_ROWS == 0:
-                    progress("payload contents", done, total)
-    progress("payload contents", done, total)
-
-
 def _check_payload(stored: _Stored, report: Report, signatures: Signatures) -> None:
     place = (stored.tenant, stored.project, stored.producer, stored.destination, stored.sequence)
     signed = pae(PAYLOAD_TYPE, stored.payload)
@@ -239,7 +213,7 @@ def _check_payload(stored: _Stored, report: Report, signatures: Signatures) -> N
 def _compare_claims(stored: _Stored) -> Generator[str]:
     """Yield each difference between a payload and the columns stored with it."""
     try:
-        claims = _CLAIMS.decode(stored.payload)
+        claims = msgspec.json.decode(stored.payload, type=_Claims)
     except (ValueError, RecursionError):
         yield "the payload cannot be parsed"
         return
