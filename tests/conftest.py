@@ -16,7 +16,7 @@ from psycopg import sql
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
-from databases import copied, in_database
+from databases import copied, empty_database, in_database
 from fleet import kept_connections
 from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
 from postseal.database.access import Access
@@ -149,6 +149,19 @@ def lasting_access(cluster: Access) -> Iterator[Access]:
         yield clone
 
 
+@pytest.fixture
+def empty(cluster: Access, tmp_path: Path) -> Iterator[Access]:
+    """A database without a schema, with its own role prefix."""
+    with empty_database(cluster, tmp_path / ROLES) as access:
+        yield access
+
+
+@pytest.fixture(scope="session")
+def anyio_backend() -> str:
+    """Run asynchronous tests on asyncio, which psycopg needs."""
+    return "asyncio"
+
+
 def make_template(cluster: Access) -> None:
     """Make the template of the home's own database, unless another worker has."""
     name = sql.Identifier(TEMPLATE)
@@ -156,6 +169,10 @@ def make_template(cluster: Access) -> None:
         if owner.execute("SELECT FROM pg_database WHERE datname = %s", [TEMPLATE]).rowcount:
             return
         owner.execute(sql.SQL("CREATE DATABASE {} TEMPLATE postseal").format(name))
+        with psycopg.connect(in_database(cluster, TEMPLATE).owner, autocommit=True) as template:
+            # Every test copies these files, so remove the parts of the catalogue that postseal does not use.
+            template.execute("DROP SCHEMA information_schema CASCADE; DELETE FROM pg_description")
+            template.execute("VACUUM FULL pg_description, pg_attribute, pg_class, pg_depend, pg_proc, pg_rewrite")
         # The first session writes the catalogue cache file, which clones inherit.
         psycopg.connect(in_database(cluster, TEMPLATE).owner).close()
         owner.execute(sql.SQL("ALTER DATABASE {} IS_TEMPLATE true ALLOW_CONNECTIONS false").format(name))

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from uuid import uuid4
 
 from psycopg import sql
@@ -12,7 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from fleet import Owner, as_owner, kept_connections, let_go
 from postseal.database.access import Access
 
-ENDING_LOOKS, ENDING_PAUSE_S = 50, 0.002
+EXIT_POLLS, EXIT_POLL_S = 50, 0.002
 
 
 def in_database(access: Access, name: str) -> Access:
@@ -45,9 +46,27 @@ def copied(access: Access) -> Iterator[Access]:
             owner.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
+@contextmanager
+def empty_database(cluster: Access, passfile: Path | None = None) -> Iterator[Access]:
+    """Create a database without a schema. With a `passfile` it gets its own roles, which are dropped with it."""
+    name = f"t{uuid4().hex[:12]}"
+    access = in_database(cluster, name)
+    with as_owner(in_database(cluster, "postgres")) as owner:
+        owner.execute(f"CREATE DATABASE {name} TEMPLATE template0 STRATEGY file_copy".encode())
+        try:
+            with kept_connections(access):
+                yield replace(access, passfile=passfile, prefix=name) if passfile else access
+        finally:
+            _let_sessions_end(owner, name)
+            owner.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
+            roles = owner.execute("SELECT rolname FROM pg_roles WHERE starts_with(rolname, %s) ORDER BY 1 DESC", [name])
+            for (role,) in roles.fetchall():
+                owner.execute(f"DROP ROLE {role}".encode())
+
+
 def _let_sessions_end(owner: Owner, database: str) -> None:
     """Wait briefly for closed sessions to exit, because a copy or drop rechecks only every 100 ms."""
-    for _ in range(ENDING_LOOKS):
+    for _ in range(EXIT_POLLS):
         if owner.execute("SELECT FROM pg_stat_activity WHERE datname = %s", [database]).rowcount == 0:
             return
-        time.sleep(ENDING_PAUSE_S)
+        time.sleep(EXIT_POLL_S)

@@ -78,7 +78,7 @@ async def populate(access: Access, folder: Path) -> Healthy:
         outbox = Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=8)
         await _order(database, outbox, orders)
         for destination in (held, pulled, foreign_orders):
-            await _seal(outbox, destination)
+            await _enqueue(outbox, destination)
         async with Database(access.of(Part.ADMIN), prepare=True) as admin:
             [eighth] = [row.delivery for row in orders.rows() if row.sequence == 8]
             await admin.transact(lambda connection: cancel(connection, "acme", "apollo", eighth), tenant=None)
@@ -87,14 +87,14 @@ async def populate(access: Access, folder: Path) -> Healthy:
                 lambda connection: redrive_one(connection, "acme", "apollo", seventh, budget=8), tenant=None
             )
             await skip_sequences(local_operator(admin, "umbra"), Skip("apollo", "orders", 4, "restored"))
-        await _seal(outbox, foreign_orders)
+        await _enqueue(outbox, foreign_orders)
     orders.end(9, "expired", attempts=0)
     held.disable()
     return Healthy(access, whole, raised, foreign, orders, held, pulled, foreign_orders)
 
 
 async def _order(database: Database, outbox: Outbox, orders: Destination) -> None:
-    await _seal(outbox, orders, *([{}] * 5), {"attempt_limit": 1}, {})
+    await _enqueue(outbox, orders, *([{}] * 5), {"attempt_limit": 1}, {})
     wanted = [ClaimLimit(orders.stream, 7, 0)]
     claimed = await database.transact(
         lambda connection: claim(connection, orders.tenant, wanted, lane="push", lease_s=LEASE_S), tenant=None
@@ -116,12 +116,12 @@ async def _order(database: Database, outbox: Outbox, orders: Destination) -> Non
         await database.transact(lambda connection: renew(connection, orders.tenant, lost, lease_s=-60.0), tenant=None)
         == set()
     )
-    await _seal(outbox, orders, {}, {}, {})
+    await _enqueue(outbox, orders, {}, {}, {})
 
 
-async def _seal(outbox: Outbox, destination: Destination, *options: dict[str, Any]) -> None:
-    wishes = [wish(destination.name, **each) for each in options or ({},)]
-    for result in await outbox.enqueue(destination.tenant, destination.project, wishes, ACCOUNT):
+async def _enqueue(outbox: Outbox, destination: Destination, *options: dict[str, Any]) -> None:
+    requests = [wish(destination.name, **each) for each in options or ({},)]
+    for result in await outbox.enqueue(destination.tenant, destination.project, requests, ACCOUNT):
         assert isinstance(result, Enqueued)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import structlog
 
-from made_home import ROLES, put_made_home
+from made_home import ROLES, ROOT_VARIABLE, put_made_home
 from postseal.database.access import Access
 from postseal.database.embedded import EmbeddedServer, Home, recorded_pid, server_lives, start_or_join, stop_postmaster
 from postseal.database.pool import conninfo_for
@@ -70,7 +70,7 @@ def own_server(*, new: bool = False) -> Generator[OwnServer]:
 
     With `new`, the server is initialised and migrated from scratch by the currently configured binaries.
     """
-    folder = Path(tempfile.mkdtemp(prefix="postseal-own-", dir="/tmp")).resolve()
+    folder = Path(tempfile.mkdtemp(dir=os.environ[ROOT_VARIABLE])).resolve()
     folder.chmod(0o711)
     home = Home(folder / "home")
     server = OwnServer(home, Access(conninfo_for(home.dsn), home.root / ROLES, "postseal"), [])

@@ -2,22 +2,19 @@
 
 import asyncio
 import os
-import pty
 import signal
-import subprocess
-import time
 from pathlib import Path
 
 import pytest
 from ran import Cli
-from running import DEADLINE_S, POSTSEAL, on, started
-from test_commands import send
+from running import DEADLINE_S, on, started
 from test_program import answers
 
-from fleet import as_owner, enrol
+from fleet import as_owner
 from healthy import Healthy, populate
 from postseal.database.access import Access
 from postseal.recovery.verify import MAX_REPORTED
+from until import until, waits_for_lock
 
 
 @pytest.fixture
@@ -62,55 +59,29 @@ def test_verify_reports_errors_in_one_line(on_database: Cli, access: Access, mon
     assert on_database("verify", "--signatures", "some").code == 2
 
 
-def test_verify_reports_an_older_schema(on_database: Cli, access: Access):
-    with as_owner(access) as owner:
-        owner.execute("DELETE FROM schema_migrations")
-    ran = on_database("verify")
-    assert (ran.code, ran.err) == (1, "")
-    assert ran.out.startswith("schema: version 0, expected ")
-
-
 def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path, monkeypatch: pytest.MonkeyPatch):
     home = run_folder / f"verify-{os.getpid()}"
     monkeypatch.setenv("POSTSEAL_DATA_DIR", str(home))
-    for _ in range(2):
-        assert cli("verify").out.startswith("schema: version 0, expected ")
-    assert cli("tenant", "create", "acme").code == 0
+    assert "manifest" in cli("restore", "--from", home).why  # creates a database without a schema
+    assert cli("verify").out.startswith("schema: version 0, expected ")
+    assert cli("migrate").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")
-    assert cli("recover").text.startswith("expired leases released: 0\n")
     assert not answers(home)
 
 
-def test_progress_bar_goes_to_a_terminal_on_stderr(healthy: Healthy):
-    leader, follower = pty.openpty()
-    try:
-        ran = subprocess.run(
-            [POSTSEAL, "verify"],
-            env=os.environ | on(healthy.access) | {"TERM": "xterm", "COLUMNS": "120"},
-            stdout=subprocess.PIPE,
-            stderr=follower,
-            text=True,
-            timeout=DEADLINE_S,
-            check=True,
-        )
-        drawn = os.read(leader, 1 << 16).decode()
-    finally:
-        os.close(follower)
-        os.close(leader)
-    assert ran.stdout.startswith("all invariants hold: ")
-    assert "payload contents" in drawn
+def test_progress_bar_goes_to_stderr(on_database: Cli, healthy: Healthy, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    ran = on_database("verify")
+    assert ran.out.startswith("all invariants hold: ")
+    assert "payload contents" in ran.err
 
 
 def test_verify_stops_on_a_signal(access: Access):
-    device = enrol(access)
-    send(access, device, 1)
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE payloads IN ACCESS EXCLUSIVE MODE")
         with started("verify", **on(access)) as (process, out, err):
-            deadline = time.monotonic() + DEADLINE_S
-            waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'payloads'::regclass"
-            while owner.execute(waiting).fetchone() == (0,):
-                assert time.monotonic() < deadline
+            until(lambda: waits_for_lock(access))
             process.send_signal(signal.SIGINT)
             assert process.wait(DEADLINE_S) == 130
             assert (out.rest(), err.rest()) == ([], [])
@@ -140,5 +111,5 @@ def test_recover_prints_a_report_and_releases_leases(on_database: Cli, healthy: 
 def test_recover_and_verify_report_a_detected_restore(on_database: Cli):
     assert "was detected" not in on_database("verify").text
     assert on_database("recover", "--skip", "--dry-run").code == 2
-    for told in (on_database("recover", "--skip").text, on_database("recover").text, on_database("verify").text):
-        assert "A restore or failover was detected at" in told
+    for text in (on_database("recover", "--skip").text, on_database("recover").text, on_database("verify").text):
+        assert "A restore or failover was detected at" in text

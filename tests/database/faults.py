@@ -3,7 +3,7 @@
 import asyncio
 import os
 import signal
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from postseal.database.embedded import Home, living_pid
 from postseal.errors import Reason, Receipt, Refused, Unavailable
 from postseal.service.compose import Service, running_service
 from postseal.settings import load_settings
+from until import until_async
 
 WAIT_SECONDS = 40
 RETRY_SECONDS = 0.02
@@ -43,11 +44,9 @@ class Log:
         """The events, oldest first."""
         return [str(call.args[0] if call.args else call.kwargs["msg"]) for call in list(self._lines.calls)]
 
-    async def wait_for(self, event: str, times: int = 1) -> None:
-        """Wait until `event` was logged so many times; another thread logs it."""
-        async with asyncio.timeout(WAIT_SECONDS):
-            while self.events().count(event) < times:
-                await asyncio.sleep(0.01)
+    async def wait_for(self, event: str) -> None:
+        """Wait until another thread has logged `event`."""
+        await until_async(lambda: event in self.events())
 
 
 class Load:
@@ -57,9 +56,8 @@ class Load:
         self.service = service
         self._access = access
         self._acknowledged: dict[Device, set[int]] = {enrol(access, uuid4().hex): set() for _ in range(SENDERS)}
-        self._unavailable = 0
+        self._unavailable: set[Device] = set()
         self.is_stopped = False
-        self._changed = asyncio.Condition()
 
     async def run(self) -> None:
         """Send until cancelled or `is_stopped` is set."""
@@ -70,12 +68,12 @@ class Load:
     async def more_acknowledged(self, count: int = 40) -> None:
         """Wait for `count` further acknowledgements."""
         goal = self._count() + count
-        await self._until(lambda: self._count() >= goal)
+        await until_async(lambda: self._count() >= goal)
 
-    async def more_unavailable(self, count: int = 4) -> None:
-        """Wait for `count` further answers that say `unavailable`."""
-        goal = self._unavailable + count
-        await self._until(lambda: self._unavailable >= goal)
+    async def all_unavailable(self) -> None:
+        """Wait until every device has had another answer `unavailable`."""
+        self._unavailable.clear()
+        await until_async(lambda: len(self._unavailable) == SENDERS)
 
     def acknowledged(self) -> dict[Device, frozenset[int]]:
         """The sequences that were acknowledged so far."""
@@ -98,7 +96,6 @@ class Load:
                     return
                 await asyncio.sleep(RETRY_SECONDS)
             self._acknowledged[device].add(sequence)
-            await self._tell()
 
     async def _is_acknowledged(self, device: Device, body: bytes) -> bool:
         try:
@@ -112,17 +109,9 @@ class Load:
                 return True
             reason = verdict.reason
         assert reason.retryable, reason
-        self._unavailable += reason is Reason.UNAVAILABLE
-        await self._tell()
+        if reason is Reason.UNAVAILABLE:
+            self._unavailable.add(device)
         return False
-
-    async def _tell(self) -> None:
-        async with self._changed:
-            self._changed.notify_all()
-
-    async def _until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(WAIT_SECONDS), self._changed:
-            await self._changed.wait_for(holds)
 
 
 def missing(access: Access, acknowledged: dict[Device, frozenset[int]]) -> int:

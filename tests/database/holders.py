@@ -1,5 +1,6 @@
 """Helpers for processes that use an embedded database, and for their data directories."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
+from made_home import ROOT_VARIABLE
 from postseal.database.embedded import EmbeddedServer, Home, server_lives, start_or_join, stop_postmaster
 
 WAIT_SECONDS = 30
@@ -31,7 +33,7 @@ print(server.release(), flush=True)
 @contextmanager
 def own_folder() -> Generator[Path]:
     """Make a folder that the server's account can pass through; pytest's own are 0700."""
-    folder = Path(tempfile.mkdtemp(prefix="postseal-", dir="/tmp")).resolve()
+    folder = Path(tempfile.mkdtemp(dir=os.environ[ROOT_VARIABLE])).resolve()
     folder.chmod(0o711)
     try:
         yield folder
@@ -61,10 +63,10 @@ def query(server: EmbeddedServer, statement: str, **changes: str) -> list[tuple[
 
 
 @contextmanager
-def process_on(home: Path) -> Generator[subprocess.Popen[str]]:
+def process_on(home: Path, prelude: str = "") -> Generator[subprocess.Popen[str]]:
     """Run another process that holds the home until its input ends; it is killed at the latest at the end."""
     with subprocess.Popen(
-        [sys.executable, "-c", HOLDER, home],
+        [sys.executable, "-c", prelude + HOLDER, home],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

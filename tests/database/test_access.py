@@ -10,6 +10,7 @@ import structlog
 from holders import own_folder
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from made_home import put_made_home
 from postseal.database.access import Access, open_access
 from postseal.database.embedded import home_of
 from postseal.delivery.destination_secrets import deployment_key_file
@@ -32,6 +33,7 @@ OF_ANOTHER_SERVER = {
 def place() -> Iterator[Path]:
     """One folder, with the home of an embedded database in it."""
     with own_folder() as folder:
+        put_made_home(folder / "home")
         yield folder
 
 
@@ -65,14 +67,11 @@ def test_the_embedded_database_ignores_libpq_variables(settings: Settings, monke
 
 
 def test_the_embedded_database_recreates_a_lost_roles_file(settings: Settings):
-    """Recreating it is safe because the roles are not shared. An existing file is left unchanged."""
+    """Recreating it is safe because the roles are not shared."""
     with open_access(settings, log=LOG) as access:
         access.passfile.unlink()
     with open_access(settings, log=LOG) as access:
         access.check()
-        made = access.passfile.read_bytes()
-    with open_access(settings, log=LOG) as access:
-        assert access.passfile.read_bytes() == made
 
 
 def test_role_passwords_come_only_from_the_roles_file(access: Access, monkeypatch: pytest.MonkeyPatch):

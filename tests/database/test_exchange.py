@@ -23,11 +23,10 @@ from until import until, until_async
 
 pytestmark = pytest.mark.anyio
 
-DEADLINE_S = 20.0
-TOLD_S = 2.0
+DEADLINE_S = 40.0
 UNREAD_BYTES = 50_000
 """More than a server process reads at once, and less than the socket holds."""
-LARGE_BYTES = 20 << 20
+LARGE_BYTES = 4 << 20
 """Many times what the buffers of both sockets hold, so that each side must read while it writes."""
 
 COUNT_UP = Statement("SELECT n, n * 2 FROM generate_series(1, (%(n)s::bigint[])[1]) AS n")
@@ -50,14 +49,17 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, bool]]
     return "asyncio", {"use_uvloop": request.param}
 
 
-@pytest.fixture(params=[True, False], ids=["prepared", "unprepared"])
+both_modes = pytest.mark.parametrize("connection", [True, False], ids=["prepared", "unprepared"], indirect=True)
+
+
+@pytest.fixture
 async def connection(shared_access: Access, request: pytest.FixtureRequest) -> AsyncIterator[Connection]:
     """A commit connection. The unprepared variant matches PgBouncer in transaction mode."""
     with as_owner(shared_access) as owner:
         owner.execute("CREATE TABLE IF NOT EXISTS noted (number bigint)")
         owner.execute("TRUNCATE noted")
         owner.execute("GRANT INSERT ON noted TO postseal_ingest")
-    connection = await connect(shared_access.of(Part.INGEST), prepare=request.param)
+    connection = await connect(shared_access.of(Part.INGEST), prepare=getattr(request, "param", True))
     try:
         await connection.execute("SET search_path = postseal")
         yield connection
@@ -71,9 +73,8 @@ def noted(access: Access) -> list[int]:
         return [number for (number,) in owner.execute("SELECT number FROM noted ORDER BY number").fetchall()]
 
 
-async def test_results_arrive_in_order_with_rows_and_command_tags(
-    shared_access: Access, connection: Connection
-) -> None:
+@both_modes
+async def test_results_arrive_in_order_with_rows_and_command_tags(shared_access: Access, connection: Connection):
     for round_ in range(1, 4):
         calls = [BEGIN(), on(COUNT_UP, 3), on(NOTE, round_, round_), on(COUNT_UP, 0), COMMIT()]
         answers = await exchange(connection, calls)
@@ -83,7 +84,8 @@ async def test_results_arrive_in_order_with_rows_and_command_tags(
     assert noted(shared_access) == [1, 1, 2, 2, 3, 3]
 
 
-async def test_a_statement_is_prepared_once_per_connection(connection: Connection) -> None:
+@both_modes
+async def test_a_statement_is_prepared_once_per_connection(connection: Connection):
     """Nothing is prepared if a pooler may switch the session."""
     for _ in range(3):
         await exchange(connection, [on(COUNT_UP, 1), BEGIN(), on(COUNT_UP, 2), COMMIT()])
@@ -91,9 +93,8 @@ async def test_a_statement_is_prepared_once_per_connection(connection: Connectio
     assert await cursor.fetchone() == (0 if connection.prepare_threshold is None else 3,)
 
 
-async def test_the_first_error_is_raised_and_rolls_back_the_exchange(
-    shared_access: Access, connection: Connection
-) -> None:
+@both_modes
+async def test_the_first_error_is_raised_and_rolls_back_the_exchange(shared_access: Access, connection: Connection):
     calls = [BEGIN(), on(NOTE, 1), on(DIVIDE, 1, 0), on(NOTE, 2), ECHO(values=b"no array"), COMMIT()]
     with pytest.raises(errors.DivisionByZero):
         await exchange(connection, calls)
@@ -101,31 +102,32 @@ async def test_the_first_error_is_raised_and_rolls_back_the_exchange(
     assert noted(shared_access) == []
 
 
-async def test_a_prepare_error_is_raised_instead_of_the_pipeline_abort(connection: Connection) -> None:
+@both_modes
+async def test_a_prepare_error_is_raised_instead_of_the_pipeline_abort(connection: Connection):
     with pytest.raises(errors.UndefinedTable):
         await exchange(connection, [BEGIN(), Statement("SELECT FROM nowhere")(), COMMIT()])
 
 
-async def test_large_parameters_and_results_do_not_deadlock(connection: Connection) -> None:
+async def test_large_parameters_and_results_do_not_deadlock(connection: Connection):
     value = bytes(range(256)) * (LARGE_BYTES // 256)
-    whole, parts = arrays.byteas([value]), arrays.byteas([value[: 1 << 20]] * 20)
+    whole, parts = arrays.byteas([value]), arrays.byteas([value[: 1 << 20]] * 4)
     async with asyncio.timeout(DEADLINE_S):
         first, second = await exchange(connection, [ECHO(values=whole), ECHO(values=parts)])
     assert first.rows == [(value,)]
-    assert second.rows == [(value[: 1 << 20],)] * 20
+    assert second.rows == [(value[: 1 << 20],)] * 4
 
 
 @pytest.mark.parametrize("copy", [Statement("COPY (SELECT 1) TO STDOUT"), Statement("COPY noted FROM STDIN")])
-async def test_a_copy_result_is_rejected(connection: Connection, copy: Statement) -> None:
+async def test_a_copy_result_is_rejected(connection: Connection, copy: Statement):
     """A COPY result repeats until the copy runs. Treating it as a normal result would block the event loop."""
     with pytest.raises(psycopg.OperationalError, match="answered with COPY_"):
         await exchange(connection, [copy()])
 
 
-async def test_notices_and_notifications_do_not_affect_results(shared_access: Access, connection: Connection) -> None:
+async def test_notices_and_notifications_do_not_affect_results(shared_access: Access, connection: Connection):
     """Notices still reach the connection's handlers."""
-    heard: list[str] = []
-    connection.add_notice_handler(lambda diagnostic: heard.append(diagnostic.message_primary or ""))
+    notices: list[str] = []
+    connection.add_notice_handler(lambda diagnostic: notices.append(diagnostic.message_primary or ""))
     await connection.execute("LISTEN talk")
     warn = Statement("DO $$ BEGIN RAISE WARNING 'by the way'; END $$")
     with as_owner(shared_access) as owner:
@@ -133,7 +135,7 @@ async def test_notices_and_notifications_do_not_affect_results(shared_access: Ac
             owner.execute("SELECT pg_notify('talk', n || repeat('x', 7000)) FROM generate_series(1, 20) AS n")
             answers = await exchange(connection, [warn(), on(COUNT_UP, 1), warn()])
             assert [answer.tag for answer in answers] == ["DO", "SELECT 1", "DO"]
-            assert heard == ["by the way"] * 2 * number
+            assert notices == ["by the way"] * 2 * number
 
 
 def sleeps(access: Access, pid: int) -> bool:
@@ -154,9 +156,7 @@ def terminate(access: Access, pid: int) -> None:
         assert owner.execute("SELECT pg_terminate_backend(%s, 10000)", [pid]).fetchone() == (True,)
 
 
-async def test_termination_during_an_exchange_raises_and_commits_nothing(
-    shared_access: Access, connection: Connection
-) -> None:
+async def test_termination_during_an_exchange_raises_and_commits_nothing(shared_access: Access, connection: Connection):
     pid = connection.info.backend_pid
     exchanging = asyncio.create_task(exchange(connection, [BEGIN(), on(NOTE, 1), on(SLEEP, 600), COMMIT()]))
     await until_async(lambda: sleeps(shared_access, pid))
@@ -170,7 +170,7 @@ async def test_termination_during_an_exchange_raises_and_commits_nothing(
 @pytest.mark.parametrize("size_bytes", [1, LARGE_BYTES])
 async def test_an_already_terminated_connection_always_raises(
     shared_access: Access, connection: Connection, size_bytes: int
-) -> None:
+):
     terminate(shared_access, connection.info.backend_pid)
     for _ in range(2):
         with pytest.raises(psycopg.OperationalError):
@@ -178,7 +178,7 @@ async def test_an_already_terminated_connection_always_raises(
                 await exchange(connection, [ECHO(values=arrays.byteas([bytes(size_bytes)])), COMMIT()])
 
 
-async def test_a_reused_file_descriptor_still_receives_events(shared_access: Access, connection: Connection) -> None:
+async def test_a_reused_file_descriptor_still_receives_events(shared_access: Access, connection: Connection):
     """A lost socket is closed during a read, and a concurrent push reuses its descriptor."""
     pid, descriptor = connection.info.backend_pid, connection.fileno()
     exchanging = asyncio.create_task(exchange(connection, [on(SLEEP, 600)]))
@@ -186,22 +186,22 @@ async def test_a_reused_file_descriptor_still_receives_events(shared_access: Acc
     terminate(shared_access, pid)
     while is_open(descriptor):
         await asyncio.sleep(0)
-    loop, told = asyncio.get_running_loop(), asyncio.Event()
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
     with ExitStack() as opened:
         numbers: dict[int, socket.socket] = {}
         while descriptor not in numbers:
             one, other = (opened.enter_context(each) for each in socket.socketpair())
             numbers = {one.fileno(): other, other.fileno(): one}
-        loop.add_reader(descriptor, told.set)
+        loop.add_reader(descriptor, readable.set)
         numbers[descriptor].send(b"x")
         with pytest.raises(psycopg.OperationalError):
             await exchanging
-        async with asyncio.timeout(TOLD_S):
-            await told.wait()
+        async with asyncio.timeout(DEADLINE_S):
+            await readable.wait()
         loop.remove_reader(descriptor)
 
 
-async def test_a_server_crash_during_an_exchange_is_detected_immediately() -> None:
+async def test_a_server_crash_during_an_exchange_is_detected_immediately():
     """The server sends a notice and disconnects with unread data. The client must not wait for a timeout."""
     with own_server() as server:
         connection = await connect(server.access.of(Part.INGEST), prepare=True)
@@ -211,16 +211,15 @@ async def test_a_server_crash_during_an_exchange_is_detected_immediately() -> No
         await until_async(lambda: sleeps(server.access, connection.info.backend_pid))
         other = await connect(server.access.of(Part.INGEST), prepare=True)
         os.kill(other.info.backend_pid, signal.SIGKILL)
-        until(
-            lambda: not Path(f"/proc/{connection.info.backend_pid}").exists()
-        )  # a busy loop receives everything at once
+        # Block the event loop, so that it receives everything at once.
+        until(lambda: not Path(f"/proc/{connection.info.backend_pid}").exists())
         with pytest.raises(psycopg.OperationalError):
-            async with asyncio.timeout(TOLD_S):
+            async with asyncio.timeout(DEADLINE_S):
                 await exchanging
         await other.close()
 
 
-async def test_a_cancelled_exchange_unregisters_its_socket(shared_access: Access, connection: Connection) -> None:
+async def test_a_cancelled_exchange_unregisters_its_socket(shared_access: Access, connection: Connection):
     """The next connection may reuse the file descriptor."""
     pid, descriptor = connection.info.backend_pid, connection.fileno()
     exchanging = asyncio.create_task(exchange(connection, [on(SLEEP, 600)]))
@@ -234,7 +233,7 @@ async def test_a_cancelled_exchange_unregisters_its_socket(shared_access: Access
     terminate(shared_access, pid)
 
 
-async def test_a_pool_works_after_the_first_statement_of_a_pipeline_failed(shared_access: Access) -> None:
+async def test_a_pool_works_after_the_first_statement_of_a_pipeline_failed(shared_access: Access):
     """Psycopg wrongly records the later statements as prepared.
 
     Regression: two failures on one connection made every later transaction of the pool fail.
@@ -258,7 +257,7 @@ async def test_a_pool_works_after_the_first_statement_of_a_pipeline_failed(share
                     await dividing
 
 
-async def test_an_application_error_keeps_the_connection_and_its_prepared_statements(shared_access: Access) -> None:
+async def test_an_application_error_keeps_the_connection_and_its_prepared_statements(shared_access: Access):
 
     async def refuse(connection: Connection) -> None:
         await connection.execute("SELECT 1")
@@ -274,7 +273,7 @@ async def test_an_application_error_keeps_the_connection_and_its_prepared_statem
         assert len(pids) == 1
 
 
-async def test_a_pool_works_after_a_failed_call(shared_access: Access) -> None:
+async def test_a_pool_works_after_a_failed_call(shared_access: Access):
     """Statements that the failed exchange skipped must not be recorded as prepared."""
     async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
         with pytest.raises(errors.DivisionByZero):

@@ -8,18 +8,16 @@ import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import psycopg
 import pytest
 from faults import Load
-from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner, enrol
@@ -42,29 +40,7 @@ from postseal.settings import Settings
 from until import until, waits_for_lock
 
 LATEST = migrations()[-1].version
-COMMAND_S = 60
 POSTSEAL = Path(sys.executable).with_name("postseal")
-
-
-@pytest.fixture
-def empty(cluster: Access, tmp_path: Path) -> Iterator[Access]:
-    """A database without a schema, with its own role prefix."""
-    name, prefix = f"empty_{uuid4().hex}", f"t{uuid4().hex[:12]}"
-    with psycopg.connect(cluster.owner, autocommit=True) as owner:
-        owner.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-        try:
-            yield replace(
-                cluster,
-                owner=make_conninfo(cluster.owner, dbname=name),
-                passfile=tmp_path / "roles.pgpass",
-                prefix=prefix,
-            )
-        finally:
-            owner.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
-            for (role,) in owner.execute(
-                "SELECT rolname FROM pg_roles WHERE starts_with(rolname, %s)", [f"{prefix}_"]
-            ).fetchall():
-                owner.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(role)))
 
 
 @contextmanager
@@ -80,7 +56,7 @@ def version(access: Access) -> int:
         return schema_version(owner)
 
 
-def test_all_migrations_apply_and_every_role_can_log_in(empty: Access):
+def test_all_migrations_apply_and_every_role_gets_a_private_password(empty: Access):
     assert version(empty) == 0
     assert [m.version for m in empty.migrate()] == list(range(1, LATEST + 1))
     assert version(empty) == LATEST
@@ -88,6 +64,12 @@ def test_all_migrations_apply_and_every_role_can_log_in(empty: Access):
     for part in Part:
         with psycopg.connect(empty.of(part)) as connection:
             assert connection.execute("SELECT current_user").fetchone() == (f"{empty.prefix}_{part}",)
+    assert stat.S_IMODE(empty.passfile.stat().st_mode) == 0o600
+    passwords = read_passwords(empty.passfile)
+    assert passwords.keys() == {f"{empty.prefix}_{part}" for part in Part}
+    assert len(set(passwords.values())) == len(Part)
+    assert all(len(password) >= 43 for password in passwords.values())
+    assert [file.name for file in empty.passfile.parent.iterdir()] == [empty.passfile.name]
 
 
 def write_markers(access: Access) -> list[object]:
@@ -120,22 +102,13 @@ def test_concurrent_runs_apply_each_migration_once(empty: Access):
     empty.check()
 
 
-def test_the_password_file_is_private_and_has_strong_passwords(empty: Access):
-    empty.migrate()
-    assert stat.S_IMODE(empty.passfile.stat().st_mode) == 0o600
-    passwords = read_passwords(empty.passfile)
-    assert passwords.keys() == {f"{empty.prefix}_{part}" for part in Part}
-    assert len(set(passwords.values())) == len(Part)
-    assert all(len(password) >= 43 for password in passwords.values())
-    assert [file.name for file in empty.passfile.parent.iterdir()] == [empty.passfile.name]
-
-
 def test_existing_roles_with_unknown_passwords_are_refused(empty: Access):
     empty.migrate()
     elsewhere = replace(empty, passfile=empty.passfile.with_name("elsewhere.pgpass"))
     with pytest.raises(StartupError, match=r"copy the roles file [^\n]*role_prefix[^\n]* --new-passwords"):
         elsewhere.migrate()
-    assert not elsewhere.passfile.exists()
+    with pytest.raises(StartupError, match="postseal migrate"):
+        elsewhere.check()
     empty.check()
     shutil.copy(empty.passfile, elsewhere.passfile)
     assert elsewhere.migrate() == []
@@ -159,15 +132,6 @@ def test_new_passwords_invalidate_the_old_ones(empty: Access):
     assert not set(passwords.values()) & set(before.values())
 
 
-def test_new_passwords_replace_a_lost_password_file(empty: Access):
-    empty.migrate()
-    empty.passfile.unlink()
-    with pytest.raises(StartupError, match="postseal migrate"):
-        empty.check()
-    empty.migrate(new_passwords=True)
-    empty.check()
-
-
 @pytest.mark.parametrize(
     ("place", "why"), [("none/roles.pgpass", "write .*: No such file or directory"), ("", "read .*: Is a directory")]
 )
@@ -188,14 +152,8 @@ def environment(access: Access) -> dict[str, str]:
 
 
 def run_migrate(access: Access, *options: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [POSTSEAL, "migrate", *options],
-        env=os.environ | environment(access),
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_S,
-        check=False,
-    )
+    command = [POSTSEAL, "migrate", *options]
+    return subprocess.run(command, env=os.environ | environment(access), capture_output=True, text=True, check=False)
 
 
 def test_a_second_machine_without_the_roles_file_needs_new_passwords(empty: Access, tmp_path: Path):
@@ -272,7 +230,6 @@ def test_an_index_build_does_not_block_writes(access: Access, monkeypatch: pytes
             migrating = [pool.submit(access.migrate) for _ in range(2)]
             until(lambda: waits_for_lock(access))
             with as_owner(access) as owner:
-                owner.execute("SET lock_timeout = '1s'")
                 owner.execute(STORE, [2])
                 assert owner.execute(VALID).fetchone() == (False,)
         assert sorted(len(each.result()) for each in migrating) == [0, 1]
@@ -342,32 +299,14 @@ def test_the_lock_is_taken_if_its_holder_finishes_between_two_queries(access: Ac
     assert not notices, "released a lock that it did not hold"
 
 
-def test_a_frozen_migration_releases_its_table_locks(empty: Access, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "1s")
-
-    class Freezing(psycopg.Connection[tuple[Any, ...]]):
-        def execute(self, query: Any, *args: Any, **options: Any) -> psycopg.Cursor[tuple[Any, ...]]:
-            if "INSERT INTO schema_migrations" in str(query):
-                until(lambda: waiting.execute(idle).fetchone() == (0,))
-            return super().execute(query, *args, **options)
-
-    with as_owner(empty) as waiting, Freezing.connect(empty.owner, autocommit=True) as freezing:
-        idle = (
-            f"SELECT count(*) FROM pg_stat_activity WHERE pid = {freezing.info.backend_pid}"  # noqa: S608 - a number
-        ).encode()
-        with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
-            migrate(freezing, prefix=empty.prefix, passfile=empty.passfile)
-
-
 @pytest.mark.parametrize("last", ["SELECT 1", "BEGIN"])
-def test_a_frozen_command_releases_the_advisory_lock(access: Access, monkeypatch: pytest.MonkeyPatch, last: str):
-    """Every command takes this lock on an embedded database, even with nothing to migrate."""
+def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pytest.MonkeyPatch, last: str):
+    """Every command takes the advisory lock on an embedded database, even with nothing to migrate."""
     monkeypatch.setattr(module, "IDLE_IN_TRANSACTION_TIMEOUT", "300ms")
 
     def freeze(connection: psycopg.Connection[Any]) -> None:
         connection.execute(last.encode())
         monkeypatch.undo()
-        monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 8)
         assert access.migrate() == []
         connection.execute("SELECT 1")
 
@@ -409,16 +348,15 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
         psycopg.connect(make_conninfo(empty.of(Part.ENQUEUE), dbname="postgres"))
 
 
-def test_no_statement_contains_a_password():
-    """Needs its own server, because other tests evict entries from pg_stat_statements."""
-    with own_server(new=True) as server:
-        with as_owner(server.access) as owner:
-            owner.execute("CREATE EXTENSION pg_stat_statements SCHEMA public")
-            seen = owner.execute("SELECT query FROM public.pg_stat_statements").fetchall()
-        statements = "\n".join(query for (query,) in seen)
-        assert statements.count("ALTER ROLE") >= len(Part)
-        for password in read_passwords(server.access.passfile).values():
-            assert password not in statements
+def test_no_password_is_sent_to_the_server(empty: Access, tmp_path: Path):
+    """The server may log statements."""
+    with psycopg.connect(empty.owner, autocommit=True) as owner, (tmp_path / "trace").open("wb") as trace:
+        owner.pgconn.trace(trace.fileno())
+        migrate(owner, empty.prefix, empty.passfile)
+        owner.pgconn.untrace()
+    sent = (tmp_path / "trace").read_text()
+    assert sent.count("SCRAM-SHA-256$") == len(Part)
+    assert not [password for password in read_passwords(empty.passfile).values() if password in sent]
 
 
 def test_every_migration_is_numbered_without_a_gap():
@@ -443,11 +381,6 @@ UNSAFE = re.compile(
     r"|ALTER\s+COLUMN\s+\w+\s+(SET\s+DATA\s+)?TYPE|SET\s+NOT\s+NULL|VACUUM|CLUSTER)\b",
     re.IGNORECASE,
 )
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def statements(migration: Migration) -> str:

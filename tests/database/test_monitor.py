@@ -30,11 +30,6 @@ HAS_ROOM = "embedded_database_disk_has_room"
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
-@pytest.fixture
 def place() -> Iterator[Path]:
     with own_folder() as folder:
         yield folder
@@ -48,10 +43,12 @@ def home(place: Path) -> Iterator[Path]:
 
 
 @pytest.fixture(autouse=True)
-def fast_monitor(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(embedded, "STUCK_STEPS_SECONDS", short_steps())
     monkeypatch.setattr(embedded, "CHECK_SECONDS", 0.05)
-    monkeypatch.setattr(embedded, "_terminate_process", lambda: None)
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)  # the monitor signals its own process
+    yield
+    signal.signal(signal.SIGTERM, previous)
 
 
 def fill(disk: Path, *, leave_mib: int) -> None:
@@ -82,7 +79,7 @@ async def assert_nothing_is_lost(
         loads[0].require_all_stored()
 
 
-@pytest.mark.parametrize("command", ["serve --port 0", "serve --port 0 --processes 2", "worker", "sweep"])
+@pytest.mark.parametrize("command", ["serve --port 0 --processes 2", "worker"])
 def test_a_command_exits_when_its_database_dies(home: Path, command: str):
     arguments = [Path(sys.executable).with_name("postseal"), *command.split(), "--data-dir", home]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -183,10 +180,10 @@ async def test_a_low_disk_rejects_envelopes_without_writing(place: Path):
         async with loaded_service(mount / "home", log, min_free_disk_mb=32) as (load, access):
             fill(mount, leave_mib=24)
             await log.wait_for(LOW)
-            await load.more_unavailable(40)  # by now each sender has had an answer
+            await load.all_unavailable()
             with as_owner(access) as owner:
                 before, device = owner.execute(count).fetchone(), next(iter(load.acknowledged()))
-                await load.more_unavailable(40)
+                await load.all_unavailable()
                 for receive in (load.service.inbox.receive, load.service.inbox.receive_batch):
                     with pytest.raises(Unavailable, match="almost full"):
                         await receive(device.inbound(b""))

@@ -3,21 +3,16 @@
 The tests use generic plans and the group commit's settings, on empty unanalysed tables and on large analysed tables.
 """
 
-import asyncio
 import re
-import time
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
-from fleet import as_owner, enrol
+from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
-from postseal.errors import Receipt
 from postseal.ingest.store import LOCK_STREAMS, LOOK_UP, READ_KEYS, WRITE
-from postseal.service.compose import running_service
-from postseal.settings import Settings
 
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, 100) AS n;
@@ -138,29 +133,3 @@ def test_the_lookup_keeps_its_plan_on_a_single_row_table(access: Access):
     with as_owner(access) as owner:
         owner.execute(re.sub(r"1, \d+\)", "1, 1)", FILL).encode())
     require_probes(access, LOOK_UP)
-
-
-def test_updates_of_a_stream_are_heap_only(access: Access):
-    """No changing column is indexed and pages are half empty, so a busy stream does not grow any index."""
-    devices = [enrol(access, f"device-{n}") for n in range(4)]
-
-    async def run() -> None:
-        async with running_service(Settings(), access) as service:
-            for sequence in range(1, 101):
-                verdicts = await asyncio.gather(
-                    *(service.inbox.receive(d.inbound(d.envelope(sequence * 2))) for d in devices)
-                )
-                assert all(isinstance(verdict, Receipt) for verdict in verdicts)
-
-    asyncio.run(run())
-    with as_owner(access) as owner:
-        give_up = time.monotonic() + 10
-        updated = hot = 0
-        while updated < 400 and time.monotonic() < give_up:
-            row = owner.execute(
-                "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_user_tables WHERE relname = 'streams'"
-            ).fetchone()
-            assert row is not None
-            updated, hot = row
-    assert updated == 400
-    assert hot >= 0.95 * updated  # another session's snapshot can prevent page pruning

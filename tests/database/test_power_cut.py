@@ -28,12 +28,6 @@ ENVELOPES = 3000
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    """Psycopg needs asyncio."""
-    return "asyncio"
-
-
-@pytest.fixture
 def place() -> Iterator[Path]:
     """A directory private to this test."""
     with own_folder() as folder:

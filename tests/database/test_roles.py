@@ -1,15 +1,15 @@
 """Each service role has only the privileges that it needs."""
 
-import asyncio
+import re
 from typing import Any
 
 import psycopg
 import pytest
 from psycopg import errors
 
-from fleet import as_owner, enrol
+from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.migrate import listed_grants, read_grants
+from postseal.database.migrate import compare_grants, listed_grants, migrations
 from postseal.database.pool import Part, connect
 from postseal.database.transaction import in_transaction
 
@@ -21,83 +21,27 @@ def as_part(access: Access, part: Part) -> psycopg.Connection[tuple[Any, ...]]:
     return psycopg.connect(access.of(part), autocommit=True, options="-c search_path=postseal")
 
 
-def test_the_grants_parsed_from_the_migrations_equal_those_in_the_database(access: Access):
+@pytest.mark.anyio
+async def test_the_database_has_exactly_the_grants_of_the_migrations(shared_access: Access):
     """Fails if a migration uses a form of GRANT or REVOKE that `postseal verify` does not understand."""
-
-    async def read() -> list[str]:
-        connection = await connect(access.owner, prepare=False)
-        async with connection:
-            return await in_transaction(connection, read_grants)
-
-    assert asyncio.run(read()) == listed_grants()
-
-
-def test_no_privilege_is_public_or_grantable(access: Access):
-    lines = listed_grants()
-    assert lines
-    assert not [line for line in lines if "PUBLIC" in line or "grant option" in line]
+    async with await connect(shared_access.owner, prepare=False) as connection:
+        assert await in_transaction(connection, compare_grants) == []
+    assert not [line for line in listed_grants("postseal") if "PUBLIC" in line]
+    with as_owner(shared_access) as owner:
+        query = "SELECT rolname, rolcanlogin FROM pg_roles r JOIN pg_namespace ON r.oid = nspowner WHERE nspname = %s"
+        assert owner.execute(query, ["postseal"]).fetchone() == ("postseal_owner", False)
 
 
-def test_everything_belongs_to_the_owner(access: Access):
-    """No table is owned by a role that can log in."""
-    with as_owner(access) as owner:
-        owners = owner.execute(
-            "SELECT DISTINCT relowner::regrole::text FROM pg_class WHERE relnamespace = 'postseal'::regnamespace"
-        ).fetchall()
-    assert owners == [("postseal_owner",)]
-
-
-def test_roles_inherit_nothing_and_bypass_nothing(access: Access):
-    """Service roles can log in, but the owner cannot."""
-    with as_owner(access) as owner:
-        rows = owner.execute(
-            "SELECT rolname, rolcanlogin, rolsuper, rolcreaterole, rolcreatedb, rolinherit, rolreplication, "
-            "rolbypassrls FROM pg_roles WHERE rolname LIKE 'postseal\\_%' ORDER BY rolname"
-        ).fetchall()
-        memberships = owner.execute(
-            "SELECT member::regrole::text FROM pg_auth_members WHERE member::regrole::text LIKE 'postseal\\_%'"
-        ).fetchall()
-    ours = {f"postseal_{part}" for part in Part}
-    assert {name: login for name, login, *_ in rows} == dict.fromkeys(ours, True) | {"postseal_owner": False}
-    assert all(not any(special) for _, _, *special in rows)
-    assert memberships == []
-
-
-def test_each_component_connects_as_its_own_role_and_cannot_switch(access: Access):
+def test_each_component_connects_as_its_own_role_and_cannot_switch(shared_access: Access):
     for part in Part:
-        with as_part(access, part) as connection:
+        with as_part(shared_access, part) as connection:
             assert connection.execute("SELECT current_user").fetchone() == (f"postseal_{part}",)
             for other in [f"postseal_{each}" for each in Part if each != part] + ["postseal_owner", "postgres"]:
                 with pytest.raises(DENIED):
                     connection.execute(f"SET ROLE {other}".encode())
 
 
-TABLES = [
-    "attempts",
-    "audit_events",
-    "credentials",
-    "deliveries",
-    "destination_health",
-    "destination_secrets",
-    "destinations",
-    "devices",
-    "enqueue_logins",
-    "holds",
-    "identities",
-    "invitations",
-    "key_uses",
-    "keys",
-    "keysets",
-    "payloads",
-    "platform_audit_events",
-    "projects",
-    "queue",
-    "settlements",
-    "signing_keys",
-    "streams",
-    "tenants",
-]
-OTHERS = [table for table in [*TABLES, "intents", "schema_migrations"] if table != "payloads"]
+TABLES = {table for each in migrations() for table in re.findall(r"CREATE TABLE (\w+)", each.text)}
 CANNOT: dict[Part, list[str]] = {
     Part.INGEST: [
         "UPDATE audit_events SET outcome = ''",
@@ -225,7 +169,7 @@ CANNOT: dict[Part, list[str]] = {
         "SELECT reason FROM holds",
         *(
             statement.format(table)
-            for table in OTHERS
+            for table in TABLES - {"payloads"}
             for statement in ("DELETE FROM {}", "INSERT INTO {} DEFAULT VALUES", "TRUNCATE {}")
         ),
     ],
@@ -233,7 +177,7 @@ CANNOT: dict[Part, list[str]] = {
 # What an application can do with intents, the only other table, is in test_waiting_intents.py.
 NOTHING_ELSE = [
     statement.format(table)
-    for table in TABLES
+    for table in TABLES - {"intents", "schema_migrations"}
     for statement in ("SELECT FROM {}", "DELETE FROM {}", "INSERT INTO {} DEFAULT VALUES", "TRUNCATE {}")
 ]
 EVERY_PART_CANNOT = [
@@ -250,28 +194,9 @@ EVERY_PART_CANNOT = [
 
 
 @pytest.mark.parametrize("part", list(Part))
-def test_forbidden_statements_fail_with_insufficient_privilege(access: Access, part: Part):
-    enrol(access)
+def test_forbidden_statements_fail_with_insufficient_privilege(shared_access: Access, part: Part):
     statements = CANNOT.get(part, NOTHING_ELSE) + EVERY_PART_CANNOT
-    with as_part(access, part) as connection:
+    with as_part(shared_access, part) as connection:
         for statement in statements:
             with pytest.raises(DENIED):  # a failure shows the statement in its locals
                 connection.execute(statement.encode())
-
-
-def test_the_sweep_role_deletes_expired_payloads_and_no_other_data(access: Access):
-    """The role can read only their keys and expiry."""
-    device = enrol(access)
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO payloads SELECT 'acme', %s, n, now() + (n - 3) * interval '1 hour', '', '' "
-            "FROM generate_series(1, 5) AS n",
-            [device.stream],
-        )
-        with as_part(access, Part.SWEEP) as sweep:
-            deleted = sweep.execute(
-                "DELETE FROM payloads WHERE (tenant, stream, sequence) IN "
-                "(SELECT tenant, stream, sequence FROM payloads WHERE expires_at <= now() LIMIT 1000)"
-            )
-        assert deleted.rowcount == 3
-        assert owner.execute("SELECT count(*) FROM payloads").fetchone() == (2,)

@@ -52,9 +52,9 @@ WITHOUT_TENANT_FIRST = {
 }
 
 
-def test_snapshot_of_the_schema(access: Access):
+def test_snapshot_of_the_schema(shared_access: Access):
     """Columns, constraints, indexes, storage options and routines are those that are checked in."""
-    with as_owner(access) as owner:
+    with as_owner(shared_access) as owner:
         lines = [
             line
             for query in (OTHERS, COLUMNS, CONSTRAINTS, INDEXES, ROUTINES)
@@ -63,9 +63,9 @@ def test_snapshot_of_the_schema(access: Access):
     require_same(Path(__file__).with_name("schema.txt"), lines)
 
 
-def test_the_tenant_is_the_first_column_of_every_key(access: Access):
+def test_the_tenant_is_the_first_column_of_every_key(shared_access: Access):
     """The column order prevents references across tenants and allows sharding by tenant."""
-    with as_owner(access) as owner:
+    with as_owner(shared_access) as owner:
         rows = owner.execute(
             "SELECT i.indexrelid::regclass::text, a.attname FROM pg_index i "
             "JOIN pg_class c ON c.oid = i.indrelid "
@@ -75,9 +75,9 @@ def test_the_tenant_is_the_first_column_of_every_key(access: Access):
     assert {index for index, first in rows if first != "tenant"} == WITHOUT_TENANT_FIRST.keys()
 
 
-def test_hot_tables_have_no_foreign_keys(access: Access):
+def test_hot_tables_have_no_foreign_keys(shared_access: Access):
     """Each would lock the row that it points at, in every transaction of every device."""
-    with as_owner(access) as owner:
+    with as_owner(shared_access) as owner:
         rows = owner.execute(
             "SELECT DISTINCT conrelid::regclass::text FROM pg_constraint "
             "WHERE contype = 'f' AND connamespace = 'postseal'::regnamespace"
@@ -87,9 +87,9 @@ def test_hot_tables_have_no_foreign_keys(access: Access):
     assert not {name for (name,) in rows} & (hot | {"destination_health", "intents"})
 
 
-def test_changing_stream_columns_are_not_indexed(access: Access):
+def test_changing_stream_columns_are_not_indexed(shared_access: Access):
     """An index on them would prevent heap-only updates of streams and destinations."""
-    with as_owner(access) as owner:
+    with as_owner(shared_access) as owner:
         rows = owner.execute(
             "SELECT i.indrelid::regclass::text, array_agg(DISTINCT a.attname::text) "
             "FROM pg_index i JOIN pg_attribute a ON a.attrelid = i.indexrelid "
@@ -103,9 +103,9 @@ def test_changing_stream_columns_are_not_indexed(access: Access):
     }
 
 
-def test_only_intents_have_row_level_security(access: Access):
+def test_only_intents_have_row_level_security(shared_access: Access):
     """Applications write there under logins of their own; every other role names the tenant in each statement."""
-    with as_owner(access) as owner:
+    with as_owner(shared_access) as owner:
         rows = owner.execute(
             "SELECT relname, relforcerowsecurity, array_agg(p.policyname::text ORDER BY p.policyname) FROM pg_class c "
             "LEFT JOIN pg_policies p ON p.schemaname = 'postseal' AND p.tablename = c.relname "

@@ -1,28 +1,43 @@
-"""Databases to back up and to restore into."""
+"""Databases to back up, verify and restore into."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from places import Target, new_target
 
+from databases import copied, empty_database
+from healthy import Healthy, populate
 from postseal.database.access import Access
 
 
 @pytest.fixture
-def target(cluster: Access) -> Iterator[Target]:
-    """An empty database, dropped at the end."""
-    with new_target(cluster) as target:
+def target(cluster: Access) -> Iterator[Access]:
+    """A database without a schema, which uses the cluster's roles."""
+    with empty_database(cluster) as target:
         yield target
-
-
-@pytest.fixture
-def account() -> str:
-    """The account that runs the restore."""
-    return "os:tester"
 
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Path:
     """The path for a new archive."""
     return tmp_path / "archive"
+
+
+@pytest.fixture(scope="module")
+def signing(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of the tenants' signing keys."""
+    return tmp_path_factory.mktemp("signing")
+
+
+@pytest.fixture(scope="module")
+def healthy(shared_access: Access, signing: Path) -> Healthy:
+    """A fully populated template database."""
+    return asyncio.run(populate(shared_access, signing))
+
+
+@pytest.fixture
+def copy(healthy: Healthy) -> Iterator[Access]:
+    """A copy of the healthy database."""
+    with copied(healthy.access) as access:
+        yield access

@@ -13,14 +13,15 @@ from uuid import uuid4
 
 import psycopg
 import pytest
-from places import Target, contents
+from inspection import contents
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
+from disks import in_own_namespace, mounted
 from fleet import as_owner, enrol, locked_stream
 from outgoing import new_destination
 from postseal.database.access import Access
-from postseal.database.embedded import try_lock
+from postseal.database.embedded import MIB, try_lock
 from postseal.database.migrate import migrations, read_passwords
 from postseal.errors import ArchiveError, StartupError
 from postseal.recovery import backup
@@ -37,9 +38,6 @@ def test_manifest_matches_the_database_and_the_files(access: Access, archive: Pa
     assert manifest.rows == {table: len(rows) for table, rows in contents(access).items()}
     assert manifest.rows["devices"] == 1
     assert manifest.schema_version == migrations()[-1].version
-    with as_owner(access) as owner:
-        head = owner.execute("SELECT coalesce(max(id), 0) FROM audit_events").fetchone()
-    assert head == (manifest.audit_head.id,)
     assert manifest.files.keys() == {f"{table}.copy.gz" for table in manifest.rows}
 
 
@@ -89,9 +87,9 @@ def test_folder_writable_by_others_is_refused(access: Access, archive: Path):
     assert not archive.exists()
 
 
-def test_database_without_a_schema_is_refused(target: Target, archive: Path):
+def test_database_without_a_schema_is_refused(target: Access, archive: Path):
     with pytest.raises(ArchiveError, match="nothing to back up"):
-        back_up(target.access, archive)
+        back_up(target, archive)
     assert list(archive.parent.iterdir()) == []
 
 
@@ -180,13 +178,30 @@ def test_backup_detects_that_its_locked_folder_was_renamed(
     access: Access, archive: Path, monkeypatch: pytest.MonkeyPatch
 ):
 
-    def rename_first(lock: int, operation: int) -> bool:
+    def rename_first(lock: int) -> bool:
         unfinished = archive.with_name("archive.unfinished")
         unfinished.rename(archive.with_name("another"))
         unfinished.mkdir()
-        return try_lock(lock, operation)
+        return try_lock(lock)
 
     monkeypatch.setattr(backup, "try_lock", rename_first)
     with pytest.raises(ArchiveError, match="Another backup is writing"):
         backup.back_up(access, archive)
     assert not archive.exists()
+
+
+def test_a_disk_that_fills_up(access: Access, tmp_path: Path):
+    """The error says so, and the unfinished archive is removed."""
+    if in_own_namespace(f"{__file__}::test_a_disk_that_fills_up"):
+        return
+    enrol(access)
+    with as_owner(access) as owner:
+        owner.execute(
+            "INSERT INTO payloads SELECT 'acme', 1, n, NULL, decode(md5(n::text) || md5((-n)::text), 'hex'), ''"
+            " FROM generate_series(1, %s) AS n",
+            [3 * MIB // 32],
+        )
+    with mounted(tmp_path / "disk", 1) as disk:
+        with pytest.raises(OSError, match="No space left on device"):
+            back_up(access, disk / "archive")
+        assert list(disk.iterdir()) == []

@@ -8,18 +8,22 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import psycopg
 import pytest
-from places import Target
+from inspection import is_unused
 
 from fleet import as_owner, enrol
 from postseal.database.access import Access
-from postseal.recovery.backup import UNFINISHED, back_up, check_files, read_manifest, restore
-from until import until
+from postseal.recovery.backup import UNFINISHED, back_up, restore
+from until import until, waits_for_lock
 
 POSTSEAL = Path(sys.executable).with_name("postseal")
 ENDED_S = 60
-ROWS = 10_000
+WAIT_IN_COPY = """
+CREATE FUNCTION public.wait() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_lock(1); RETURN NEW; END';
+CREATE TRIGGER wait BEFORE INSERT ON devices FOR EACH ROW EXECUTE FUNCTION public.wait();
+SELECT pg_advisory_lock(1)
+"""
+signals = pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])
 
 
 @contextmanager
@@ -33,60 +37,34 @@ def started(access: Access, *arguments: object) -> Iterator[subprocess.Popen[byt
             process.kill()
 
 
-@pytest.fixture
-def filled(access: Access) -> Access:
-    """A database whose dump takes a while."""
-    enrol(access)
-    with as_owner(access) as owner:
-        owner.execute(
-            "INSERT INTO audit_events (tenant, account, action, outcome, correlation_id)"
-            " SELECT 'acme', 'a', 'test', 'done', gen_random_uuid() FROM generate_series(1, %s)",
-            [ROWS],
-        )
-    return access
-
-
-def loading(target: Target) -> bool:
-    """Whether a restore is loading rows into the database."""
-    with psycopg.connect(target.cluster.owner) as owner:
-        found = owner.execute(
-            "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = %s AND query LIKE 'COPY%%')", [target.name]
-        )
-        return found.fetchone() == (True,)
-
-
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@signals
 def test_interrupted_restore_leaves_the_database_unused(
-    filled: Access, target: Target, archive: Path, account: str, *, number: signal.Signals
+    access: Access, target: Access, archive: Path, number: int, code: int
 ):
-    back_up(filled, archive)
-    with started(target.access, "restore", "--from", archive) as process:
-        until(lambda: loading(target))
-        process.send_signal(number)
-        assert process.wait(ENDED_S) == (-number if number == signal.SIGKILL else 128 + number)
-    assert target.is_unused()
-    restore(target.access, archive, account)
-    with as_owner(target.access) as owner:
-        assert owner.execute("SELECT count(*) FROM audit_events").fetchone() == (ROWS,)
+    enrol(access)
+    back_up(access, archive)
+    target.migrate()
+    with as_owner(target) as owner:
+        owner.execute(WAIT_IN_COPY)
+        with started(target, "restore", "--from", archive) as process:
+            until(lambda: waits_for_lock(target))
+            process.send_signal(number)
+            assert process.wait(ENDED_S) == code
+    assert is_unused(target)
+    assert restore(target, archive, "os:tester").report.rows["streams"] == 1
 
 
-def test_killed_backup_leaves_no_archive_and_can_be_repeated(filled: Access, archive: Path):
-    unfinished = archive.with_name(archive.name + UNFINISHED)
-    with started(filled, "backup", "--to", archive) as process:
-        until(unfinished.exists)
-        process.kill()
-        assert process.wait(ENDED_S) == -signal.SIGKILL
-    assert not archive.exists()
-    back_up(filled, archive)
-    check_files(archive, read_manifest(archive))
-    assert not unfinished.exists()
-
-
-@pytest.mark.soak
-def test_terminated_backup_cleans_up(filled: Access, archive: Path):
-    unfinished = archive.with_name(archive.name + UNFINISHED)
-    with started(filled, "backup", "--to", archive) as process:
-        until(unfinished.exists)
-        process.terminate()
-        assert process.wait(ENDED_S) == 128 + signal.SIGTERM
-    assert list(archive.parent.iterdir()) == []
+@signals
+def test_interrupted_backup_leaves_no_archive_and_can_be_repeated(
+    access: Access, archive: Path, number: int, code: int
+):
+    with as_owner(access) as owner:
+        owner.execute("BEGIN; LOCK TABLE queue")
+        with started(access, "backup", "--to", archive) as process:
+            until(lambda: waits_for_lock(access))
+            process.send_signal(number)
+            owner.execute("COMMIT")
+            assert process.wait(ENDED_S) == code
+    assert [path.suffix for path in archive.parent.iterdir()] == ([UNFINISHED] if number == signal.SIGKILL else [])
+    back_up(access, archive)
+    assert list(archive.parent.iterdir()) == [archive]

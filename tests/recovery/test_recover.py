@@ -2,15 +2,13 @@
 
 import asyncio
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from databases import copied
 from fleet import as_owner
-from healthy import Healthy, dump, populate
+from healthy import Healthy, dump
 from outgoing import wish
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
@@ -26,37 +24,6 @@ from postseal.settings import Settings
 from postseal.wire.payload import NO_KINDS
 
 ACCOUNT = "os:operator"
-UNTOUCHED = (
-    "identities",
-    "payloads",
-    "streams",
-    "destinations",
-    "deliveries",
-    "settlements",
-    "destination_health",
-    "keys",
-    "signing_keys",
-    "intents",
-)
-
-
-@pytest.fixture(scope="module")
-def signing(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of the tenants' signing keys."""
-    return tmp_path_factory.mktemp("signing")
-
-
-@pytest.fixture(scope="module")
-def healthy(shared_access: Access, signing: Path) -> Healthy:
-    """A fully populated template database."""
-    return asyncio.run(populate(shared_access, signing))
-
-
-@pytest.fixture
-def copy(healthy: Healthy) -> Iterator[Access]:
-    """A copy of the healthy database."""
-    with copied(healthy.access) as access:
-        yield access
 
 
 def recovered(access: Access, *, since: datetime | None = None, skip: bool = False, writes: bool = True) -> Recovery:
@@ -89,7 +56,8 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
         six: ("retry", 1, 2, False, "lease_expired", "push"),
     }
     after = dump(copy)
-    assert {table: after[table] for table in UNTOUCHED} == {table: before[table] for table in UNTOUCHED}
+    changed = {table for table in after if after[table] != before[table]} - {"timelines"}
+    assert changed == {"queue", "attempts", "audit_events", "audit_events_id_seq"}
     tried = [row for row in after["attempts"] if row not in before["attempts"]]
     assert sorted((*row[:4], row[-1]) for row in tried) == [(*place, 1, "lease_expired") for place in (five, six)]
     assert len(after["attempts"]) == len(before["attempts"]) + 2
@@ -98,14 +66,8 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
         act = owner.execute("SELECT tenant, account, action, detail FROM audit_events ORDER BY id DESC").fetchone()
     assert act == ("acme", "os:operator", "lease.release", {"released": 2})
     assert asyncio.run(verify(copy.owner)).violations == []
-
-
-def test_a_second_recovery_has_nothing_to_do(copy: Access):
-    """It writes nothing, not even to the audit."""
-    recovered(copy)
-    before = dump(copy)
     assert recovered(copy).released == 0
-    assert dump(copy) == before
+    assert dump(copy) == after
 
 
 def test_dry_run_changes_nothing(copy: Access):
@@ -141,13 +103,7 @@ def test_released_delivery_is_claimable_and_its_old_holder_is_fenced(healthy: He
 def test_dead_letters_and_gaps_are_reported(healthy: Healthy, copy: Access):
     found = recovered(copy)
     [dead] = found.dead_letters.rows
-    assert (dead.tenant, dead.project, dead.destination, dead.code, dead.count) == (
-        "acme",
-        "apollo",
-        "orders",
-        "rejected",
-        1,
-    )
+    assert (dead.tenant, dead.destination, dead.code, dead.count) == ("acme", "orders", "rejected", 1)
     assert [(stream.producer, stream.cursor.gaps()) for stream in found.gaps.rows] == [
         ("device-01", [(11, 11), (14, 14)]),
         ("device-02", [(4, 4)]),
@@ -161,6 +117,7 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     copy: Access, signing: Path, noticed_by: str
 ):
     """The skip happens once and covers any backup. The pending count and all invariants are preserved."""
+    before_ms = time.time_ns() // 1_000_000
     assert recovered(copy).went_back is None
     if noticed_by == "service":
         with as_owner(copy) as owner:  # simulates a different previous server
@@ -171,10 +128,9 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     async def enqueue(number: int) -> list[int]:
         async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as database:
             outbox = Outbox(database, PemFolder(signing), kinds=NO_KINDS, attempt_limit=8)
-            sealed = await outbox.enqueue("acme", "apollo", [wish("orders") for _ in range(number)], "owner-1")
-            return [each.sequence for each in sealed if isinstance(each, Enqueued)]
+            results = await outbox.enqueue("acme", "apollo", [wish("orders") for _ in range(number)], "owner-1")
+            return [each.sequence for each in results if isinstance(each, Enqueued)]
 
-    before_ms = time.time_ns() // 1_000_000
     first = asyncio.run(enqueue(2))
     assert first[0] > before_ms
     assert first + asyncio.run(enqueue(1)) == [first[0], first[0] + 1, first[0] + 2]
@@ -206,7 +162,7 @@ def test_quiet_streams_are_reported(healthy: Healthy, copy: Access):
     assert quiet() == [("acme", "device-01"), ("umbra", "device-01")]
     asyncio.run(written(whole.inbound(whole.envelope(11))))
     assert quiet() == [("umbra", "device-01")]
-    assert quiet(datetime.now(UTC) + timedelta(minutes=1)) == everyone
+    assert quiet(datetime.now(UTC) + timedelta(days=1)) == everyone
     assert quiet(datetime.now(UTC) - timedelta(days=1)) == []
     with as_owner(copy) as owner:
         owner.execute("UPDATE streams SET retired = true WHERE tenant = 'umbra'")

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from places import Target
 
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
@@ -19,6 +18,7 @@ from postseal.errors import Outcome, Receipt
 from postseal.recovery.backup import Manifest, back_up, restore
 from postseal.service.compose import running_service
 from postseal.settings import Settings
+from until import until_async
 
 SETTINGS = Settings(window=8192, sync_burst=10**9)
 LINES = 7
@@ -37,7 +37,7 @@ class History:
 
 async def send(access: Access, histories: list[History], archive: Path, chance: random.Random) -> Manifest:
     """Send from every device until shortly after a backup completes."""
-    batches, stop, moved = 0, asyncio.Event(), asyncio.Condition()
+    batches, stop = 0, asyncio.Event()
 
     async def send_on(history: History) -> None:
         nonlocal batches
@@ -49,14 +49,11 @@ async def send(access: Access, histories: list[History], archive: Path, chance: 
             verdicts = await service.inbox.receive_batch(history.device.inbound(b"\n".join(lines)))
             assert isinstance(verdicts, list)
             assert all(isinstance(verdict, Receipt) for verdict in verdicts)
-            async with moved:
-                batches += 1
-                moved.notify_all()
+            batches += 1
 
     async def some_more() -> None:
         goal = batches + BEFORE_AND_AFTER
-        async with moved:
-            await moved.wait_for(lambda: batches >= goal)
+        await until_async(lambda: batches >= goal)
 
     async with running_service(SETTINGS, access) as service, asyncio.TaskGroup() as tasks:
         for history in histories:
@@ -83,41 +80,21 @@ async def send_again(access: Access, histories: list[History]) -> list[Outcome]:
     return outcomes
 
 
-def restored_and_sent_again(
-    access: Access, target: Target, archive: Path, chance: random.Random, *, devices: int
+@pytest.mark.parametrize("devices", [4, pytest.param(20, marks=pytest.mark.soak)])
+def test_resending_after_restore_neither_loses_nor_duplicates_events(
+    access: Access, target: Access, archive: Path, seed: int, devices: int
 ) -> None:
-    """Run one round of backup, restore and resend."""
     histories = [History(enrol(access, f"device-{n}")) for n in range(devices)]
-    manifest = asyncio.run(send(access, histories, archive, chance))
-    restore(target.access, archive, "os:tester")
+    manifest = asyncio.run(send(access, histories, archive, random.Random(seed)))
+    restore(target, archive, "os:tester")
     total = sum(len(history.sent) for history in histories)
     assert 0 < manifest.rows["identities"] < total
     assert manifest.rows["payloads"] == manifest.rows["identities"]
 
-    outcomes = asyncio.run(send_again(target.access, histories))
+    outcomes = asyncio.run(send_again(target, histories))
     assert outcomes.count(Outcome.DUPLICATE) == manifest.rows["identities"]
     for history in histories:
-        kept, last = stored(target.access, history.device), len(history.sent)
+        kept, last = stored(target, history.device), len(history.sent)
         assert kept.cursor == (0, last, last)
         assert kept.sequences.keys() == kept.payloads == set(range(1, last + 1))
         assert kept.sequences == stored(access, history.device).sequences
-    print(f"{manifest.rows['identities']} of {total} envelopes were in the archive")
-    # On a second resend, every envelope is a duplicate.
-    assert set(asyncio.run(send_again(target.access, histories))) == {Outcome.DUPLICATE}
-
-
-def test_resending_after_restore_neither_loses_nor_duplicates_events(
-    access: Access, target: Target, archive: Path, seed: int
-) -> None:
-    print(f"POSTSEAL_TEST_SEED={seed}")
-    restored_and_sent_again(access, target, archive, random.Random(seed), devices=4)
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("number", range(10))
-def test_many_devices_resend_after_restoring_a_populated_database(
-    access: Access, target: Target, archive: Path, seed: int, number: int
-) -> None:
-    print(f"POSTSEAL_TEST_SEED={seed}")
-    restored_and_sent_again(access, target, archive, random.Random(seed + number), devices=20)

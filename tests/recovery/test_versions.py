@@ -4,8 +4,9 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from places import contents, new_target
+from inspection import contents
 
+from databases import empty_database
 from fleet import enrol
 from own_server import own_server
 from postseal.database.access import Access
@@ -14,9 +15,7 @@ from postseal.recovery.backup import back_up, restore
 
 
 @pytest.mark.soak
-def test_archive_restores_to_older_and_newer_servers(
-    monkeypatch: pytest.MonkeyPatch, access: Access, account: str, tmp_path: Path
-):
+def test_archive_restores_to_older_and_newer_servers(monkeypatch: pytest.MonkeyPatch, access: Access, tmp_path: Path):
     """A pg_dump of the newer server could not be restored into the older one."""
     with monkeypatch.context() as patch:
         patch.setenv(FOLDER_VARIABLE, str(min(SYSTEM_ROOT.glob("*/bin"))))
@@ -27,6 +26,6 @@ def test_archive_restores_to_older_and_newer_servers(
                 enrol(source)
                 archive = tmp_path / str(number)
                 back_up(source, archive)
-                with new_target(destination) as target:
-                    restore(target.access, archive, account)
-                    assert contents(target.access)["devices"] == contents(source)["devices"] != []
+                with empty_database(destination) as target:
+                    restore(target, archive, "os:tester")
+                    assert contents(target)["devices"] == contents(source)["devices"] != []

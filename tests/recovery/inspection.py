@@ -1,15 +1,10 @@
-"""Helpers that create restore targets and inspect databases."""
+"""Helpers that inspect databases."""
 
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from typing import Any
-from uuid import uuid4
 
 import psycopg
 from psycopg import sql
-from psycopg.conninfo import make_conninfo
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -18,39 +13,12 @@ from postseal.database.embedded import find_binaries
 ROWS = sql.SQL("SELECT t::text FROM postseal.{} AS t ORDER BY 1")
 
 
-@dataclass(frozen=True)
-class Target:
-    """A database of a cluster."""
-
-    cluster: Access
-    access: Access
-    name: str
-
-    def is_unused(self) -> bool:
-        """Whether no table has a row."""
-        return not any(contents(self.access).values())
-
-
 def tables(connection: psycopg.Connection[Any]) -> list[str]:
     """Return all tables except the migrations table, whose timestamps differ between databases."""
     rows = connection.execute(
         "SELECT tablename FROM pg_tables WHERE schemaname = 'postseal' AND tablename <> 'schema_migrations' ORDER BY 1"
     )
     return [name for (name,) in rows]
-
-
-@contextmanager
-def new_target(cluster: Access) -> Iterator[Target]:
-    """Create an empty database and drop it afterwards."""
-    name = f"target_{uuid4().hex}"
-    access = replace(cluster, owner=make_conninfo(cluster.owner, dbname=name))
-    target = Target(cluster, access, name)
-    with psycopg.connect(cluster.owner, autocommit=True) as owner:
-        owner.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-        try:
-            yield target
-        finally:
-            owner.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
 def contents(access: Access) -> dict[str, list[str]]:
@@ -76,3 +44,8 @@ def events(access: Access, action: str) -> list[dict[str, Any]]:
     with as_owner(access) as owner:
         rows = owner.execute("SELECT detail FROM platform_audit_events WHERE action = %s ORDER BY id", [action])
         return [detail for (detail,) in rows]
+
+
+def is_unused(access: Access) -> bool:
+    """Whether no table has a row."""
+    return not any(contents(access).values())

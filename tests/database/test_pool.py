@@ -1,0 +1,323 @@
+"""Connections and pools: host selection, restarts, poolers, tenant shares and cancellation."""
+
+import asyncio
+import gc
+import logging
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
+
+import psycopg
+import pytest
+import structlog
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from structlog.testing import capture_logs
+
+from fleet import as_owner, enrol
+from postseal import logs
+from postseal.database import pool, transaction
+from postseal.database.access import Access
+from postseal.database.exchange import Statement, exchange
+from postseal.database.pool import UNKNOWN_TENANT, Connection, Database, Part, Shares, connect
+from postseal.errors import Unavailable
+from postseal.registry.authentication import TokenVerifier
+from postseal.wire.identity import generate_credential
+from until import until, until_async
+
+pytestmark = pytest.mark.anyio
+
+CONNECTIONS = 4
+
+
+@pytest.fixture(autouse=True)
+def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 60)
+
+
+@pytest.fixture
+async def single(shared_access: Access) -> AsyncIterator[Database]:
+    """A pool of one connection."""
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+        yield database
+
+
+async def cancel(task: asyncio.Task[object]) -> None:
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+async def pid(connection: Connection) -> int:
+    """Return the backend process id."""
+    row = await (await connection.execute("SELECT pg_backend_pid()")).fetchone()
+    assert row is not None
+    return row[0]
+
+
+@pytest.mark.parametrize("looks_open", [False, True])
+async def test_calls_succeed_after_a_restart_closes_connections(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch, looks_open: bool
+):
+    """If the client has not seen the close yet, it retries the transaction on another connection."""
+    if looks_open:
+        monkeypatch.setattr(pool, "has_ended", lambda _connection: False)
+    all_there = asyncio.Barrier(CONNECTIONS)
+
+    async def hold(connection: Connection) -> int:
+        number = await pid(connection)
+        await all_there.wait()
+        return number
+
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=CONNECTIONS) as database:
+        before = await asyncio.gather(*(database.transact(hold, tenant=None) for _ in range(CONNECTIONS)))
+        with as_owner(shared_access) as owner:
+            owner.execute("SELECT pg_terminate_backend(pid, 5000) FROM unnest(%s::int[]) AS pid", [before])
+        after = await asyncio.gather(*(database.transact(hold, tenant=None) for _ in range(CONNECTIONS)))
+        assert not {*before} & {*after}
+
+
+async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """PgBouncer reports a process id that differs from the backend's."""
+    monkeypatch.setattr(transaction, "SET_UP", "SELECT 0")
+    async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
+        assert connection.prepare_threshold is None
+
+
+async def test_an_unresponsive_first_host_does_not_delay_connecting(shared_access: Access):
+    """The next host is tried in parallel."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        parameters = conninfo_to_dict(shared_access.of(Part.DELIVERY))
+        hosts = {"host": f"127.0.0.1,{parameters['host']}", "port": f"{silent.getsockname()[1]},{parameters['port']}"}
+        conninfo = make_conninfo("", **{**parameters, **hosts, "connect_timeout": "60"})
+        async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
+            assert connection.info.host == parameters["host"]
+
+
+async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """The pool reports only a time-out. A later connection that works clears the cause."""
+    monkeypatch.setattr(pool, "POOL_WAIT_S", 0.1)
+    missing = make_conninfo(shared_access.owner, dbname="missing")
+    with pytest.raises(psycopg.OperationalError):
+        await connect(missing, prepare=True)
+    async with Database(missing, prepare=True) as database:
+        with capture_logs() as logs, pytest.raises(Unavailable):
+            await database.transact(pid, tenant=None)
+    assert 'database "missing" does not exist' in logs[0]["why"]
+    async with await connect(shared_access.owner, prepare=True):
+        assert transaction.Session.last_failure is None
+
+
+@pytest.mark.parametrize("last", ["statement", "pipeline", "exchange"])
+async def test_a_client_that_freezes_keeps_no_locks(shared_access: Access, single: Database, last: str):
+    """The server's idle timeout runs after each kind of operation."""
+    shorten = "SET LOCAL idle_in_transaction_session_timeout = '50ms'"
+
+    async def freeze(connection: Connection) -> None:
+        backend = connection.info.backend_pid
+        assert await (await connection.execute("SHOW idle_in_transaction_session_timeout")).fetchone() == ("10s",)
+        await connection.execute("SET LOCAL transaction_timeout = 0")
+        if last == "exchange":
+            await exchange(connection, [Statement(shorten)()])
+        else:
+            async with connection.pipeline() if last == "pipeline" else nullcontext():
+                await connection.execute(shorten)
+        with as_owner(shared_access) as owner:
+            query = "SELECT FROM pg_stat_activity WHERE pid = %s"
+            until(lambda: not owner.execute(query, [backend]).rowcount)
+
+    for _ in range(3):  # a late Flush stops the timer only with unlucky timing
+        with pytest.raises((Unavailable, psycopg.Error)):
+            await single.transact(freeze, tenant=None)
+
+
+@pytest.fixture
+async def database(shared_access: Access) -> AsyncIterator[Database]:
+    """A pool of four."""
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=4) as database:
+        yield database
+
+
+class Gate:
+    """Holds connections until the test opens the gate."""
+
+    def __init__(self) -> None:
+        self.open = asyncio.Event()
+        self.inside = 0
+
+    async def wait(self, _connection: Connection) -> None:
+        """Hold a connection."""
+        self.inside += 1
+        await self.open.wait()
+
+
+async def test_a_tenant_uses_at_most_half_of_the_pool(database: Database) -> None:
+    gate = Gate()
+    asked = [asyncio.create_task(database.transact(gate.wait, tenant="acme")) for _ in range(8)]
+    try:
+        await until_async(lambda: gate.inside == 2)
+        await database.transact(pid, tenant="globex")
+        await database.transact(pid, tenant=None)
+        assert gate.inside == 2
+    finally:
+        gate.open.set()
+        await asyncio.gather(*asked)
+    assert gate.inside == 8
+    assert not database._shares._semaphores
+
+
+async def test_waiting_for_a_connection_share_times_out(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(database, "_shares", Shares(1, wait_s=0.1))
+    gate = Gate()
+    first = asyncio.create_task(database.transact(gate.wait, tenant="acme"))
+    try:
+        await until_async(lambda: gate.inside == 1)
+        with pytest.raises(Unavailable):
+            await database.transact(gate.wait, tenant="acme")
+    finally:
+        gate.open.set()
+        await first
+    assert gate.inside == 1
+
+
+async def test_invalid_credentials_do_not_delay_known_callers(access: Access) -> None:
+    device, gate = enrol(access), Gate()
+    async with Database(access.of(Part.INGEST), prepare=True, size=4) as ingest:
+        verifier = TokenVerifier(ingest)
+        assert await verifier.verify(device.token.reveal()) is not None
+        strangers = [asyncio.create_task(ingest.transact(gate.wait, tenant=UNKNOWN_TENANT)) for _ in range(2)]
+        await until_async(lambda: gate.inside == 2)
+        guess = asyncio.create_task(verifier.verify(generate_credential().reveal()))
+        try:
+            assert await verifier.verify(device.token.reveal()) is not None
+            assert not guess.done()
+        finally:
+            gate.open.set()
+            await asyncio.gather(*strangers)
+        assert await guess is None
+
+
+@pytest.mark.parametrize("after_steps", range(6))
+async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
+    """Covers cancellation before, during and after acquisition."""
+    held = Shares(1, wait_s=5)
+
+    async def hold(work: Callable[[], Awaitable[object]]) -> None:
+        async with held.place("acme"):
+            await work()
+
+    gate = asyncio.Event()
+    first = asyncio.create_task(hold(gate.wait))
+    second = asyncio.create_task(hold(asyncio.Event().wait))
+    await asyncio.sleep(0)
+    gate.set()
+    for _ in range(after_steps):
+        await asyncio.sleep(0)
+    second.cancel()
+    await asyncio.wait({first, second})
+    await hold(lambda: asyncio.sleep(0))
+
+
+async def test_cancelling_after_the_response_keeps_the_connection(single: Database):
+    answered = asyncio.Event()
+
+    async def ask(connection: Connection) -> int:
+        cursor = await connection.execute("SELECT 1")
+        row = await cursor.fetchone()
+        assert row is not None
+        answered.set()
+        return row[0]
+
+    cancelled = asyncio.create_task(single.exchange(ask, tenant=None))
+    await answered.wait()
+    await cancel(cancelled)
+    assert await single.exchange(ask, tenant=None) == 1
+
+
+async def test_cancelling_twice_leaves_no_unhandled_exception(single: Database):
+    complaints: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: complaints.append(context["message"]))
+    asking, cut, last, ended = (asyncio.Event() for _ in range(4))
+
+    async def ask(connection: Connection) -> None:
+        asking.set()
+        try:
+            await connection.execute("SELECT pg_sleep(5)")
+        finally:
+            cut.set()
+            await last.wait()
+            asyncio.get_running_loop().call_soon(ended.set)
+
+    cancelled = asyncio.create_task(single.exchange(ask, tenant=None))
+    await asking.wait()
+    cancelled.cancel()
+    await cut.wait()
+    await cancel(cancelled)
+    last.set()
+    await ended.wait()
+    del cancelled
+    gc.collect()
+    assert complaints == []
+
+
+async def test_waiting_for_a_connection_can_be_cancelled(single: Database):
+    """Includes the moment when the connection returns to the pool."""
+
+    async def ask_on() -> None:
+        while True:
+            await single.exchange(pid, tenant=None)
+
+    for steps in range(12):  # event loop iterations from the release until the next use
+        back = asyncio.Event()
+        holding = asyncio.create_task(single.exchange(lambda _connection, back=back: back.wait(), tenant=None))
+        await asyncio.sleep(0)
+        asking = asyncio.create_task(ask_on())
+        while not single.stats().waiting:
+            await asyncio.sleep(0)
+        back.set()
+        await holding
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        asking.cancel()
+        await asyncio.wait({asking}, timeout=30)
+        assert asking.cancelled()
+
+
+async def test_a_connection_aborted_between_statements_is_not_reused(single: Database):
+    """The connection looks idle when its caller is cancelled."""
+    idle = asyncio.Event()
+
+    async def ask_and_wait(connection: Connection) -> None:
+        await connection.execute("SELECT 1")
+        idle.set()
+        await asyncio.Event().wait()
+
+    cancelled = asyncio.create_task(single.exchange(ask_and_wait, tenant=None))
+    await idle.wait()
+    await cancel(cancelled)
+    await single.exchange(pid, tenant=None)
+
+
+async def test_an_aborted_connection_logs_no_warning(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    """Cancellation is normal. Warnings from other libraries are still logged."""
+    asking = asyncio.Event()
+
+    async def ask(connection: Connection) -> None:
+        asking.set()
+        await connection.execute("SELECT pg_sleep(5)")
+
+    monkeypatch.setattr(logging.root, "handlers", [])
+    level = logging.root.level
+    logs.configure("warning")
+    try:
+        async with Database(shared_access.of(Part.DELIVERY), prepare=True, size=1) as database:
+            cancelled = asyncio.create_task(database.exchange(ask, tenant=None))
+            await asking.wait()
+            await cancel(cancelled)
+        logging.getLogger("psycopg.pool").warning("something else")
+        [line] = capsys.readouterr().err.splitlines()
+        assert "something else" in line
+    finally:
+        structlog.reset_defaults()
+        logging.root.setLevel(level)
