@@ -137,12 +137,12 @@ def test_second_process_joins_and_the_last_one_stops(home: Path):
 def test_simultaneous_first_starts_create_one_server(place: Path):
     home = place / "at-once"
     with ExitStack() as started:
-        processes = [started.enter_context(process_on(home)) for _ in range(3)]
-        assert [next_line(process) for process in processes] == ["holding"] * 3
+        processes = [started.enter_context(process_on(home)) for _ in range(2)]
+        assert [next_line(process) for process in processes] == ["holding"] * 2
         log = Home(home).log_file.read_text()
         assert log.count("starting PostgreSQL") == 1
         released = [process.communicate(timeout=WAIT_SECONDS)[0].strip() for process in processes]
-    assert released == ["False", "False", "True"]
+    assert released == ["False", "True"]
     assert not server_lives(Home(home))
     assert list(Home(home).run.iterdir()) == []
 

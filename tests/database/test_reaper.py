@@ -1,6 +1,7 @@
 """Sessions that no timeout of PostgreSQL ends are terminated, and working sessions are not."""
 
 from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -9,14 +10,19 @@ import structlog
 from structlog.testing import capture_logs
 
 from fleet import as_owner
-from postseal.database import reaper
-from postseal.database.access import Access, open_access
+from postseal.database import access as module
+from postseal.database.access import Access, Reaper, open_access
+from postseal.database.embedded import Disk, Home
 from postseal.database.pool import Part
 from postseal.recovery import backup, verify
 from postseal.settings import Settings
 from until import until
 
 LOG = structlog.get_logger()
+
+
+def embedded_reaper(access: Access) -> Reaper:
+    return Reaper(replace(access, disk=Disk(Home(access.passfile.parent), min_free_bytes=0, log=LOG)), LOG)
 
 
 def wait_event(access: Access, client: psycopg.Connection[Any]) -> str | None:
@@ -32,8 +38,8 @@ def test_a_client_frozen_in_a_pipeline_is_terminated(
     access: Access, monkeypatch: pytest.MonkeyPatch, size: int, event: str
 ):
     """Any other process does it, without the owner's login."""
-    monkeypatch.setattr(reaper, "CHECK_EVERY_S", 0.02)
-    monkeypatch.setattr(reaper, "FROZEN_AFTER_S", 0.1)
+    monkeypatch.setattr(module, "CHECK_EVERY_S", 0.02)
+    monkeypatch.setattr(module, "FROZEN_AFTER_S", 0.1)
     settings = Settings(database_url=f"{access.owner} user=nobody", roles_file=str(access.passfile))
     with closing(psycopg.connect(access.of(Part.DELIVERY))) as client:
         client.pgconn.enter_pipeline_mode()
@@ -46,7 +52,7 @@ def test_a_client_frozen_in_a_pipeline_is_terminated(
 
 def test_a_copy_is_terminated_only_when_it_stops(access: Access):
     """An idle connection and another program's transaction are left alone."""
-    watching = access.reaper(LOG, as_owner=True)
+    reaper = Reaper(access, LOG)
     with (
         closing(psycopg.connect(access.owner)) as client,
         psycopg.connect(access.of(Part.DELIVERY)),
@@ -62,9 +68,9 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
             client.pgconn.flush()
             until(lambda size=2 * minute: owner.execute(progress, [size]).rowcount == 1)
             until(lambda: wait_event(access, client) == "active/ClientRead")
-            watching.check(owner, 60 * minute)
+            reaper.check(owner, 60 * minute)
         assert logs == []
-        watching.check(owner, 180 + reaper.FROZEN_AFTER_S)
+        reaper.check(owner, 180 + module.FROZEN_AFTER_S)
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
 
 
@@ -92,8 +98,8 @@ def test_an_application_that_abuses_locks_is_terminated(
     access: Access, monkeypatch: pytest.MonkeyPatch, why: str, statement: bytes, event: str
 ):
     """Its other session, which locks a table of its own, is left alone, and so is a migration."""
-    monkeypatch.setattr(reaper, "MAX_LOCKS_PER_LOGIN", 100)
-    watching = reaper.Reaper(lambda: as_owner(access), {}, LOG, embedded_prefix=access.prefix)
+    monkeypatch.setattr(module, "MAX_LOCKS_PER_LOGIN", 100)
+    reaper = embedded_reaper(access)
     with (
         closing(psycopg.connect(access.of(Part.ENQUEUE))) as abusive,
         psycopg.connect(access.of(Part.ENQUEUE)) as other,
@@ -106,17 +112,17 @@ def test_an_application_that_abuses_locks_is_terminated(
         other.execute("LOCK own IN SHARE UPDATE EXCLUSIVE MODE; PREPARE p AS DELETE FROM postseal.audit_events")
         abusive.pgconn.send_query(statement)
         until(lambda: wait_event(access, abusive) == event)
-        watching.check(owner, 0)
+        reaper.check(owner, 0)
         assert [(line["backend"], line["why"]) for line in logs] == [(abusive.info.backend_pid, why)]
         until(lambda: wait_event(access, abusive) is None)
 
 
 def test_a_serializable_transaction_of_an_application_is_left_alone(access: Access):
     """Its predicate locks block nobody, but they counted as table locks."""
-    watching = reaper.Reaper(lambda: as_owner(access), {}, LOG, embedded_prefix=access.prefix)
+    reaper = embedded_reaper(access)
     with psycopg.connect(access.of(Part.ENQUEUE)) as application, as_owner(access) as owner, capture_logs() as logs:
         owner.execute("GRANT SELECT ON tenants TO PUBLIC")
         application.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
         application.execute("SELECT FROM postseal.tenants")
-        watching.check(owner, 0)
+        reaper.check(owner, 0)
         assert logs == []

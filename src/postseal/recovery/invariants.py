@@ -217,19 +217,23 @@ LEFT JOIN (
 WHERE s.floor <> coalesce(a.floor, 0)
 """
 
-CHECKS["event keys"] = """
+CHECKS["signers"] = """
 SELECT CASE WHEN s.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
-       i.tenant, s.project, s.producer, NULL, i.sequence,
+       e.tenant, s.project, s.producer, s.destination, e.sequence,
        CASE WHEN s.stream IS NULL
-            THEN format('%s identities of stream %s, which the tenant does not have', i.number, i.stream)
-            ELSE format('%s identities by key %s, which the device never had', i.number, i.keyid) END
+            THEN format('%s %s of stream %s, which the tenant does not have', e.number, e.kind, e.stream)
+            ELSE format('%s %s by key %s, which the sender never had', e.number, e.kind, e.keyid) END
 FROM (
-    SELECT tenant, stream, keyid, min(sequence) AS sequence, count(*) AS number FROM identities GROUP BY 1, 2, 3
-) AS i
-LEFT JOIN streams s USING (tenant, stream)
-LEFT JOIN keys k ON k.tenant = i.tenant AND k.keyid = i.keyid AND k.device = s.producer
-WHERE k.keyid IS NULL
-"""
+    SELECT tenant, stream, keyid, 'identities', min(sequence), count(*) FROM identities GROUP BY 1, 2, 3
+    UNION ALL
+    SELECT tenant, stream, keyid, 'deliveries', min(sequence), count(*) FROM deliveries GROUP BY 1, 2, 3
+) AS e (tenant, stream, keyid, kind, sequence, number)
+LEFT JOIN ({all_streams}) AS s
+       ON s.tenant = e.tenant AND s.stream = e.stream AND (s.producer IS NULL) = (e.kind = 'deliveries')
+LEFT JOIN keys k ON k.tenant = e.tenant AND k.keyid = e.keyid AND k.device = s.producer
+LEFT JOIN signing_keys g ON g.tenant = e.tenant AND g.keyid = e.keyid AND s.destination IS NOT NULL
+WHERE k.keyid IS NULL AND g.keyid IS NULL
+""".replace("{all_streams}", _ALL_STREAMS)
 
 # An identity and its audit event are committed together. If one is missing, data was lost. If either exists twice, the
 # event took effect twice.
@@ -415,20 +419,6 @@ WHERE (q.sequence IS NULL AND s.sequence IS NULL)
    OR a.attempt < 1 OR a.attempt > coalesce(q.attempt, s.attempt)
    OR (a.attempt = q.attempt AND q.stage = 'leased')
    OR (a.attempt = s.attempt AND s.state = 'delivered')
-"""
-
-CHECKS["delivery keys"] = """
-SELECT CASE WHEN d.stream IS NULL THEN 'reference_broken' ELSE 'key_unknown' END,
-       v.tenant, d.project, NULL, d.destination, v.sequence,
-       CASE WHEN d.stream IS NULL
-            THEN format('%s deliveries of stream %s, which the tenant does not have', v.number, v.stream)
-            ELSE format('%s deliveries by key %s, which is not a signing key of the tenant', v.number, v.keyid) END
-FROM (
-    SELECT tenant, stream, keyid, min(sequence) AS sequence, count(*) AS number FROM deliveries GROUP BY 1, 2, 3
-) AS v
-LEFT JOIN destinations d USING (tenant, stream)
-LEFT JOIN signing_keys k USING (tenant, keyid)
-WHERE d.stream IS NULL OR k.keyid IS NULL
 """
 
 # Like "event acceptance". The event identity covers the destination, so grouping by project is enough.
