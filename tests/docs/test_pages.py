@@ -15,7 +15,7 @@ import typer
 
 from postseal.cli import ON_DEVICE, program
 from postseal.cli.own_device import parser
-from postseal.database.migrate import BOUND_LOGINS
+from postseal.database.migrate import LIMIT_APPLICATIONS
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
 from postseal.wire.payload import open_payload
@@ -128,7 +128,7 @@ def on_device(verb: str, rest: str) -> set[str]:
 
 
 def test_documented_application_login_limits_match_the_embedded_database():
-    assert BOUND_LOGINS.strip() in OPERATIONS.replace("\n  ", "\n")
+    assert LIMIT_APPLICATIONS.strip() in OPERATIONS.replace("\n  ", "\n")
 
 
 def vector(name: str) -> bytes:

@@ -94,6 +94,7 @@ def migrate(
         _create_roles(connection, prefix, passfile, new_passwords=new_passwords, embedded=embedded)
         if todo and embedded:
             connection.execute(LIMIT_APPLICATIONS)
+            _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
             for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
                 _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
         for migration in todo:
@@ -214,7 +215,6 @@ DO $$
 DECLARE function regprocedure;
 BEGIN
   EXECUTE format('REVOKE TEMPORARY ON DATABASE %I FROM PUBLIC', current_database());
-  EXECUTE format('ALTER DATABASE %I SET temp_file_limit = %L', current_database(), '1GB');
   REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC;
   FOR function IN SELECT oid FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace
     AND proname ~ '^(lo_creat|lo_from_bytea|pg_advisory_(xact_)?lock|pg_try_advisory)'
