@@ -11,10 +11,12 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+
 MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
 
-MAX_HOLD_S = 0.005
+TIME_SLICE_S = 0.005
 """A tenant's time slice in one pass of the event loop."""
 
 
@@ -39,10 +41,10 @@ _loop_shares: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _LoopSh
 """By event loop and tenant, while the tenant has requests."""
 
 
-class EventLoopTurn:
+class TimeSlice:
     """A request's part of its tenant's time slice, which keeps a busy tenant from delaying others.
 
-    Await `begin` first, and `pass_on_if_over` after each step of CPU-bound work.
+    Await `begin` first, and `yield_if_used` after each step of CPU-bound work.
     """
 
     def __init__(self, tenant: str) -> None:
@@ -53,14 +55,14 @@ class EventLoopTurn:
     async def begin(self) -> None:
         """Wait until the tenant has time left and its earlier requests have run."""
         async with self._share.next:
-            if self._share.used_s > MAX_HOLD_S:
+            if self._share.used_s > TIME_SLICE_S:
                 await asyncio.sleep(0)
         self._began_s = time.perf_counter()
 
-    async def pass_on_if_over(self) -> None:
+    async def yield_if_used(self) -> None:
         """Yield to other requests if the tenant has used its time slice."""
         self.end_step()
-        if self._share.used_s > MAX_HOLD_S:
+        if self._share.used_s > TIME_SLICE_S:
             await self.begin()
 
     def end_step(self) -> None:
@@ -133,7 +135,7 @@ class RateLimiter:
         bucket.tokens = max(-float(self.rate.burst), bucket.tokens - permits)
         self.granted.permits += permits
 
-    def give_back(self, key: str, permits: int = 1) -> None:
+    def refund(self, key: str, permits: int = 1) -> None:
         """Refund permits."""
         bucket = self._refill(key)
         bucket.tokens = min(self.rate.burst, bucket.tokens + permits)
@@ -155,15 +157,19 @@ class RateLimiter:
 
 def peer_key(address: str) -> str:
     """Return a peer's rate limit key: its IPv4 address, or its IPv6 /64, since one host can use the whole prefix."""
-    try:
-        ip = ipaddress.ip_address(address.partition("%")[0])
-    except ValueError:
-        return address
+    ip = parse_address(address.partition("%")[0])
     if isinstance(ip, ipaddress.IPv6Address):
-        if ip.ipv4_mapped is not None:
-            return str(ip.ipv4_mapped)
         return str(ipaddress.IPv6Network((ip, 64), strict=False))
-    return str(ip)
+    return str(ip or address)
+
+
+def parse_address(text: str) -> IpAddress | None:
+    """Parse an IP address, or return None. An IPv4-mapped address becomes its IPv4 address."""
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
 
 
 K = TypeVar("K", bound=Hashable)
@@ -188,7 +194,7 @@ class Cache(Generic[K, V]):
         self._clock = clock
         self._values: OrderedDict[K, tuple[float, V]] = OrderedDict()
 
-    def recall(self, key: K) -> V | None:
+    def get(self, key: K) -> V | None:
         """Return the value, or None if it is missing or expired. Counts a hit or a miss."""
         value = self.peek(key)
         if value is None:
@@ -198,7 +204,7 @@ class Cache(Generic[K, V]):
         return value
 
     def peek(self, key: K) -> V | None:
-        """Like `recall`, but without counting."""
+        """Like `get`, but without counting."""
         found = self._values.get(key)
         if found is None:
             return None
@@ -208,11 +214,11 @@ class Cache(Generic[K, V]):
             return None
         return value
 
-    def forget(self, key: K) -> None:
+    def discard(self, key: K) -> None:
         """Remove `key` if it is present."""
         self._values.pop(key, None)
 
-    def remember(self, key: K, value: V) -> None:
+    def put(self, key: K, value: V) -> None:
         """Store `value` and restart its lifetime."""
         self._values.pop(key, None)
         self._values[key] = (self._clock() + self._ttl_s, value)

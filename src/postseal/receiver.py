@@ -145,7 +145,7 @@ class Echo:
             return Result(204, "a test of the destination", delivery)
         with self._lock:
             if (attempt := (self._failures.peek(delivery) or 0) + 1) <= self._fail_first:
-                self._failures.remember(delivery, attempt)
+                self._failures.put(delivery, attempt)
                 return Result(500, f"failed on purpose ({attempt} of {self._fail_first})", delivery)
         try:
             return Result(204, None, delivery, self._accept(unwrap(body)))
@@ -169,7 +169,7 @@ class Echo:
             previous = self._seen.peek(position)
             if previous not in (None, envelope.identity):
                 raise Refused(Reason.SEQUENCE_CONFLICT, "another event already has this sequence")
-            self._seen.remember(position, envelope.identity)
+            self._seen.put(position, envelope.identity)
         return {
             "tenant": route.tenant,
             "project": route.project,

@@ -14,7 +14,7 @@ from postseal import limits
 from postseal.database.access import Access
 from postseal.database.pool import FAILURES_IN_A_ROW, Connection
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.limits import EventLoopTurn, Rate
+from postseal.limits import Rate, TimeSlice
 from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
 from postseal.registry.operation import record_event
 from postseal.service.compose import running_service
@@ -211,10 +211,10 @@ async def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypat
     ran: list[str] = []
 
     async def work() -> None:
-        turn = EventLoopTurn("acme")
+        time_slice = TimeSlice("acme")
         for hold_s in (60.0, 0.0):
-            monkeypatch.setattr(limits, "MAX_HOLD_S", hold_s)
-            await turn.pass_on_if_over()
+            monkeypatch.setattr(limits, "TIME_SLICE_S", hold_s)
+            await time_slice.yield_if_used()
             ran.append("work")
 
     async def others() -> None:
@@ -226,15 +226,15 @@ async def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypat
 
 async def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest.MonkeyPatch):
     """In one pass of the loop one of them runs, so that another tenant's request does not wait for all."""
-    monkeypatch.setattr(limits, "MAX_HOLD_S", 0.0)
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.0)
     ran: list[str] = []
 
     async def work(tenant: str) -> None:
-        turn = EventLoopTurn(tenant)
+        time_slice = TimeSlice(tenant)
         for _ in range(2):
-            await turn.begin()
+            await time_slice.begin()
             ran.append(tenant)
-            turn.end_step()
+            time_slice.end_step()
 
     await asyncio.gather(*(work("busy") for _ in range(20)), work("other"))
     assert ran.count("busy") == 40

@@ -323,7 +323,7 @@ async def test_internal_error_fails_only_the_affected_envelopes(
 @pytest.fixture
 def one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let requests that begin in one pass of the event loop submit their entries in it, however slow the machine is."""
-    monkeypatch.setattr(limits, "MAX_HOLD_S", 60.0)
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 60.0)
 
 
 async def cancel_first_of_group(service: Service, device: Device) -> Verdict:

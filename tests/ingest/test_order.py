@@ -162,7 +162,7 @@ class Scene:
             return refused.reason
         finally:
             for key in spent:
-                inbox.limiter.give_back(key, inbox.limiter.rate.burst)
+                inbox.limiter.refund(key, inbox.limiter.rate.burst)
         return verdict.outcome if isinstance(verdict, Receipt) else verdict.reason
 
     def ran(self) -> set[str]:
@@ -194,7 +194,7 @@ class Scene:
         is_operator = draft.credential == "operator"
         key = f"acme/owner-1/{self.operator.credential_id if is_operator else device.name}"
         limiter = self.service.inbox.limiter
-        limiter.give_back(key, limiter.rate.burst)
+        limiter.refund(key, limiter.rate.burst)
         assert limiter.take(key, limiter.rate.burst).granted
         return key
 

@@ -24,7 +24,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import EventLoopTurn
+from postseal.limits import TimeSlice
 from postseal.registry.kinds import kinds_of
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.signing_keys import (
@@ -248,10 +248,10 @@ class Outbox:
         ]
         batch = _Batch(self, tenant, locked, await find_existing(connection, tenant, lookups), deadline_s, rows=[])
         results: list[Enqueued | NotEnqueued] = []
-        turn = EventLoopTurn(tenant)
+        time_slice = TimeSlice(tenant)
         for item in items:
             results.append(await batch.add(*item))
-            await turn.pass_on_if_over()
+            await time_slice.yield_if_used()
         if batch.rows:
             await insert_deliveries(connection, tenant, batch.rows)
         return results

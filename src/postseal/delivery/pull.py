@@ -155,11 +155,11 @@ class PullQueue:
             return PullDestinations({project: stream for project, stream, _ in rows}, disabled)
 
         key = (caller.tenant, caller.device, caller.projects)
-        destinations = self._destinations.recall(key)
+        destinations = self._destinations.get(key)
         if destinations is None:
             destinations = await self._database.transact(read, tenant=caller.tenant)
             if destinations.streams:
-                self._destinations.remember(key, destinations)
+                self._destinations.put(key, destinations)
         return destinations
 
     async def claim(self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0) -> list[Lease]:

@@ -554,7 +554,7 @@ class Targets:
 
     async def get(self, tenant: str, streams: Collection[int]) -> dict[int, Target]:
         """Return the targets by stream, omitting disabled and deleted destinations. Raises Unavailable."""
-        targets = {stream: target for stream in streams if (target := self._cache.recall((tenant, stream)))}
+        targets = {stream: target for stream in streams if (target := self._cache.get((tenant, stream)))}
         missing = [stream for stream in streams if stream not in targets]
         if not missing:
             return targets
@@ -570,7 +570,7 @@ class Targets:
             except SecretUnusable:
                 targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
                 unusable += 1
-            self._cache.remember((tenant, stream), targets[stream])
+            self._cache.put((tenant, stream), targets[stream])
         if unusable:
             file = str(self._key_file)
             _log.error("secrets_not_opened", tenant=tenant, destinations=unusable, file=file, advice=RESTORE_KEY)

@@ -44,7 +44,7 @@ from postseal.http.routing import (
     json_response,
     read_headers,
 )
-from postseal.limits import EventLoopTurn
+from postseal.limits import TimeSlice
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
@@ -220,14 +220,14 @@ class SenderEndpoints:
         valid: dict[int, DeliveryRequest] = {}
         refusals: dict[int, Refusal] = {}
         async with self._batches.place(caller.tenant):
-            turn = EventLoopTurn(caller.tenant)
-            await turn.begin()
+            time_slice = TimeSlice(caller.tenant)
+            await time_slice.begin()
             for index, item in enumerate(items):
                 try:
                     valid[index] = self._parse(caller, item, item.idempotency_key)
                 except Refused as error:
                     refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
-                await turn.pass_on_if_over()
+                await time_slice.yield_if_used()
             parsed = list(valid.values())
             results = await self._outbox.enqueue(caller.tenant, project, parsed, caller.account) if parsed else []
         documents: dict[int, Struct] = {}

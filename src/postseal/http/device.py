@@ -171,10 +171,10 @@ class DeviceEndpoints:
                 max_pending=settings.max_pending,
             )
         except Unavailable:
-            authenticator.give_back(charged)
+            authenticator.refund(charged)
             raise
         if not enrolled.again:
-            authenticator.give_back(charged)
+            authenticator.refund(charged)
         expires_at_ms = milliseconds(enrolled.expires_at)
         device = EnrolledDevice(
             enrolled.tenant, enrolled.device, enrolled.projects, enrolled.keyid, enrolled.credential, expires_at_ms

@@ -26,7 +26,7 @@ from postseal.http.routing import (
 from postseal.ingest import read
 from postseal.ingest.read import EnvelopeRow, Page, ProducerKey, read_keys, read_page, read_stream, read_streams
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
-from postseal.limits import EventLoopTurn
+from postseal.limits import TimeSlice
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
@@ -78,13 +78,13 @@ class EnvelopeEndpoints:
         if isinstance(verdicts, Refusal):
             return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
-        turn = EventLoopTurn(inbound.caller.tenant)
-        await turn.begin()
+        time_slice = TimeSlice(inbound.caller.tenant)
+        await time_slice.begin()
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, request.caller, request.peer)
         response = responses.from_batch(verdicts)
-        turn.end_step()
+        time_slice.end_step()
         return response
 
     async def _read(self, request: Request, media_type: str, max_bytes: int) -> Inbound | Refusal:

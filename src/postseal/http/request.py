@@ -8,10 +8,8 @@ from collections.abc import Iterable
 from starlette.types import Message, Receive, Scope
 
 from postseal.errors import Reason, Refused, StartupError, Unavailable
-from postseal.limits import peer_key
+from postseal.limits import IpAddress, parse_address, peer_key
 from postseal.registry.authentication import VerifiedIdentity, caller_key
-
-IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 UNKNOWN_PEER = "unknown"
 SHARES = 8
@@ -37,10 +35,10 @@ class TrustedProxies:
         """
         if socket_peer is None:
             return UNKNOWN_PEER
-        if not forwarded or not self._networks or not self._trusts(_address(socket_peer)):
+        if not forwarded or not self._networks or not self._trusts(parse_address(socket_peer)):
             return socket_peer
         for hop in reversed(b",".join(forwarded).decode("latin-1").split(",")):
-            address = _address(_WITH_PORT.sub(r"\1\2", hop.strip(" \t")))
+            address = parse_address(_WITH_PORT.sub(r"\1\2", hop.strip(" \t")))
             if address is None:
                 return socket_peer
             if not self._trusts(address):
@@ -49,16 +47,6 @@ class TrustedProxies:
 
     def _trusts(self, address: IpAddress | None) -> bool:
         return address is not None and any(address in network for network in self._networks)
-
-
-def _address(text: str) -> IpAddress | None:
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
-        return None
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        return address.ipv4_mapped
-    return address
 
 
 class InvalidRequest(Refused):

@@ -304,7 +304,7 @@ class CommitConnection:
             due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}
             await commit_group(connection, witness, group, due)
         for use, kept_s in due.items():
-            self._key_uses.remember(use, kept_s)
+            self._key_uses.put(use, kept_s)
         return group, verdicts
 
     async def _disconnect(self) -> None:

@@ -27,7 +27,7 @@ from postseal.database.pool import Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry
-from postseal.limits import Cache, EventLoopTurn, Lookups, Rate, RateLimiter
+from postseal.limits import Cache, Lookups, Rate, RateLimiter, TimeSlice
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.wire import ed25519
@@ -91,10 +91,10 @@ class Inbox:
         """Return a Receipt once the envelope is committed, or a Refusal. Raises RateLimited and Unavailable."""
         self.require_room()
         self._take_permits(inbound.caller, 1)  # 1
-        turn = EventLoopTurn(inbound.caller.tenant)
-        await turn.begin()
+        time_slice = TimeSlice(inbound.caller.tenant)
+        await time_slice.begin()
         entry = await self._check(inbound.caller, inbound.body)  # 1 to 4
-        turn.end_step()
+        time_slice.end_step()
         return (await self._committer.commit([entry]))[0]  # 5 to 7
 
     async def receive_batch(self, inbound: Inbound) -> Refusal | list[Verdict]:
@@ -110,12 +110,12 @@ class Inbox:
         except Refused as refused:
             return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
-        turn = EventLoopTurn(caller.tenant)
-        await turn.begin()
+        time_slice = TimeSlice(caller.tenant)
+        await time_slice.begin()
         try:
             for line in lines:
                 entries.append(await self._check(caller, line))
-                await turn.pass_on_if_over()
+                await time_slice.yield_if_used()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
         return await self._commit_batch(entries)
@@ -196,7 +196,7 @@ class Inbox:
         """Look up the key and the stream, only within the caller's tenant and device."""
         device = caller.device or ""
         scope = (caller.tenant, device, project, keyid)
-        signer = self._signers.recall(scope)
+        signer = self._signers.get(scope)
         if signer is None:
             signer = await self._database.transact(
                 lambda connection: find_signer(
@@ -207,7 +207,7 @@ class Inbox:
             if signer is None:
                 self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
-            self._signers.remember(scope, signer)
+            self._signers.put(scope, signer)
         return signer
 
     def _verify(self, signer: Signer, envelope: Envelope) -> bool:

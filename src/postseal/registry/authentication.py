@@ -102,9 +102,9 @@ class TokenVerifier:
 
         identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or UNKNOWN_TENANT)
         if identity is None:
-            self._tenants.forget(token.secret_hash)
+            self._tenants.discard(token.secret_hash)
         else:
-            self._tenants.remember(token.secret_hash, identity.tenant)
+            self._tenants.put(token.secret_hash, identity.tenant)
         return identity
 
 
@@ -133,7 +133,7 @@ class Authenticator:
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
     async def charge(self, peer: str) -> str:
-        """Take one of the peer's permits and return the key for `give_back`. Raises RateLimited."""
+        """Take one of the peer's permits and return the key for `refund`. Raises RateLimited."""
         key = peer_key(peer)
         quota = self.limiter.take(key, within_s=PEER_WAIT_S)
         if not quota.granted:
@@ -142,7 +142,7 @@ class Authenticator:
             try:
                 await asyncio.sleep(quota.retry_after_s)
             except asyncio.CancelledError:
-                self.limiter.give_back(key)
+                self.limiter.refund(key)
                 raise
         return key
 
@@ -156,10 +156,10 @@ class Authenticator:
         """Charge further cost after a call. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
-    def give_back(self, charged: str | None) -> None:
+    def refund(self, charged: str | None) -> None:
         """Refund the permit that `charge` took, if any."""
         if charged is not None:
-            self.limiter.give_back(charged)
+            self.limiter.refund(charged)
 
     def peek(self, credential: str | None) -> VerifiedIdentity | None:
         """Return a cached identity, without verifying or charging."""
@@ -168,7 +168,7 @@ class Authenticator:
     async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
-        identity = self._verified.recall(digest)
+        identity = self._verified.get(digest)
         if identity is not None:
             return identity
         charged = None if self._once_valid.peek(digest) else await self.charge(peer)
@@ -176,16 +176,16 @@ class Authenticator:
             identity = await self._verify(credential, digest) if credential else None
         except Exception:
             # An outage must not use up the permits of a fleet behind one address.
-            self.give_back(charged)
+            self.refund(charged)
             raise
         if identity is None:
-            self._once_valid.forget(digest)
+            self._once_valid.discard(digest)
             raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
-        self.give_back(charged)
-        self._once_valid.remember(digest, value=True)
+        self.refund(charged)
+        self._once_valid.put(digest, value=True)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
-            self._verified.remember(digest, identity)
+            self._verified.put(digest, identity)
         return identity
 
     async def _verify(self, credential: str, digest: bytes) -> VerifiedIdentity | None:

@@ -107,7 +107,7 @@ class PemFolder:
         if key is None:
             # The folder may be on a network disk, which must not block the event loop.
             key = await asyncio.to_thread(self._read, tenant, keyid)
-            self._keys.remember((tenant, keyid), key)
+            self._keys.put((tenant, keyid), key)
         return ed25519.sign_with(key, message)
 
     def is_usable(self, keyids: Iterable[tuple[str, str]]) -> bool:
@@ -405,7 +405,7 @@ class Keysets:
         if not signatures:
             raise Refused(Reason.SIGNING_UNAVAILABLE, "none of the tenant's signing keys is available on this server")
         signed = keyset.wrap(payload, signatures)
-        self._signed.remember((tenant, current.version), signed)
+        self._signed.put((tenant, current.version), signed)
         return signed
 
     async def _sign(self, tenant: str, key: KeysetKey, message: bytes) -> tuple[str, bytes] | None:

@@ -49,7 +49,6 @@ class Service:
     authenticator: Authenticator
     inbox: Inbox
     committer: Committer
-    accepting: Callable[[], bool]
     kinds: Kinds
     metrics: Metrics
     sampler: Sampler
@@ -125,7 +124,6 @@ async def running_service(
         authenticator=authenticator,
         inbox=inbox,
         committer=committer,
-        accepting=access.accepting,
         kinds=outbox.kinds,
         metrics=metrics,
         sampler=sampler,

@@ -25,7 +25,6 @@ from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
-from postseal.limits import RateLimiter
 from postseal.logs import where
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
@@ -255,9 +254,12 @@ class Sampler:
         for cache, lookups in (("credentials", self.authenticator.lookups), ("signers", self.inbox.lookups)):
             self._advance(metrics.cache_lookups.labels(cache, "hit"), lookups.hits)
             self._advance(metrics.cache_lookups.labels(cache, "miss"), lookups.misses)
-        self._sample_limiter(Limiter.PEER, self.authenticator.limiter)
-        self._sample_limiter(Limiter.SYNC, self.inbox.limiter)
-        self._sample_limiter(Limiter.CALLS, self.authenticator.calls)
+        limiters = self.authenticator.limiter, self.inbox.limiter, self.authenticator.calls
+        for name, limiter in zip((Limiter.PEER, Limiter.SYNC, Limiter.CALLS), limiters, strict=True):
+            for decision, tally in (("granted", limiter.granted), ("refused", limiter.refused)):
+                self._advance(metrics.limiter_requests.labels(name, decision), tally.requests)
+                self._advance(metrics.limiter_permits.labels(name, decision), tally.permits)
+            self._advance(metrics.limiter_permits.labels(name, "returned"), limiter.returned_permits)
 
     def _sample_worker(self, worker: Worker) -> None:
         metrics, counts = self.metrics, worker.totals
@@ -269,12 +271,6 @@ class Sampler:
         self._advance(metrics.batches_aborted["failed"], worker.failed_batches)
         self._advance(metrics.batches_aborted["timed_out"], worker.timed_out_batches)
         metrics.in_flight.set(worker.in_flight)
-
-    def _sample_limiter(self, name: Limiter, limiter: RateLimiter) -> None:
-        for decision, tally in (("granted", limiter.granted), ("refused", limiter.refused)):
-            self._advance(self.metrics.limiter_requests.labels(name, decision), tally.requests)
-            self._advance(self.metrics.limiter_permits.labels(name, decision), tally.permits)
-        self._advance(self.metrics.limiter_permits.labels(name, "returned"), limiter.returned_permits)
 
     def _sample_database(self) -> None:
         metrics = self.metrics

@@ -225,8 +225,8 @@ class Resolver:
 
     def _on_done(self, query: _Query, started_s: float) -> None:
         lookup = self._running.pop(query)
-        self._is_slow.remember(query, time.monotonic() - started_s >= min(SLOW_LOOKUP_S, self._timeout_s))
-        self._recent.remember(query, [] if lookup.cancelled() or lookup.exception() else lookup.result())
+        self._is_slow.put(query, time.monotonic() - started_s >= min(SLOW_LOOKUP_S, self._timeout_s))
+        self._recent.put(query, [] if lookup.cancelled() or lookup.exception() else lookup.result())
 
 
 def _getaddrinfo(host: str) -> list[str]:
