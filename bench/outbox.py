@@ -1,13 +1,13 @@
-"""`make bench-outbox`: how fast mail is enqueued, claimed and settled, beside other queues on the same server.
+"""`make bench-outbox`: how fast deliveries are enqueued, claimed and settled, beside other queues on the same server.
 
 One embedded PostgreSQL server, one run, the same payload of 600 bytes. Each contender has a fresh database in each
-round; contenders take turns, and the figures are medians over the rounds, in jobs a second:
+round; contenders alternate, and the figures are medians over the rounds, in jobs a second:
 
 * `enqueue_single`: one a transaction, one after the other, over one connection (a tenth of the jobs)
 * `enqueue_batch`: 1,000 a transaction, one after the other, over one connection. postseal takes 100 a transaction at
   most: 10 callers at once have as many under way. It signs each, and audits it
 * `claim_settle`: one worker process with a handler that returns at once, which takes 100 at a time where it can, from
-  the first claim until all are settled for certain. postseal's mail is for 64 destinations of 4 tenants;
+  the first claim until all are settled for certain. postseal delivers to 64 destinations of 4 tenants;
   graphile-worker takes 500 at a time, as its authors have it
 
 The others are driven as their authors do it (`bench/peers/`); all connect over the same socket, with the same
@@ -16,7 +16,7 @@ durability. Of postseal also, in deliveries and requests a second:
 * `http_rate`: the worker with its real sender, to a receiver on this machine that answers at once
 * `http_client_rate`: the HTTP client alone with the same bodies, over as many connections, to the same receiver
 
-and the time of one claim of 100 until it is committed, in milliseconds. Between two claims the first one's mail is
+and the time of one claim of 100 until it is committed, in milliseconds. Between two claims the first batch is
 settled and as much comes in; medians over the rounds of the median of each one's last half:
 
 * `claim_ms_empty`: nothing else is pending
@@ -135,10 +135,10 @@ class Bench:
             }
             if abs(outbound.payload_bytes() - PAYLOAD_BYTES) > PAYLOAD_BYTES / 100:
                 raise RuntimeError(f"payloads have {outbound.payload_bytes()} bytes")
-            mail = jobs // 5
-            uvloop.run(once(outbound.enqueue_batch, mail))
-            found["http_rate"] = timed(outbound.http, mail)
-            found["http_client_rate"] = timed(outbound.http_client, mail)
+            pushes = jobs // 5
+            uvloop.run(once(outbound.enqueue_batch, pushes))
+            found["http_rate"] = timed(outbound.http, pushes)
+            found["http_client_rate"] = timed(outbound.http_client, pushes)
         return report("postseal", found)
 
     def _peer(self, peer: Peer, jobs: int) -> Round:

@@ -32,11 +32,7 @@ LATE = timedelta(seconds=50)
 
 
 def claim_from(access: Access, *limits: ClaimLimit, tenant: str = "acme") -> Claimed:
-
-    async def work(connection: Connection) -> Claimed:
-        return await claim(connection, tenant, limits, lane="push", lease_s=60)
-
-    return transact(access, work)
+    return transact(access, lambda c: claim(c, tenant, limits, lane="push", lease_s=60))
 
 
 def sequences(claimed: Claimed) -> list[int]:
@@ -294,11 +290,7 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
 
 
 def scan(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
-
-    async def work(connection: Connection) -> list[Due]:
-        return await find_due(connection, after=after, through=through, limit=limit)
-
-    return transact(access, work)
+    return transact(access, lambda c: find_due(c, after=after, through=through, limit=limit))
 
 
 def due(access: Access) -> list[Due]:

@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.database.transaction import Connection
 from postseal.delivery import failover
 from postseal.delivery.failover import START, ClockScan, check_clock, watched_database
 from postseal.rules.delivery import Code, Verdict
@@ -29,11 +28,7 @@ def set_back(access: Access) -> None:
 
 def check(access: Access, scan: ClockScan = START) -> ClockScan:
     """Run one step of the clock adjustment."""
-
-    async def work(connection: Connection) -> ClockScan:
-        return await check_clock(connection, scan, lease_s=60)
-
-    return transact(access, work)
+    return transact(access, lambda c: check_clock(c, scan, lease_s=60))
 
 
 def waits(access: Access, table: str = "queue") -> list[float]:

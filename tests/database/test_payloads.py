@@ -29,34 +29,24 @@ def access(shared_access: Access) -> Access:
     return shared_access
 
 
-def dated(access: Access, *, most: int = 1000, default_s: int = 90 * DAY_S) -> int:
+def expiries_set(access: Access, *, most: int = 1000, default_s: int = 90 * DAY_S) -> int:
     """Set a batch of payload expiries with the admin role."""
-
-    async def work(connection: Connection) -> int:
-        return await set_expiries(connection, default_retention_s=default_s, most=most)
-
-    return transact(access, work, Part.ADMIN)
+    return transact(access, lambda c: set_expiries(c, default_retention_s=default_s, most=most), Part.ADMIN)
 
 
 def swept(access: Access, *, after: str = "", most: int = 1000) -> Swept:
     """Delete a batch of payloads with the sweep role."""
-
-    async def work(connection: Connection) -> Swept:
-        return await delete_expired(connection, after=after, most=most)
-
-    return transact(access, work, Part.SWEEP)
+    return transact(access, lambda c: delete_expired(c, after=after, most=most), Part.SWEEP)
 
 
 def redriven(orders: Place, delivery: UUID) -> bool:
     """Redrive one dead letter as an administrator."""
-
-    async def work(connection: Connection) -> bool:
-        return await redrive_one(connection, orders.tenant, orders.project, delivery, budget=2)
-
-    return transact(orders.access, work, Part.ADMIN)
+    return transact(
+        orders.access, lambda c: redrive_one(c, orders.tenant, orders.project, delivery, budget=2), Part.ADMIN
+    )
 
 
-def stock(access: Access, tenant: str, count: int, *, ago_s: float = 60.0) -> None:
+def add_payloads(access: Access, tenant: str, count: int, *, ago_s: float = 60.0) -> None:
     """Insert payloads that expired one millisecond apart, starting `ago_s` seconds ago."""
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%s) ON CONFLICT DO NOTHING", [tenant])
@@ -93,17 +83,16 @@ def test_only_settled_deliveries_get_an_expiry(access: Access):
     done, dead, overdue = orders.claim(fresh=3).leases
     orders.settle(*delivered([done]), settled(dead, Verdict.DEAD, Code.STATUS_5XX))
     orders.settle(settled(overdue, Verdict.RETRY, Code.STATUS_5XX))
-
-    async def end(connection: Connection) -> Cancelled:
-        return await cancel(connection, orders.tenant, orders.project, cancelled)
-
-    assert transact(access, end, Part.ADMIN) is Cancelled.CANCELLED
+    assert (
+        transact(access, lambda c: cancel(c, orders.tenant, orders.project, cancelled), Part.ADMIN)
+        is Cancelled.CANCELLED
+    )
     orders.expire()
     assert orders.claim().ended == 1
     orders.seal(2)
     orders.lease(fresh=1)
-    assert dated(access) == 4
-    assert dated(access) == 0
+    assert expiries_set(access) == 4
+    assert expiries_set(access) == 0
     rows = orders.rows(
         "(SELECT state FROM settlements s WHERE (s.stream, s.sequence) = (payloads.stream, payloads.sequence)),"
         " expires_at - (SELECT settled_at FROM settlements s WHERE (s.stream, s.sequence) = (payloads.stream,"
@@ -123,7 +112,7 @@ def test_project_retention_overrides_tenant_and_default(access: Access):
     with as_owner(access) as owner:
         owner.execute("UPDATE tenants SET payload_retention = '2 days' WHERE tenant = 'acme'")
         owner.execute("UPDATE projects SET payload_retention = '1 day' WHERE project = 'apollo' AND tenant = 'acme'")
-        assert dated(access, default_s=3 * DAY_S) == 3
+        assert expiries_set(access, default_s=3 * DAY_S) == 3
         rows = owner.execute(
             "SELECT expires_at - settled_at FROM payloads JOIN settlements USING (tenant, stream, sequence) ORDER BY 1"
         ).fetchall()
@@ -134,24 +123,24 @@ def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
     orders = place(access)
     orders.kill(4)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - sequence * interval '1 hour'")
-    assert dated(access, most=1) == 1
+    assert expiries_set(access, most=1) == 1
     with as_owner(access) as owner:
         assert owner.execute("SELECT sequence FROM settlements WHERE dated").fetchall() == [(4,)]
         with owner.transaction():
             owner.execute("SELECT FROM settlements WHERE sequence = 3 FOR UPDATE")
-            assert dated(access) == 2
-        assert dated(access) == 1
+            assert expiries_set(access) == 2
+        assert expiries_set(access) == 1
 
 
 def test_redrive_clears_the_payload_expiry(access: Access):
     orders = place(access)
     [delivery] = orders.kill()
-    assert dated(access, default_s=0) == 1
+    assert expiries_set(access, default_s=0) == 1
     assert redriven(orders, delivery)
     assert swept(access) == Swept(0, "")
     assert orders.rows("expires_at", "payloads") == [(None,)]
     orders.settle(*delivered([orders.lease()]))
-    assert dated(access, default_s=0) == 1
+    assert expiries_set(access, default_s=0) == 1
     assert swept(access) == Swept(1, "")
 
 
@@ -159,7 +148,7 @@ def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
     orders = place(access)
     gone, _ = orders.kill(2)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '1 day' WHERE sequence = 1")
-    assert dated(access, default_s=DAY_S // 2) == 2
+    assert expiries_set(access, default_s=DAY_S // 2) == 2
     assert swept(access) == Swept(1, "")
 
     async def rest(connection: Connection) -> int:
@@ -174,17 +163,17 @@ def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
 
 
 def test_unexpired_payloads_are_kept(access: Access):
-    stock(access, "acme", 3)
-    stock(access, "beta", 2, ago_s=-60)
+    add_payloads(access, "acme", 3)
+    add_payloads(access, "beta", 2, ago_s=-3600)
     place(access, tenant="gamma").seal()
     assert swept(access) == Swept(3, "")
     assert left(access) == {"beta": 2, "gamma": 1}
 
 
 def test_a_batch_is_bounded_and_shared_equally_between_tenants(access: Access):
-    stock(access, "acme", 50, ago_s=1000)
-    stock(access, "beta", 3)
-    stock(access, "gamma", 30)
+    add_payloads(access, "acme", 50, ago_s=1000)
+    add_payloads(access, "beta", 3)
+    add_payloads(access, "gamma", 30)
     assert swept(access, most=30) == Swept(10 + 3 + 10, "")
     assert left(access) == {"acme": 40, "gamma": 20}
     assert swept(access, most=30) == Swept(15 + 15, "")
@@ -194,7 +183,7 @@ def test_a_batch_is_bounded_and_shared_equally_between_tenants(access: Access):
 
 
 def test_the_oldest_payload_is_deleted_first(access: Access):
-    stock(access, "acme", 5)
+    add_payloads(access, "acme", 5)
     assert swept(access, most=2) == Swept(2, "")
     with as_owner(access) as owner:
         assert owner.execute("SELECT sequence FROM payloads ORDER BY 1").fetchall() == [(3,), (4,), (5,)]
@@ -202,10 +191,10 @@ def test_the_oldest_payload_is_deleted_first(access: Access):
 
 def test_the_next_batch_starts_after_the_last_tenant(access: Access, monkeypatch: pytest.MonkeyPatch):
     for number in range(5):
-        stock(access, f"tenant-{number}", 1)
+        add_payloads(access, f"tenant-{number}", 1)
     monkeypatch.setattr("postseal.delivery.sweep.MAX_TENANTS", 2)
     assert swept(access) == Swept(2, "tenant-1")
-    monkeypatch.setattr("postseal.delivery.sweep.MAX_WALKED", 1)
+    monkeypatch.setattr("postseal.delivery.sweep.MAX_SCANNED", 1)
     assert swept(access) == Swept(0, "tenant-0")
     assert swept(access, after="tenant-1") == Swept(1, "tenant-2")
     assert swept(access, after="tenant-4") == Swept(0, "")
@@ -213,8 +202,8 @@ def test_the_next_batch_starts_after_the_last_tenant(access: Access, monkeypatch
 
 
 def test_a_legal_hold_prevents_deletion(access: Access):
-    stock(access, "acme", 50)
-    stock(access, "beta", 30)
+    add_payloads(access, "acme", 50)
+    add_payloads(access, "beta", 30)
     hold(access, "acme")
     assert swept(access, most=30) == Swept(30, "")
     assert left(access) == {"acme": 50}
@@ -225,8 +214,8 @@ def test_a_legal_hold_prevents_deletion(access: Access):
 
 def test_a_locked_tenant_is_skipped(access: Access):
     for strength in ("SHARE", "NO KEY UPDATE"):
-        stock(access, "acme", 1)
-        stock(access, "beta", 2)
+        add_payloads(access, "acme", 1)
+        add_payloads(access, "beta", 2)
         with locked(access, "acme", strength):
             assert swept(access) == Swept(2, "", has_skipped=True)
             assert swept(access) == Swept(0, "", has_skipped=True)
@@ -243,16 +232,13 @@ def test_redrive_waits_for_the_current_batch(access: Access):
 
 
 def test_a_dry_run_counts_by_tenant(access: Access):
-    stock(access, "acme", 4)
-    stock(access, "beta", 2, ago_s=-60)
-    stock(access, "gamma", 3)
+    add_payloads(access, "acme", 4)
+    add_payloads(access, "beta", 2, ago_s=-3600)
+    add_payloads(access, "gamma", 3)
     hold(access, "gamma")
 
     def behind(after: str) -> Expired | None:
-        async def work(connection: Connection) -> Expired | None:
-            return await next_expired(connection, after=after)
-
-        return transact(access, work, Part.SWEEP)
+        return transact(access, lambda c: next_expired(c, after=after), Part.SWEEP)
 
     first, second = behind(""), behind("acme")
     assert first is not None

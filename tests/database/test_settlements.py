@@ -175,11 +175,7 @@ def test_a_fenced_settlement_does_not_affect_the_rest_of_the_call(access: Access
 
 
 def renewed(orders: Place, *leases: Lease, lease_s: float = 600) -> set[tuple[int, int]]:
-
-    async def work(connection: Connection) -> set[tuple[int, int]]:
-        return await renew(connection, orders.tenant, leases, lease_s=lease_s)
-
-    return transact(orders.access, work)
+    return transact(orders.access, lambda c: renew(c, orders.tenant, leases, lease_s=lease_s))
 
 
 def test_a_renewed_lease_ends_later(access: Access):
@@ -267,11 +263,7 @@ def test_only_leased_deliveries_have_fences(access: Access):
     orders.seal(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE))
     lease = orders.lease(fresh=1)
-
-    async def work(connection: Connection) -> dict[tuple[int, int], Fence]:
-        return await read_fences(connection, "acme", [(orders.stream, sequence) for sequence in range(5)])
-
-    fences = transact(access, work)
+    fences = transact(access, lambda c: read_fences(c, "acme", [(orders.stream, sequence) for sequence in range(5)]))
     assert fences == {(orders.stream, lease.sequence): Fence(lease.attempt, lease.token, lease.attempt_limit, 0)}
     assert lease.token.hex not in repr(fences)
 

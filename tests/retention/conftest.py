@@ -11,12 +11,6 @@ from postseal.settings import Settings
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    """Psycopg needs asyncio."""
-    return "asyncio"
-
-
-@pytest.fixture
 def device(access: Access) -> Device:
     """An enrolled device."""
     return enrol(access)

@@ -10,16 +10,11 @@ from postseal.database.pool import Database
 from postseal.delivery import worker
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    """Let tests run on asyncio, which psycopg needs."""
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give an aborted batch enough time to settle on a busy machine."""
     monkeypatch.setattr(worker, "FINAL_SETTLE_TIMEOUT_S", 40.0)
+    monkeypatch.setattr(worker, "CANCEL_TIMEOUT_S", 40.0)
 
 
 @pytest.fixture

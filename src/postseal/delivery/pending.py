@@ -204,10 +204,10 @@ async def _change_all(
 
 # `delayed` leaves out deliveries that are leased or already due.
 _FOUND: LiteralString = """
-WITH place AS (
+WITH target AS (
     SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
 ), found AS MATERIALIZED (
-    SELECT q.* FROM place p CROSS JOIN LATERAL (
+    SELECT q.* FROM target p CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
         WHERE q.tenant = p.tenant AND q.stream = p.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
           AND (NOT %(delayed)s::boolean OR (q.stage <> 'leased' AND q.due_at > clock_timestamp()))

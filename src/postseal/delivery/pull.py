@@ -178,7 +178,6 @@ class PullQueue:
                 remaining_s = deadline_s - self._clock()
                 if leases or remaining_s <= 0 or self._has_ended:
                     return leases
-                _raise_if_cancelled()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1))):
                         await wakeup.wait()
@@ -261,7 +260,6 @@ class PullQueue:
             self._reports.add_exhausted(claimed.dead)
             if claimed.leases or not claimed.ended or self._has_ended or self._clock() >= deadline_s:
                 return claimed.leases
-            _raise_if_cancelled()
 
     async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
@@ -291,10 +289,3 @@ class PullQueue:
         return Settlement(
             stream, item.sequence, item.attempt, item.token, decision.verdict, decision.code, decision.delay_s
         )
-
-
-def _raise_if_cancelled() -> None:
-    """Recover a cancellation that asyncio.wait_for swallowed, as it can in Python 3.11 if it races with a result."""
-    task = asyncio.current_task()
-    if task is not None and task.cancelling():
-        raise asyncio.CancelledError

@@ -13,7 +13,7 @@ from typing import LiteralString, Protocol
 from msgspec import Struct
 
 from postseal.database.pool import Connection, Database
-from postseal.database.transaction import SET_PLANS
+from postseal.delivery.pending import execute_indexed
 from postseal.rules.delivery import Flow
 
 STREAMS_PER_BATCH = 100
@@ -98,9 +98,7 @@ async def find_due(connection: Connection, *, after: Position, through: Position
     Includes destinations with nothing due, such as disabled or paused ones, so a short page marks the end.
     """
     bounds = {"tenant": after[0], "stream": after[1], "last_tenant": through[0], "last_stream": through[1]}
-    async with connection.pipeline():
-        await connection.execute(f"SELECT {SET_PLANS}")
-        cursor = await connection.execute(FIND_DUE, bounds | {"limit": limit})
+    cursor = await execute_indexed(connection, FIND_DUE, bounds | {"limit": limit})
     return [Due(*row) for row in await cursor.fetchall()]
 
 

@@ -14,7 +14,6 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from enum import Enum, auto
 from functools import partial
 from typing import LiteralString
 
@@ -205,14 +204,6 @@ class Counts:
     failed: int = 0
 
 
-class _Progress(Enum):
-    MORE = auto()
-    DONE = auto()
-    """A whole round over the tenants changed nothing."""
-    BLOCKED = auto()
-    """Like DONE, but the round skipped locked tenants."""
-
-
 class Sweeper:
     """Sets expiries and deletes payloads, in rounds over all tenants."""
 
@@ -222,8 +213,7 @@ class Sweeper:
         self._default_retention_s = default_retention_s
         self._pause_s = pause_s
         self._after = ""
-        self._changed_in_round = 0
-        self._has_skipped = False
+        self._has_changed = self._has_skipped = False  # in the current round
         self._batch = MAX_BATCH
         self.counts = Counts()
 
@@ -231,7 +221,7 @@ class Sweeper:
         """Sweep until `stop` is set. Failures are logged and retried."""
         while not stop.is_set():
             try:
-                wait_s = self._pause_s if await self._step() is _Progress.MORE else IDLE_S
+                wait_s = self._pause_s if await self._step() else IDLE_S
             except (Unavailable, psycopg.Error) as error:
                 _log.warning("sweep_failed", error=type(error).__name__, next_batch=self._batch)
                 wait_s = IDLE_S
@@ -243,13 +233,16 @@ class Sweeper:
         """Sweep until nothing is left, passing each step's number of deletions to `on_step`. Raises Unavailable."""
         while True:
             before = self.counts.swept
-            progress = await self._step()
+            has_more = await self._step()
             on_step(self.counts.swept - before)
-            if progress is _Progress.DONE:
+            if not has_more and not self._has_skipped:
                 return self.counts
             await asyncio.sleep(self._pause_s)
 
-    async def _step(self) -> _Progress:
+    async def _step(self) -> bool:
+        """Run one step. Returns False at the end of a round that changed nothing."""
+        if not self._after:
+            self._has_changed = self._has_skipped = False
         clock, batch = asyncio.get_running_loop().time, self._batch
         started_s = clock()
         self._batch = max(batch // 2, MIN_BATCH)
@@ -257,7 +250,7 @@ class Sweeper:
         try:
             expiries = await self._admin.transact(expire, tenant=None)
             self.counts.dated += expiries
-            self._changed_in_round += expiries  # They can belong to tenants that this round has already passed.
+            self._has_changed |= expiries > 0  # They can belong to tenants that this round has already passed.
             swept = await self._sweep.transact(partial(delete_expired, after=self._after, most=batch), tenant=None)
         except (Unavailable, psycopg.Error):
             self.counts.failed += 1
@@ -266,16 +259,10 @@ class Sweeper:
             self._batch = min(batch * 2, MAX_BATCH)
 
         self.counts.swept += swept.payloads
-        self._changed_in_round += swept.payloads
+        self._has_changed |= swept.payloads > 0
         self._has_skipped |= swept.has_skipped
         self._after = swept.through
-        if self._after:
-            return _Progress.MORE
-        changed, has_skipped = self._changed_in_round, self._has_skipped
-        self._changed_in_round, self._has_skipped = 0, False
-        if changed:
-            return _Progress.MORE
-        return _Progress.BLOCKED if has_skipped else _Progress.DONE
+        return bool(self._after) or self._has_changed
 
 
 @asynccontextmanager

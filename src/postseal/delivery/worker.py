@@ -197,12 +197,9 @@ class Worker:
             if self._batch_tasks and kind is not asyncio.CancelledError:
                 await asyncio.wait(self._batch_tasks, timeout=max(0.0, self._grace_ends_s - self._clock()))
         finally:
-            deadline_s = self._clock() + CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S
             tasks = self._loop_tasks | self._batch_tasks
-            # Cancel repeatedly: the pool uses asyncio.wait_for, which can swallow a cancellation on Python 3.11.
-            while tasks and (left_s := deadline_s - self._clock()) > 0:
-                _cancel(tasks)
-                _done, tasks = await asyncio.wait(tasks, timeout=min(left_s, CANCEL_TIMEOUT_S))
+            _cancel(tasks)
+            await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
             self._reports.flush()
 
     async def run_once(self) -> BatchReport | None:
