@@ -36,7 +36,6 @@ LONGEST = (
     "test_process.py",
     "test_chaos.py",
     "test_fuzz.py",
-    "test_rolling_restart",
     "test_quickstart",
     "test_monitor",
 )

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -27,8 +27,9 @@ class Lines:
         self._reader.start()
 
     def _read(self, stream: IO[str]) -> None:
-        for line in stream:
-            self._queue.put(line)
+        with suppress(ValueError):  # The test ended and closed the stream.
+            for line in stream:
+                self._queue.put(line)
         self._queue.put(None)
 
     def next(self) -> str:

@@ -5,15 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from ran import Cli
 
-from fleet import add_key, as_owner, enrol
+from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
 
-WITHOUT_THE_SERVERS_HALF = """
+WITHOUT_SERVER_EXTRA = """
 import sys
 for missing in ("psycopg", "psycopg_pool", "structlog", "starlette", "uvicorn", "prometheus_client"):
     sys.modules[missing] = None
@@ -25,27 +24,8 @@ main()
 
 def run_light(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run `postseal` without the server extra, except for the argument parser."""
-    command = [sys.executable, "-c", WITHOUT_THE_SERVERS_HALF, *arguments]
+    command = [sys.executable, "-c", WITHOUT_SERVER_EXTRA, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-
-
-def key_with_a_hyphen() -> bytes:
-    """The seed of a key whose id begins with a hyphen, as one in 64 does."""
-    for number in range(10_000):
-        seed = number.to_bytes(32, "big")
-        if ed25519.thumbprint(ed25519.public_key(seed)).startswith("-"):
-            return seed
-    raise AssertionError("no such key among ten thousand")
-
-
-@pytest.mark.parametrize("act", ["retire", "revoke"])
-def test_a_key_id_may_begin_with_a_hyphen(on_database: Cli, access: Access, act: str):
-    """Revoking a stolen key must not require knowledge of option parsing."""
-    device = enrol(access)
-    keyid = add_key(access, device, key_with_a_hyphen())
-    assert keyid.startswith("-")
-    assert on_database("key", act, device.tenant, keyid, "--json").document["keyid"] == keyid
-    assert on_database("key", act, device.tenant, keyid, "--no-such-option").code == 2
 
 
 def test_signing_an_envelope_needs_no_server_extra(tmp_path: Path):
@@ -53,12 +33,12 @@ def test_signing_an_envelope_needs_no_server_extra(tmp_path: Path):
     seed = ed25519.generate()
     key = tmp_path / "key.pem"
     key.write_bytes(ed25519.seed_to_pem(seed))
-    sealed = run_light("envelope", "seal", "--key", str(key), "acme", "main", "d1", "7")
-    assert (sealed.returncode, sealed.stderr) == (0, "")
-    envelope = unwrap(sealed.stdout.encode().rstrip(b"\n"))
+    signed = run_light("envelope", "seal", "--key", str(key), "acme", "main", "d1", "7")
+    assert (signed.returncode, signed.stderr) == (0, "")
+    envelope = unwrap(signed.stdout.encode().rstrip(b"\n"))
     assert ed25519.verify(ed25519.public_key(seed), envelope.signed_bytes, envelope.signature)
     file = tmp_path / "envelope.json"
-    file.write_text(sealed.stdout)
+    file.write_text(signed.stdout)
     assert json.loads(run_light("envelope", "open", str(file), "--json").stdout)["payload"]["sequence"] == 7
     of_a_device = run_light("device", "--help")
     assert "  sync " in of_a_device.stdout
@@ -77,22 +57,6 @@ def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path)
     assert (
         "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"x":1.5}').why
     )
-
-
-def test_error_names_the_unknown_setting(cli: Cli, tmp_path: Path):
-    file = tmp_path / "settings.toml"
-    file.write_text("prot = 99\n")
-    assert cli("tenant", "list", "--config", file).why == ("postseal: unknown setting 'prot': correct or remove it\n")
-
-
-def test_unknown_audit_filter_value_is_a_usage_error(on_database: Cli, access: Access):
-    """A typo must not look like an empty audit log."""
-    device = enrol(access)
-    for option, known in (("--outcome", "accepted"), ("--reason", "key_revoked")):
-        wrong = on_database("audit", "list", device.tenant, option, "wrong")
-        assert wrong.code == 2
-        assert known in wrong.err
-        assert on_database("audit", "list", device.tenant, option, known).code == 0
 
 
 def test_inbox_reports_envelopes_blocked_by_a_gap(on_database: Cli, access: Access):

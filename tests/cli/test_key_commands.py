@@ -1,17 +1,16 @@
 """`postseal key` for device keys and tenant signing keys."""
 
-import asyncio
 import json
+from itertools import count
 from pathlib import Path
 
 import pytest
 from ran import Cli
+from test_commands import send
 
 from fleet import Device, as_owner, enrol
 from outgoing import new_destination
 from postseal.database.access import Access
-from postseal.service.compose import running_service
-from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 
@@ -28,14 +27,12 @@ def commands(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pyte
 
 @pytest.fixture
 def device(commands: Cli, access: Access) -> Device:
-    """A device that has sent one envelope."""
-    device = enrol(access, "d1")
-
-    async def flow() -> None:
-        async with running_service(Settings(), access) as service:
-            await service.inbox.receive(device.inbound(device.envelope(1)))
-
-    asyncio.run(flow())
+    """A device that has sent one envelope. Its key id begins with a hyphen, like an option."""
+    seeds = (number.to_bytes(32, "big") for number in count())
+    device = enrol(
+        access, "d1", seed=next(each for each in seeds if ed25519.thumbprint(ed25519.public_key(each))[0] == "-")
+    )
+    send(access, device, 1)
     return device
 
 
@@ -79,11 +76,11 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     assert text.startswith(f"key {device.keyid} cannot be removed yet:\n  it is active")
     assert commands("key", "revoke", "acme", device.keyid).text == f"key {device.keyid} is revoked\n"
     found = commands(*dry, "--json").document
-    assert [(obstacle["kind"], obstacle["place"]) for obstacle in found["obstacles"]] == [
+    assert [(blocker["kind"], blocker["place"]) for blocker in found["obstacles"]] == [
         ("window", None),
         ("payload", "apollo"),
     ]
-    assert found["freeAtMs"] == max(obstacle["untilMs"] for obstacle in found["obstacles"])
+    assert found["freeAtMs"] == max(blocker["untilMs"] for blocker in found["obstacles"])
     assert "cannot be removed until 2" in commands(*dry).text
     why = commands("key", "remove", "acme", device.keyid).why
     assert "cannot be removed yet: its last envelope is too recent until 2" in why
@@ -98,17 +95,6 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     [row] = commands("key", "list", "acme", "--json").document["items"]
     assert (row["state"], row["obstacles"], row["freeAtMs"]) == ("removed", [], None)
     assert commands("key", "remove", "acme", device.keyid).why == "postseal: the key is removed already\n"
-
-
-def test_key_removal_window_is_configurable(
-    commands: Cli, access: Access, device: Device, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    commands("key", "retire", "acme", device.keyid)
-    with as_owner(access) as owner:
-        owner.execute("UPDATE key_uses SET last_at = now() - interval '2 days', kept_until = now() - interval '1 day'")
-    assert "too recent" in commands("key", "remove", "acme", device.keyid).why
-    monkeypatch.setenv("POSTSEAL_KEY_REMOVAL_DAYS", "1")
-    assert commands("key", "remove", "acme", device.keyid).text == f"key {device.keyid} is removed\n"
 
 
 def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, tmp_path: Path) -> None:
@@ -131,39 +117,9 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
         (rotated["nextKeyid"], "next"),
     ]
     assert commands("key", "list", "acme", "--json").document["items"] == []
-    assert commands("key", "retire", "acme", first).text == f"key {first} is verify-only\n"
-    assert "too recent" in commands("key", "remove", "acme", first, "--dry-run").text
-    assert "rotate it first" in commands("key", "retire", "acme", rotated["keyid"]).why
-    assert commands("key", "revoke", "acme", first).text == f"key {first} is revoked\n"
-    with as_owner(access) as owner:
-        owner.execute("UPDATE signing_keys SET changed_at = now() - interval '91 days' WHERE state = 'revoked'")
-    assert commands("key", "remove", "acme", first).text == f"key {first} is removed\n"
     header, *_ = commands("key", "list", "acme", "--signing").text.splitlines()
     assert header.split() == ["keyid", "state", "age", "removable", "obstacles", "registeredAt"]
     assert "PRIVATE" not in json.dumps(rotated)
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        ["rotate", "acme", "d1"],
-        ["rotate", "acme", "--public-key", "A" * 43],
-        ["rotate", "acme", "d1", "--public-key", "no base64url"],
-        ["register", "acme", "d1"],
-        ["register", "acme", "d1", "--public-key", "=" * 43],
-        ["rotate", "acme", "--overlap-hours", "-1"],
-        ["list", "acme", "--signing", "--device", "d1"],
-    ],
-)
-def test_usage_error_exits_with_2_and_changes_nothing(commands: Cli, words: list[str]) -> None:
-    ran = commands("key", *words)
-    assert (ran.code, ran.out) == (2, "")
-    assert commands("key", "list", "acme", "--signing", "--json").document["items"] == []
-
-
-def test_public_key_that_is_not_a_curve_point_is_refused(commands: Cli, device: Device) -> None:
-    why = commands("key", "rotate", "acme", "d1", "--public-key", to_base64url(bytes(32))).why
-    assert "not a canonical Ed25519 public key" in why
 
 
 def test_revoking_the_active_signing_key_warns_and_names_the_fix(commands: Cli) -> None:

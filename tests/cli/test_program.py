@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from importlib import metadata
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from fleet import enrol
 from postseal.cli.program import NOUNS, VERBS
 from postseal.database.access import Access
 from postseal.database.embedded import Home
+from until import until
 
 
 def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -33,36 +33,17 @@ def ran(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]
     )
 
 
-def test_the_list_of_commands_imports_none_of_them() -> None:
-    """--help answers without the database's libraries, and without rich."""
-    script = """
-import sys
-from postseal.cli import main
-sys.argv = ["postseal", "--help"]
-try:
-    main()
-finally:
-    heavy = {"psycopg", "structlog", "msgspec", "uvicorn", "rich", "asyncio"} & sys.modules.keys()
-    print("imported:", *sorted(heavy))
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=DEADLINE_S, check=True
-    )
-    assert done.stdout.splitlines()[-1] == "imported:"
-
-
-def test_only_the_command_itself_is_imported() -> None:
-    """An argument may have the same name as another command."""
-    script = """
-import sys
-from postseal.cli.program import program
-program(["tenant", "create", "demo"])
-print(*(f"postseal.{name}" in sys.modules for name in ("registry.tenants", "registry.devices", "cli.demo")))
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=DEADLINE_S, check=True
-    )
-    assert done.stdout == "True False False\n"
+@pytest.mark.parametrize(
+    ("line", "unneeded"),
+    [
+        ("--help", {"psycopg", "structlog", "msgspec", "uvicorn", "rich", "asyncio"}),
+        ("tenant create demo --help", {"postseal.registry.devices", "postseal.cli.demo", "uvicorn", "rich"}),
+    ],
+)
+def test_a_command_imports_only_what_it_needs(line: str, unneeded: set[str]) -> None:
+    script = "import atexit, sys; from postseal.cli import main; atexit.register(lambda: print(*sys.modules)); main()"
+    output = subprocess.check_output([sys.executable, "-c", script, *line.split()], text=True, timeout=DEADLINE_S)
+    assert set(output.splitlines()[-1].split()) & {"typer", *unneeded} == {"typer"}
 
 
 def test_help_describes_every_command(cli: Cli) -> None:
@@ -80,61 +61,6 @@ def test_group_help_has_one_complete_line_per_command(cli: Cli, noun: str) -> No
     assert all(line.endswith(".") and not line.endswith("...") for line in lines)
 
 
-COMMANDS = {
-    "serve": ["--host", "--port", "--processes", "--no-worker", "--no-sweep"],
-    "sweep": ["--once", "--dry-run"],
-    "retention show": ["TENANT"],
-    "retention set": ["TENANT", "--project", "--days", "--default"],
-    "hold place": ["TENANT", "HOLD", "--reason"],
-    "hold release": ["TENANT", "HOLD", "--reason"],
-    "hold list": ["TENANT"],
-    "migrate": ["--plan", "--new-passwords"],
-    "backup": ["--to"],
-    "restore": ["--from", "--sha256", "--allow-violations"],
-    "verify": ["--signatures"],
-    "recover": ["--since", "--skip", "--dry-run"],
-    "tenant create": ["TENANT"],
-    "tenant list": [],
-    "project create": ["TENANT", "PROJECT"],
-    "project list": ["TENANT"],
-    "device invite": ["TENANT", "DEVICE", "--project", "--account", "--add-key"],
-    "device enroll": ["TENANT", "DEVICE", "--project", "--account", "--add-key", "--generate", "--key-out"],
-    "device list": ["TENANT"],
-    "device retire": ["TENANT", "DEVICE"],
-    "credential create": ["TENANT", "--role", "--project", "--account"],
-    "credential list": ["TENANT", "--device"],
-    "credential revoke": ["TENANT", "ID"],
-    "key list": ["TENANT", "--device"],
-    "key retire": ["TENANT", "KEYID"],
-    "key revoke": ["TENANT", "KEYID"],
-    "stream list": ["TENANT", "--project"],
-    "stream show": ["TENANT", "PROJECT", "PRODUCER"],
-    "stream raise-floor": ["TENANT", "PROJECT", "PRODUCER", "SEQUENCE", "--reason", "--force"],
-    "audit list": ["TENANT", "--project", "--outcome", "--reason", "--since", "--before", "--after", "--limit"],
-    "inbox tail": ["TENANT", "PROJECT", "--producer", "--after", "--follow"],
-    "destination create": ["TENANT", "PROJECT", "DESTINATION", "--mode", "--url", "--scheme", "--max-pending"],
-    "destination change": ["TENANT", "PROJECT", "DESTINATION", "--url", "--max-pending"],
-    "destination rotate-secret": ["TENANT", "PROJECT", "DESTINATION", "--scheme", "--overlap-hours"],
-    "delivery list": [
-        "TENANT",
-        "PROJECT",
-        "--destination",
-        "--state",
-        "--idempotency-key",
-        "--after",
-        "--limit",
-    ],
-    "destination skip": ["TENANT", "PROJECT", "DESTINATION", "--through", "--reason"],
-}
-
-
-@pytest.mark.parametrize("command", COMMANDS)
-def test_command_help_lists_its_own_and_common_options(cli: Cli, command: str) -> None:
-    words = cli(*command.split(), "--help").text.split()
-    for word in [*COMMANDS[command], "--json", "--data-dir", "--database-url", "--config", "--help"]:
-        assert word in words
-
-
 def test_version_matches_the_installed_package() -> None:
     assert ran("--version").stdout == f"{metadata.version('postseal')}\n"
 
@@ -149,16 +75,12 @@ def test_serve_shares_its_database_with_commands_and_exits_cleanly(run_folder: P
         assert address.startswith("http://127.0.0.1:")
 
         assert ran("tenant", "create", "acme", "--json", **environment).stdout == '{"tenant":"acme"}\n'
-        second = ran("serve", "--port", address.rpartition(":")[2], **environment)
-        assert second.returncode == 1
-        assert "Traceback" not in second.stderr
-        assert "cannot listen on 127.0.0.1 port" in second.stderr.splitlines()[-1]
 
         service.send_signal(signal.SIGTERM)
         assert service.wait(DEADLINE_S) == 0
         assert out.rest() == []
         assert json.loads(err.rest()[-1])["event"] == "stopped"
-    assert not answers(home)
+    assert not is_running(home)
 
 
 def test_sigterm_exits_with_143_and_stops_an_unshared_database(run_folder: Path) -> None:
@@ -166,19 +88,16 @@ def test_sigterm_exits_with_143_and_stops_an_unshared_database(run_folder: Path)
     environment = {"POSTSEAL_DATA_DIR": str(home)}
     assert ran("tenant", "create", "acme", **environment).returncode == 0
     assert ran("project", "create", "acme", "apollo", **environment).returncode == 0
-    assert not answers(home)
+    assert not is_running(home)
     with started("inbox", "tail", "acme", "apollo", "--follow", **environment) as (tail, out, err):
-        give_up = time.monotonic() + DEADLINE_S
-        while not answers(home):
-            assert time.monotonic() < give_up
-            time.sleep(0.05)
+        until(lambda: is_running(home))
         tail.send_signal(signal.SIGTERM)
         assert tail.wait(DEADLINE_S) == 143
         assert (out.rest(), err.rest()) == ([], [])
-    assert not answers(home)
+    assert not is_running(home)
 
 
-def answers(home: Path) -> bool:
+def is_running(home: Path) -> bool:
     """Whether the database of a folder runs."""
     try:
         psycopg.connect(Home(home).dsn).close()

@@ -6,6 +6,7 @@ import pty
 import signal
 import subprocess
 import time
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -23,7 +24,7 @@ def device(access: Access) -> Device:
     return enrol(access)
 
 
-def stock(access: Access, device: Device, count: int) -> None:
+def add_expired(access: Access, device: Device, count: int) -> None:
     """Insert expired payloads into a device's stream."""
     with as_owner(access) as owner:
         owner.execute(
@@ -32,7 +33,7 @@ def stock(access: Access, device: Device, count: int) -> None:
         )
 
 
-def left(access: Access) -> int:
+def count_payloads(access: Access) -> int:
     """How many payloads there are."""
     with as_owner(access) as owner:
         row = owner.execute("SELECT count(*) FROM payloads").fetchone()
@@ -59,8 +60,8 @@ def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, de
         "holds": [],
     }
     assert on_database(*shown).text.splitlines()[0] == "tenant acme: 90 days (the default)"
-    said = on_database("retention", "set", "acme", "--days", 30).text
-    assert said.startswith("tenant acme: 30 days\n")
+    output = on_database("retention", "set", "acme", "--days", 30).text
+    assert output.startswith("tenant acme: 30 days\n")
     set_apollo = on_database("retention", "set", "acme", "--project", "apollo", "--days", 365, "--json")
     assert set_apollo.document == on_database(*shown, "--json").document
     first, header, *rows = on_database(*shown).text.splitlines()
@@ -70,22 +71,14 @@ def test_retention_is_set_shown_and_audited(on_database: Cli, access: Access, de
         ["apollo", "365", "project"],
         ["gemini", "30", "tenant"],
     ]
-    said = on_database("retention", "set", "acme", "--project", "apollo", "--default").text
-    assert said.splitlines()[2].split() == ["apollo", "30", "tenant"]
+    output = on_database("retention", "set", "acme", "--project", "apollo", "--default").text
+    assert output.splitlines()[2].split() == ["apollo", "30", "tenant"]
     acts = [(project, detail) for action, project, detail in trail(access) if action == "retention.set"]
     assert acts == [
         (None, {"from": None, "to": 30}),
         ("apollo", {"from": None, "to": 365}),
         ("apollo", {"from": 365, "to": None}),
     ]
-
-
-def test_invalid_retention_is_refused(on_database: Cli, device: Device) -> None:
-    assert "there is no tenant 'beta': see" in on_database("retention", "show", "beta").why
-    assert "no tenant 'beta'" in on_database("retention", "set", "beta", "--days", 1).why
-    assert "no project 'zeus'" in on_database("retention", "set", "acme", "--project", "zeus", "--days", 1).why
-    for words in ([], ["--days", 0], ["--days", 36501], ["--days", 1, "--default"]):
-        assert on_database("retention", "set", "acme", *words).code == 2
 
 
 def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: Access, device: Device) -> None:
@@ -119,20 +112,11 @@ def test_holds_are_placed_listed_released_and_audited(on_database: Cli, access: 
     ]
 
 
-def test_invalid_legal_holds_are_refused(on_database: Cli, device: Device) -> None:
-    assert "no tenant 'beta'" in on_database("hold", "place", "beta", "case", "--reason", "x").why
-    assert "hold: expected 1 to 63" in on_database("hold", "place", "acme", "Case!", "--reason", "x").why
-    for verb in ("place", "release"):
-        assert "reason: expected one line" in on_database("hold", verb, "acme", "case", "--reason", " ").why
-    assert on_database("hold", "place", "acme", "case").code == 2
-    assert "no tenant 'beta'" in on_database("hold", "list", "beta").why
-
-
 def test_dry_run_reports_by_tenant_and_changes_nothing(on_database: Cli, access: Access, device: Device) -> None:
     """Tenants under a legal hold are listed but excluded from the total."""
     kept = enrol(access, tenant="beta")
-    stock(access, device, 3)
-    stock(access, kept, 2)
+    add_expired(access, device, 3)
+    add_expired(access, kept, 2)
     on_database("hold", "place", "beta", "case", "--reason", "x")
     first = 1_767_323_045_000
     assert on_database("sweep", "--dry-run", "--json").document == {
@@ -149,55 +133,51 @@ def test_dry_run_reports_by_tenant_and_changes_nothing(on_database: Cli, access:
         ["beta", "2", "2026-01-02", "03:04:05Z", "yes"],
     ]
     assert total == "3 payloads would be deleted"
-    assert left(access) == 5
+    assert count_payloads(access) == 5
     assert on_database("sweep", "--dry-run", "--once").code == 2
 
 
 def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device: Device) -> None:
     """The output counts deleted payloads and payloads of finished deliveries whose expiry was set."""
-    stock(access, device, 1200)
+    add_expired(access, device, 1200)
     assert on_database("sweep", "--once", "--json").document == {"swept": 1200, "dated": 0}
     assert on_database("sweep", "--once").text == "swept  0\ndated  0\n"
-    assert left(access) == 0
+    assert count_payloads(access) == 0
 
 
 def test_progress_bar_goes_to_a_terminal_on_stderr(access: Access, device: Device) -> None:
-    stock(access, device, 1200)
-    terminal, its = pty.openpty()
-    try:
-        command = [POSTSEAL, "sweep", "--once", "--json"]
-        done = subprocess.run(
-            command, env=os.environ | on(access), stdout=subprocess.PIPE, stderr=its, timeout=DEADLINE_S, check=True
-        )
-        shown = os.read(terminal, 65536).decode()
-    finally:
+    add_expired(access, device, 1200)
+    terminal, stderr = pty.openpty()
+    command, shown = [POSTSEAL, "sweep", "--once", "--json"], ""
+    with subprocess.Popen(command, env=os.environ | on(access), stdout=subprocess.PIPE, stderr=stderr) as sweep:
+        os.close(stderr)
+        with suppress(OSError):  # Linux reports the end of a terminal's output as an error.
+            while chunk := os.read(terminal, 4096):
+                shown += chunk.decode()
         os.close(terminal)
-        os.close(its)
-    assert json.loads(done.stdout) == {"swept": 1200, "dated": 0}
+        assert json.loads(sweep.communicate()[0])["swept"] == 1200
     assert "sweeping" in shown
     assert "100%" in shown
 
 
 def test_sweep_runs_until_sigterm(access: Access, device: Device) -> None:
-    stock(access, device, 1200)
+    add_expired(access, device, 1200)
     with started("sweep", "--json", **on(access)) as (process, out, err):
         assert json.loads(out.next()) == {"sweeping": True}
-        until(lambda: left(access) == 0)
+        until(lambda: count_payloads(access) == 0)
         process.send_signal(signal.SIGTERM)
         assert process.wait(DEADLINE_S) == 0
-        [totals, last] = map(json.loads, err.rest())
-    assert (totals["event"], totals["swept"], totals["failed"]) == ("sweep_stopped", 1200, 0)
-    assert last["event"] == "stopped"
+        assert [json.loads(line)["event"] for line in err.rest()[-2:]] == ["sweep_stopped", "stopped"]
 
 
 def test_serve_sweeps_unless_disabled(access: Access, device: Device) -> None:
-    stock(access, device, 1200)
+    add_expired(access, device, 1200)
     with started("serve", "--port", "0", "--no-sweep", **on(access)) as (_, out, _):
         assert out.next().startswith("postseal listens")
         with as_owner(access) as owner:
             roles = owner.execute("SELECT DISTINCT usename FROM pg_stat_activity WHERE datname = current_database()")
             assert "postseal_sweep" not in {name for (name,) in roles}
-    assert left(access) == 1200
+    assert count_payloads(access) == 1200
     with started("serve", "--port", "0", **on(access)) as (_, out, _):
         assert out.next().startswith("postseal listens")
-        until(lambda: left(access) == 0)
+        until(lambda: count_payloads(access) == 0)

@@ -4,12 +4,10 @@ import http.client
 import json
 import os
 import signal
-import socket
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
@@ -17,84 +15,87 @@ from running import DEADLINE_S, Lines, children_of, is_open, lives, on, started
 from family import cpu_s
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
+from ports import free_port
 from postseal.database.access import Access
 from postseal.http.server import SHUTDOWN_S, shutdown_timeout_s
 from postseal.settings import Settings
 from sender import ENVELOPE, require_each_once, sending
-from until import until, waits_for_lock
+from until import until
 
-ALONE_AND_FAMILY = pytest.mark.parametrize("processes", [1, 2])
-LOAD_S = 1.0
 WATCHED_S = 0.4
 
 
 @contextmanager
-def serving(access: Access, processes: int) -> Iterator[tuple[subprocess.Popen[str], int, Lines, Lines]]:
+def serving(access: Access, processes: int, port: int = 0) -> Iterator[tuple[subprocess.Popen[str], int, Lines, Lines]]:
     """A service that answers: its process, port, and the lines of its stdout and stderr."""
-    with started("serve", "--port", "0", "--processes", str(processes), "--json", **on(access)) as (service, out, err):
+    words = ("serve", "--port", str(port or free_port()), "--processes", str(processes), "--json")
+    with started(*words, **on(access)) as (service, out, err):
         yield service, int(json.loads(out.next())["url"].rpartition(":")[2]), out, err
 
 
-class InFlight(threading.Thread):
-    """An envelope in flight. `status` stays None if the connection closes without a response."""
+def post(device: Device, port: int) -> http.client.HTTPConnection:
+    """Send an envelope without waiting for the response."""
+    client = http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
+    headers = {"Authorization": f"Bearer {device.token.reveal()}", "Content-Type": ENVELOPE}
+    client.request("POST", "/v1/envelopes", device.envelope(1), headers)
+    return client
 
-    def __init__(self, device: Device, port: int, release: Callable[[], object] = lambda: None) -> None:
-        super().__init__()
-        self.status: int | None = None
-        self._device, self._port, self._release = device, port, release
 
-    def run(self) -> None:
-        """Send it, and wait for the answer."""
-        client = http.client.HTTPConnection("127.0.0.1", self._port, timeout=DEADLINE_S)
-        fields = {"Authorization": f"Bearer {self._device.token.reveal()}", "Content-Type": ENVELOPE}
-        try:
-            client.request("POST", "/v1/envelopes", self._device.envelope(1), fields)
-            self.status = client.getresponse().status
-        except (OSError, http.client.HTTPException):
-            pass
-        finally:
-            client.close()
-
-    def release(self) -> int | None:
-        """Release the lock and return the response status."""
-        self._release()
-        self.join()
-        return self.status
+# A plain lock would also block background tasks, and the service's lock timeout would end the wait.
+BLOCK_COMMITS = """
+CREATE TABLE gate ();
+CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET lock_timeout = 0
+    AS 'BEGIN LOCK postseal.gate; RETURN NULL; END';
+CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON payloads INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pass_gate();
+"""
+AT_GATE = """
+SELECT FROM pg_locks l JOIN pg_database d ON d.oid = l.database
+WHERE datname = current_database() AND relation = 'gate'::regclass AND NOT granted
+"""
 
 
 @contextmanager
-def in_flight(access: Access, device: Device, port: int) -> Iterator[InFlight]:
-    """An envelope that is waiting for its stream's lock."""
-    with as_owner(access) as locker:
-        locker.execute("BEGIN")
-        locker.execute("LOCK TABLE streams IN EXCLUSIVE MODE")
-        envelope = InFlight(device, port, lambda: locker.execute("COMMIT"))
-        envelope.start()
-        try:
-            until(lambda: waits_for_lock(access))
-            yield envelope
-        finally:
-            locker.close()
-            envelope.join()
+def in_flight(access: Access, device: Device, port: int) -> Iterator[Callable[[], int]]:
+    """Block an envelope's commit. Yield a function that releases it and returns the response's status."""
+    with as_owner(access) as owner, closing(owner):
+        owner.execute(BLOCK_COMMITS)
+        owner.execute("BEGIN; LOCK gate")
+
+        def release() -> int:
+            owner.execute("COMMIT")
+            with client.getresponse() as response:
+                return response.status
+
+        with closing(post(device, port)) as client:
+            until(lambda: owner.execute(AT_GATE).rowcount > 0)
+            yield release
 
 
-@ALONE_AND_FAMILY
-def test_first_signal_closes_the_port_and_completes_requests(access: Access, processes: int) -> None:
+@pytest.mark.parametrize(
+    ("processes", "number", "to_children"),
+    [(1, signal.SIGTERM, False), (2, signal.SIGINT, False), (2, signal.SIGTERM, True)],
+)
+def test_first_signal_closes_the_port_and_completes_requests(
+    access: Access, processes: int, number: int, to_children: bool
+) -> None:
+    """A terminal signals the process group, and systemd signals every process. Each counts as one signal."""
     device = enrol(access)
-    with serving(access, processes) as (service, port, out, err), in_flight(access, device, port) as envelope:
-        service.send_signal(signal.SIGTERM)
+    with serving(access, processes) as (service, port, out, err), in_flight(access, device, port) as release:
+        for child in children_of(service) if to_children else ():
+            os.kill(child, number)
+        os.killpg(service.pid, number)
         until(lambda: not is_open(port))
-        assert envelope.release() == 201
+        assert release() == 201
         assert service.wait(DEADLINE_S) == 0
         assert out.rest() == []
-        assert json.loads(err.rest()[-1])["event"] == "stopped"
+        assert [json.loads(line)["event"] for line in err.rest()][-1] == "stopped"
     assert stored(access, device).payloads == {1}
 
 
-@ALONE_AND_FAMILY
+@pytest.mark.parametrize("processes", [1, 2])
 def test_second_signal_forces_an_exit(access: Access, processes: int) -> None:
     device = enrol(access)
-    with serving(access, processes) as (service, port, _, _), in_flight(access, device, port) as envelope:
+    with serving(access, processes) as (service, port, _, _), in_flight(access, device, port) as release:
         children = children_of(service)
         assert len(children) == (processes if processes > 1 else 0)
         service.send_signal(signal.SIGTERM)
@@ -103,29 +104,8 @@ def test_second_signal_forces_an_exit(access: Access, processes: int) -> None:
         service.send_signal(signal.SIGTERM)
         assert service.wait(DEADLINE_S) == 143
         assert not any(lives(child) for child in children)
-        envelope.join(DEADLINE_S)
-        assert envelope.status is None
-
-
-@ALONE_AND_FAMILY
-def test_ctrl_c_stops_gracefully(access: Access, processes: int) -> None:
-    device = enrol(access)
-    with serving(access, processes) as (service, port, _, err), in_flight(access, device, port) as envelope:
-        os.killpg(service.pid, signal.SIGINT)
-        until(lambda: not is_open(port))
-        assert envelope.release() == 201
-        assert service.wait(DEADLINE_S) == 0
-        assert "Traceback" not in "".join(err.rest())
-
-
-def test_signal_to_all_processes_counts_once(access: Access) -> None:
-    device = enrol(access)
-    with serving(access, 2) as (service, port, _, _), in_flight(access, device, port) as envelope:
-        for pid in [*children_of(service), service.pid]:
-            os.kill(pid, signal.SIGTERM)
-        until(lambda: not is_open(port))
-        assert envelope.release() == 201
-        assert service.wait(DEADLINE_S) == 0
+        with pytest.raises(ConnectionError):
+            release()
 
 
 def test_signal_cancels_a_pending_restart(access: Access) -> None:
@@ -156,26 +136,25 @@ def test_child_startup_error_is_reported_in_one_line(access: Access) -> None:
         assert out.rest() == []
         lines = err.rest()
     assert len(lines) == 3
-    assert all(line.startswith("postseal: cannot read ") for line in lines[:2])
+    assert "".join(lines[:2]).count("postseal: cannot read ") == 2  # The two children can write at the same time.
     assert lines[2] == "postseal: A server process failed to start. See the errors above.\n"
 
 
 def test_children_stop_gracefully_when_the_supervisor_is_killed(access: Access) -> None:
     device = enrol(access)
-    with serving(access, 2) as (service, port, _, err), in_flight(access, device, port) as envelope:
+    with serving(access, 2) as (service, port, _, err), in_flight(access, device, port) as release:
         children = children_of(service)
         service.kill()
         service.wait(DEADLINE_S)
         until(lambda: not is_open(port))
-        [busy] = [child for child in children if lives(child)][:1]
+        until(lambda: sum(map(lives, children)) < 2)  # The idle child uses CPU time to exit.
+        [busy] = filter(lives, children)
         before_s = cpu_s(busy)
         time.sleep(WATCHED_S)
         assert cpu_s(busy) - before_s < WATCHED_S / 2
-        assert envelope.release() == 201
+        assert release() == 201
         until(lambda: not any(lives(child) for child in children))
         assert "Traceback" not in "".join(err.rest())
-    with socket.create_server(("127.0.0.1", port)):
-        pass
 
 
 def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> None:
@@ -187,10 +166,31 @@ def test_killed_child_is_replaced_without_loss_or_duplicates(access: Access) -> 
                 os.kill(victim, signal.SIGKILL)
                 assert '"status": -9' in err.until("exited, restarting")
                 until(lambda: len(children_of(service)) == 2)
-            time.sleep(LOAD_S)
+            acknowledged = len(senders[0].acknowledged)
+            until(lambda: len(senders[0].acknowledged) > acknowledged + 10)
         service.send_signal(signal.SIGTERM)
         assert service.wait(DEADLINE_S) == 0
     require_each_once(access, senders)
+
+
+@pytest.mark.parametrize("rounds", [1, pytest.param(60, marks=[pytest.mark.soak, pytest.mark.timeout(900)])])
+def test_rolling_restart_loses_nothing(access: Access, rounds: int) -> None:
+    """Clients only see closed connections: no partial response, no timeout and no 503."""
+    devices = [enrol(access, f"device-{n}") for n in range(4)]
+    with ExitStack() as stack:
+        services = {
+            port: service for service, port, _, _ in (stack.enter_context(serving(access, 1)) for _ in range(2))
+        }
+        ports = list(services)
+        with sending(devices[:2], *ports) as first, sending(devices[2:], *reversed(ports)) as second:
+            for port in ports * rounds:
+                services[port].terminate()
+                assert services[port].wait(DEADLINE_S) == 0
+                services[port], *_ = stack.enter_context(serving(access, 1, port))
+    require_each_once(access, first + second)
+    errors = {error for sender in first + second for error in sender.retried}
+    assert errors
+    assert errors <= {"ConnectionRefusedError", "ConnectionResetError", "RemoteDisconnected", "BrokenPipeError"}
 
 
 def test_shutdown_timeout_includes_the_worker_grace_period() -> None:
@@ -203,15 +203,12 @@ def test_unresponsive_database_does_not_block_shutdown() -> None:
     with own_server() as server:
         device = enrol(server.access)
         with serving(server.access, 1) as (service, port, _, err):
-            with server.frozen():
-                envelope = InFlight(device, port)
-                envelope.start()
+            with server.frozen(), closing(post(device, port)):
                 time.sleep(WATCHED_S)
                 begun_s = time.monotonic()
                 service.send_signal(signal.SIGTERM)
                 code = service.wait(SHUTDOWN_S + DEADLINE_S)
                 took_s = time.monotonic() - begun_s
-                envelope.join()
             print(f"exit code {code} after {took_s:.1f} s")
             assert took_s < 20  # One database timeout and one attempt to connect take 15 s.
             assert code == 0

@@ -15,17 +15,9 @@ from fleet import as_owner
 from outgoing import Destination, decision, new_destination
 from postseal.database.access import Access
 from postseal.wire import ed25519
+from until import until
 
 CREDENTIAL = "a credential of the partner's"
-WAIT_FOR_ROW = """
-DO $$ BEGIN
-    FOR n IN 1 .. 3000 LOOP
-        PERFORM FROM settlements WHERE state = 'delivered';
-        EXIT WHEN FOUND;
-        PERFORM pg_sleep(0.01);
-    END LOOP;
-END $$
-"""
 
 
 def queue_one(destination: Destination) -> None:
@@ -84,12 +76,12 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
         address = line_of(service)
         with pytest.raises(urllib.error.HTTPError, match="401"):
             post(address, "of somebody else")
-        sealed = post(address, CREDENTIAL)
+        enqueued = post(address, CREDENTIAL)
         word, subject, delivery, size = line_of(service).split()
-        assert (word, subject, delivery) == ("published", url, sealed["delivery"])
+        assert (word, subject, delivery) == ("published", url, enqueued["delivery"])
         assert int(size) > 500
         with as_owner(access) as owner:
-            owner.execute(WAIT_FOR_ROW)
+            until(lambda: owner.execute("SELECT FROM settlements").rowcount > 0)
         service.terminate()
         assert service.wait(60) == 0
     [row] = orders.rows()

@@ -74,7 +74,7 @@ def send(access: Access, device: Device, *bodies: bytes) -> list[str]:
     return asyncio.run(flow())
 
 
-def seal_one(access: Access, destination: Destination, folder: Path) -> None:
+def enqueue_one(access: Access, destination: Destination, folder: Path) -> None:
     """Queue one delivery for the destination."""
 
     async def flow() -> None:
@@ -103,7 +103,7 @@ def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Pat
     destination = new_destination(deployment)
     made = CliRunner().invoke(program(["key"]), ["key", "create", "acme", "--json"])
     old = json.loads(made.stdout)["keyid"]
-    seal_one(deployment, destination, tmp_path)
+    enqueue_one(deployment, destination, tmp_path)
     before = keyset.trust_on_first_use(served_keyset(deployment, tmp_path), tenant="acme")
     names = {"TENANT": "acme", "PROJECT": "apollo", "OLD": old, "SIGNING_KEYS": str(tmp_path / "signing")}
     printed = Operator(names).run("signing")
@@ -116,7 +116,7 @@ def test_a_compromised_signing_key_is_replaced(deployment: Access, tmp_path: Pat
     assert after.trusted().keys() == {states["active"], states["next"]}
     assert "envelopes for apollo/orders that it signed are kept" in "".join(printed)
     assert "signing-key.revoke" in printed[-1]
-    seal_one(deployment, destination, tmp_path)
+    enqueue_one(deployment, destination, tmp_path)
     assert [row.keyid for row in destination.rows()] == [old, states["active"]]
 
 

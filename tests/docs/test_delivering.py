@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 import tables
 from programs import of_deployment, serving
-from typed import Typed, blocks_of, commands, free_port, shell
+from typed import Typed, blocks_of, commands, shell
 
+from ports import free_port
 from postseal.database.access import Access
 from postseal.rules.delivery import Code, EnqueueCode
 
@@ -21,7 +22,7 @@ def typed(access: Access, tmp_path: Path) -> Iterator[Typed]:
     deployment = of_deployment(access, tmp_path)
     with (
         serving(deployment, tmp_path) as url,
-        shell({"http://127.0.0.1:8080": url, "9000": free_port()}, deployment, tmp_path) as typed,
+        shell({"http://127.0.0.1:8080": url, "9000": str(free_port())}, deployment, tmp_path) as typed,
     ):
         yield typed
 

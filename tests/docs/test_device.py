@@ -5,15 +5,15 @@ import re
 import shlex
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import tables
-from programs import BIN, ENDED_S, program
-from typed import Typed, commands, free_port, shell
+from programs import BIN, program
+from typed import Typed, commands, shell
 
+from ports import free_port
 from postseal.cli.own_device import parser
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives
 from until import until
@@ -23,7 +23,8 @@ BLOCKS: list[tuple[str, str]] = re.findall(
     r"<!-- (run|beside|stopped|ended) -->\n```console\n(.*?)```", PAGE, re.DOTALL
 )
 PROGRAMS = re.findall(r"<!-- part: ([a-z]+\.py) -->", PAGE)
-AGO = re.compile(r"(?<=answered )\d+s|(?<=for )\d+s")
+WAIT_FOR_TEST = 'while not os.path.exists("stopped" if progress < 20 else "ended"): time.sleep(0.02)'
+AGO = re.compile(r"(?<=answered )\d+[sm]|(?<=for )\d+[sm]")
 COUNTS = re.compile(r"(?<=apollo )[1-9]\d* \d+ \d+|(?<=sent )\d+")
 """What depends on how far the application had come when the service was stopped, and when it ended."""
 
@@ -36,7 +37,7 @@ def folder() -> Iterator[Path]:
     for name in PROGRAMS:
         program("device.md", name, folder)
     job = folder / "job.py"
-    job.write_text(job.read_text().replace("time.sleep(1)", "time.sleep(0.2)"))
+    job.write_text("import os\n" + job.read_text().replace("time.sleep(1)", WAIT_FOR_TEST))
     yield folder
     # The shell can end before its service has stopped the database.
     until(lambda: not server_lives(Home(folder / "database")))
@@ -46,7 +47,7 @@ def folder() -> Iterator[Path]:
 @pytest.fixture
 def typed(folder: Path) -> Iterator[Typed]:
     """A shell with a minimal environment that can find the programs."""
-    port = free_port()
+    port = str(free_port())
     environment = {
         "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
         "POSTSEAL_PORT": port,
@@ -63,9 +64,11 @@ def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path
     for number, (kind, block) in enumerate(BLOCKS):
         if kind == "stopped":
             typed.run("kill $SERVICE; wait $SERVICE", "")
-            go_on(folder / "job.log")
+            typed.run("touch stopped", "")
+            until(lambda: "20 % queued" in (folder / "job.log").read_text())
+            until(lambda: "Connection refused" in typed.run("postseal device status", "")[1])
         if kind == "ended":
-            typed.run("wait $JOB", "")
+            typed.run("touch ended; wait $JOB", "")
         for command, expected in commands(block):
             if kind == "beside":
                 name = "SERVICE" if "serve" in command else "JOB"
@@ -77,14 +80,6 @@ def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path
                 theirs, ours = (COUNTS.sub("N", text) for text in (theirs, ours))
             assert ours == theirs, command
     typed.run("kill $SERVICE; wait $SERVICE", "")
-
-
-def go_on(log: Path) -> None:
-    """Let the application send some more."""
-    lines, give_up_s = log.read_text().count("\n"), time.monotonic() + ENDED_S
-    while log.read_text().count("\n") < lines + 3:
-        assert time.monotonic() < give_up_s
-        time.sleep(0.02)
 
 
 def test_every_block_is_run():

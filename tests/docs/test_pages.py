@@ -4,6 +4,7 @@ import base64
 import re
 from collections.abc import Iterator
 from contextlib import redirect_stdout
+from functools import cache
 from io import StringIO
 from itertools import pairwise
 from pathlib import Path
@@ -110,6 +111,7 @@ def test_commands_exist(named: tuple[str, str, str]):
     assert set(re.findall(r"(?<!\S)--[a-z-]+", rest)) <= options
 
 
+@cache
 def of_service(first: str, second: str) -> set[str]:
     """Return the options of a server command."""
     group: Any = typer.main.get_command(program.program([first]))
@@ -122,9 +124,9 @@ def of_service(first: str, second: str) -> set[str]:
 def on_device(verb: str, rest: str) -> set[str]:
     """Return the options of a device command from its help text."""
     words = [verb, *(rest.split()[:1] if verb == "outbox" else []), "--help"]
-    with redirect_stdout(StringIO()) as told, pytest.raises(SystemExit, match="0"):
+    with redirect_stdout(StringIO()) as output, pytest.raises(SystemExit, match="0"):
         parser().parse_args(words)
-    return set(re.findall(r"--[a-z-]+", told.getvalue()))
+    return set(re.findall(r"--[a-z-]+", output.getvalue()))
 
 
 def test_documented_application_login_limits_match_the_embedded_database():
@@ -142,13 +144,13 @@ def test_the_section_12_test_vector_is_consistent():
     public_key = ed25519.public_key(seed)
     payload, body = vector("payload"), vector("envelope")
     open_payload(payload)
-    sealed = sign_payload(payload, seed)
-    assert wrap(sealed.payload, sealed.keyid, sealed.signature) == body
-    proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=sealed.keyid, tenant="acme")
+    signed = sign_payload(payload, seed)
+    assert wrap(signed.payload, signed.keyid, signed.signature) == body
+    proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=signed.keyid, tenant="acme")
     expected = [
         public_key.hex(),
         ed25519.thumbprint(public_key),
-        sealed.identity.hex(),
+        signed.identity.hex(),
         undecodable_identity(b"").hex(),
         f"An event, {len(payload)} bytes",
         pae("http://example.com/HelloWorld", b"hello world").decode(),
@@ -162,15 +164,12 @@ def test_the_section_12_test_vector_is_consistent():
 
 def tracked() -> list[Path]:
     """List the project's files, excluding caches and build output."""
+    top = [path for path in tables.ROOT.glob("[!.]*") if path.name not in {"dist", "build"}]
+    paths = top + [path for folder in top for path in folder.rglob("[!.]*")]
     return [
         path
-        for path in tables.ROOT.rglob("*")
-        if path.suffix in READABLE
-        and path.is_file()
-        and not any(
-            part.startswith(".") or part in {"__pycache__", "dist", "build"}
-            for part in path.relative_to(tables.ROOT).parts
-        )
+        for path in paths
+        if path.suffix in READABLE and path.is_file() and "/." not in str(path.relative_to(tables.ROOT))
     ]
 
 

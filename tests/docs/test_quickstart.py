@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,8 @@ from typing import Any
 
 import pytest
 import tables
+
+from ports import free_port
 
 QUICKSTART = (tables.DOCS / "quickstart.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- run: ([a-z]+) -->\n```sh\n(.*?)```", QUICKSTART, re.DOTALL))
@@ -78,11 +79,9 @@ def documents(text: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture
-def said(home: Path, address: str) -> dict[str, str]:
+def output(home: Path, address: str) -> dict[str, str]:
     """Run each block and return its output. Also stop the background receiver."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     blocks = BLOCKS | {"address": f"export POSTSEAL_URL={address}\n", "port": f"export ECHO_PORT={port}\n"}
     script = "set -e\ntrap 'kill ${ECHO_PROCESS:-} 2> /dev/null || true' EXIT\n"
     script += "".join(f"{blocks[name]}\necho '== {name}'\n" for name in TYPED)
@@ -106,32 +105,32 @@ def said(home: Path, address: str) -> dict[str, str]:
 
 
 @pytest.mark.timeout(STARTED_S + DONE_S)
-def test_quickstart(home: Path, said: dict[str, str]):
+def test_quickstart(home: Path, output: dict[str, str]):
     """Covers the inbox, the audit log, each outcome of manual requests, and push, fetch and pull delivery."""
-    assert said["device"].endswith("sent 1; pending 0\n")
-    assert re.search(r"^device-01  1  .*  heartbeat$", said["look"], re.MULTILINE)
+    assert output["device"].endswith("sent 1; pending 0\n")
+    assert re.search(r"^device-01  1  .*  heartbeat$", output["look"], re.MULTILINE)
     for word in ("tenant.create", "device.enrol", "accepted"):
-        assert word in said["look"]
-    [event] = documents(said["read"])
+        assert word in output["look"]
+    [event] = documents(output["read"])
     assert event["data"]["kind"] == "heartbeat"
-    [enrolled] = documents(said["enrol"])
+    [enrolled] = documents(output["enrol"])
     assert (enrolled["tenant"], enrolled["device"], enrolled["projects"]) == ("acme", "device-02", ["apollo"])
-    answers = [answer for name in ("send", "again", "reorder") for answer in documents(said[name])]
+    answers = [answer for name in ("send", "again", "reorder") for answer in documents(output[name])]
     assert [answer["outcome"] for answer in answers] == ["accepted", "duplicate", "gap", "reordered"]
-    assert re.search(r"^contiguousThrough +3$", said["reorder"], re.MULTILINE)
-    assert str(enrolled["credential"]) not in (home / "log").read_text() + said["look"]
-    assert "the test of destination ledger succeeded" in said["receiver"]
+    assert re.search(r"^contiguousThrough +3$", output["reorder"], re.MULTILINE)
+    assert str(enrolled["credential"]) not in (home / "log").read_text() + output["look"]
+    assert "the test of destination ledger succeeded" in output["receiver"]
     assert re.search(
-        r"^204 .* acme/apollo/ledger  1  proposal-decision  both signatures verified$", said["push"], re.MULTILINE
+        r"^204 .* acme/apollo/ledger  1  proposal-decision  both signatures verified$", output["push"], re.MULTILINE
     )
-    assert [re.findall(r"^new +(\w+)$", said[name], re.MULTILINE) for name in ("push", "repeat")] == [["yes"], ["no"]]
-    assert said["fetch"].splitlines()[-1].startswith("apollo  1  proposal-decision  {")
-    [claimed] = documents(said["pull"])
-    [settled] = documents(said["settle"])
+    assert [re.findall(r"^new +(\w+)$", output[name], re.MULTILINE) for name in ("push", "repeat")] == [["yes"], ["no"]]
+    assert output["fetch"].splitlines()[-1].startswith("apollo  1  proposal-decision  {")
+    [claimed] = documents(output["pull"])
+    [settled] = documents(output["settle"])
     assert [item["project"] for item in claimed["items"]] == ["apollo"]
     assert settled == {"items": [{"project": "apollo", "sequence": 1, "fenced": False}]}
     for device in ("device-01", "device-02"):
-        assert re.search(rf"^{device} +pull +enabled +0 ", said["settle"], re.MULTILINE)
+        assert re.search(rf"^{device} +pull +enabled +0 ", output["settle"], re.MULTILINE)
 
 
 @pytest.mark.timeout(STARTED_S + DONE_S)

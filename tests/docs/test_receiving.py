@@ -26,6 +26,7 @@ from postseal.delivery.push.secrets import PROBE, Scheme, Secret, for_receiver, 
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap
+from until import until
 
 SEED = bytes(range(32))
 ROUTE = {"tenant": "acme", "project": "apollo", "producer": "controlplane", "audience": "orders"}
@@ -51,8 +52,8 @@ def envelope(sequence: int, *, seed: bytes = SEED, **route: str) -> bytes:
         "issuedAtMs": 1_767_225_600_000,
         "data": decision(),
     }
-    sealed = sign_payload(canonical_json(payload), seed)
-    return wrap(sealed.payload, sealed.keyid, sealed.signature)
+    signed = sign_payload(canonical_json(payload), seed)
+    return wrap(signed.payload, signed.keyid, signed.signature)
 
 
 @dataclass(frozen=True)
@@ -64,12 +65,12 @@ class Pusher:
 
     def push(self, body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
         """Push once and return the result, optionally with other `secrets` or a skewed clock."""
-        mail = PushRequest(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
+        request = PushRequest(uuid4(), "acme", "apollo", "orders", self.url, body, secrets or self.secrets, 1)
 
         async def send() -> AttemptResult:
             loopback = [ip_network("127.0.0.0/8")]
             async with HttpSender(allowed=loopback, allow_http=True, now=lambda: time.time() + off_s) as sender:
-                return await sender.send(mail)
+                return await sender.send(request)
 
         return asyncio.run(send())
 
@@ -96,24 +97,24 @@ def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, 
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/hook", [SECRETS[scheme]])
         first, taken, refused = envelope(1), AttemptResult(), AttemptResult(Code.STATUS_4XX, status=401)
-        told: list[str] = []
+        printed: list[str] = []
 
         def push(body: bytes, *secrets: Secret, off_s: float = 0.0) -> AttemptResult:
             attempted = pusher.push(body, *secrets, off_s=off_s)
-            told.append(line_of(receiver))
+            printed.append(line_of(receiver))
             return attempted
 
         assert push(first) == push(first, *SECRETS.values()) == push(envelope(7)) == taken
         assert pusher.push(PROBE) == taken
         assert push(envelope(2), make_secret(scheme)) == push(PROBE, make_secret(scheme)) == refused
-        assert push(first, off_s=-310).code == push(first, off_s=310).code == refused.code
+        assert push(first, off_s=-360).code == push(first, off_s=360).code == refused.code
         assert push(envelope(2), make_secret(scheme), SECRETS[scheme]) == taken
         invalid = AttemptResult(Code.STATUS_4XX, status=400)
         assert push(envelope(3, seed=bytes(32))) == push(envelope(3, audience="bills")) == invalid
         assert push(envelope(3, tenant="globex")) == push(envelope(1)) == push(b"{}") == invalid
         assert push(b"\xff").code is Code.STATUS_4XX
         assert push(envelope(3)) == taken
-    assert told == [
+    assert printed == [
         "204 1 proposal-decision new",
         "204 1 proposal-decision duplicate",
         "204 7 proposal-decision new",
@@ -183,9 +184,8 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
             }
             with as_owner(access) as owner:
                 query = "SELECT sequence, state, code FROM settlements ORDER BY sequence"
-                while len(found := owner.execute(query).fetchall()) < 2:
-                    assert puller.poll() is None
-    assert found == [(1, "delivered", None), (2, "dead", "rejected")]
+                until(lambda: owner.execute(query).rowcount == 2)
+                assert owner.execute(query).fetchall() == [(1, "delivered", None), (2, "dead", "rejected")]
 
 
 def spoil(store: Path, audience: str, sequence: int) -> None:

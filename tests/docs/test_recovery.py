@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 import tables
 from programs import BIN
-from typed import Typed, blocks_of, commands, free_port, shell
+from typed import Typed, blocks_of, commands, shell
 
+from ports import free_port
 from postseal.database.embedded import Home, server_lives, stop_postmaster
 
 PAGE = (tables.DOCS / "recovery.md").read_text()
@@ -41,7 +42,7 @@ def folder() -> Iterator[Path]:
 @pytest.fixture
 def typed(folder: Path) -> Iterator[Typed]:
     """A shell with a minimal environment that can find the programs."""
-    port = free_port()
+    port = str(free_port())
     environment = {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}", "POSTSEAL_PORT": port}
     ours = {"127.0.0.1:8080": f"127.0.0.1:{port}"} | {f"/{name}/": f"{folder}/{name}/" for name in PLACES}
     with shell(ours, environment, folder) as typed:

@@ -3,15 +3,15 @@
 import os
 import re
 import signal
-import socket
 import subprocess
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
 from programs import ENDED_S
+
+from until import until
 
 END = "== end"
 # Ids, keys and secrets differ in each run. The page's values are mapped to the actual values.
@@ -42,19 +42,15 @@ class Typed:
     def begin(self, command: str, expected: str, log: Path) -> None:
         """Start a background command and wait for its documented output."""
         self._type(f"{self._as_here(command)} >{log} 2>&1 </dev/null &")
-        give_up_s = time.monotonic() + ENDED_S
-        while not log.exists() or self._as_here(expected) not in log.read_text():
-            assert time.monotonic() < give_up_s
-            time.sleep(0.02)
+        until(lambda: log.exists() and self._as_here(expected) in log.read_text(), within_s=ENDED_S)
 
     def _type(self, line: str) -> None:
         self._in.write(f"{line}\n")
         self._in.flush()
 
     def _as_here(self, text: str) -> str:
-        for theirs, ours in self._ours.items():
-            text = text.replace(theirs, ours)
-        return text
+        # One pass, so that a substituted id or port is not itself searched for the page's values.
+        return re.sub("|".join(map(re.escape, self._ours)), lambda found: self._ours[found[0]], text)
 
 
 def plain(text: str) -> str:
@@ -72,12 +68,6 @@ def commands(block: str) -> Iterator[tuple[str, str]]:
 def blocks_of(page: str) -> list[tuple[str, str]]:
     """Return each marked block's mode (foreground or background) and lines."""
     return re.findall(r"<!-- (run|beside) -->\n```console\n(.*?)```", page, re.DOTALL)
-
-
-def free_port() -> str:
-    """Return an unused port."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return str(server.getsockname()[1])
 
 
 @contextmanager
