@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from acts import scalar, trail
+from effects import scalar, trail
 
 from fleet import as_owner, enrol, local_operator
 from outgoing import Destination, new_destination

@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Any
 
 import pytest
-from acts import blockers, execute, new_public_key, trail
+from effects import blockers, execute, new_public_key, trail
 
 from fleet import Device, enrol, payload_of
 from postseal.database.access import Access

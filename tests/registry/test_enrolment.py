@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, LiteralString
 
 import pytest
-from acts import counts, execute, scalar, trail
+from effects import counts, execute, scalar, trail
 
 from fleet import as_owner, local_operator
 from postseal.database.access import Access

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from acts import counts
+from effects import counts
 
 from fleet import enrol, local_operator
 from postseal.database.access import Access

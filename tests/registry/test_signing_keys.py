@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from acts import blockers, execute, new_public_key, scalar, trail
+from effects import blockers, execute, new_public_key, scalar, trail
 
 from fleet import as_owner
 from outgoing import new_destination

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from acts import execute, trail
+from effects import execute, trail
 
 from fleet import Device, as_owner, enrol, locked_stream
 from postseal.database.access import Access
@@ -77,9 +77,9 @@ async def test_key_state_transitions_are_one_way(operator: Operator, access: Acc
     with pytest.raises(AdminError, match="the key is verify-only already"):
         await keys.retire_key(operator, KeyName(device.keyid))
     await keys.revoke_key(operator, KeyName(device.keyid))
-    for act in (keys.retire_key, keys.revoke_key):
+    for change in (keys.retire_key, keys.revoke_key):
         with pytest.raises(AdminError, match="the key is revoked already"):
-            await act(operator, KeyName(device.keyid))
+            await change(operator, KeyName(device.keyid))
     details = [(action, detail["from"], detail["to"]) for _, action, detail in trail(access, "acme")]
     assert details == [("key.retire", "active", "verify-only"), ("key.revoke", "verify-only", "revoked")]
 

@@ -4,7 +4,7 @@ import re
 from uuid import UUID
 
 import pytest
-from acts import counts, execute, scalar, trail
+from effects import counts, execute, scalar, trail
 
 from fleet import as_owner, enrol, local_operator
 from postseal.database.access import Access
