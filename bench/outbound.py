@@ -69,7 +69,7 @@ WITH enqueued AS (
     SELECT tenant, stream, sequence, decode(repeat('7b', 600), 'hex'), decode(repeat('aa', 64), 'hex'), delivery, keyid
     FROM enqueued
 ), queued AS (
-    INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit)
+    INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit)
     SELECT tenant, stream, sequence, 'push', %(stage)s, clock_timestamp() + %(due_in)s::interval,
            (%(stage)s = 'retry')::integer, 8
     FROM enqueued WHERE %(stage)s <> 'dead'
@@ -336,7 +336,7 @@ class _Claiming:
         wanted = [ClaimLimit(stream, share, share) for stream in self._streams]
 
         async def lease(connection: Connection) -> Claimed:
-            return await claim(connection, tenant, wanted, lane="push", lease_s=Settings().lease_s, commit=True)
+            return await claim(connection, tenant, wanted, mode="push", lease_s=Settings().lease_s, commit=True)
 
         before = time.perf_counter()
         claimed = await self._database.exchange(lease, tenant=None)

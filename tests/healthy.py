@@ -7,7 +7,7 @@ from typing import Any
 from psycopg import sql
 
 from fleet import Device, as_owner, enrol, local_operator
-from outgoing import Destination, new_destination, signing_key, wish
+from outgoing import Destination, delivery_request, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.dead_letters import redrive_one
@@ -97,7 +97,7 @@ async def _order(database: Database, outbox: Outbox, orders: Destination) -> Non
     await _enqueue(outbox, orders, *([{}] * 5), {"attempt_limit": 1}, {})
     wanted = [ClaimLimit(orders.stream, 7, 0)]
     claimed = await database.transact(
-        lambda connection: claim(connection, orders.tenant, wanted, lane="push", lease_s=LEASE_S), tenant=None
+        lambda connection: claim(connection, orders.tenant, wanted, mode="push", lease_s=LEASE_S), tenant=None
     )
     one, two, three, _, five, six, seven = sorted(claimed.leases, key=lambda lease: lease.sequence)
     ends = [
@@ -120,7 +120,7 @@ async def _order(database: Database, outbox: Outbox, orders: Destination) -> Non
 
 
 async def _enqueue(outbox: Outbox, destination: Destination, *options: dict[str, Any]) -> None:
-    requests = [wish(destination.name, **each) for each in options or ({},)]
+    requests = [delivery_request(destination.name, **each) for each in options or ({},)]
     for result in await outbox.enqueue(destination.tenant, destination.project, requests, ACCOUNT):
         assert isinstance(result, Enqueued)
 

@@ -33,7 +33,7 @@ class Destination:
         """Return the destination's deliveries in order."""
         query = (
             "SELECT d.sequence, d.delivery, d.event_id, d.idempotency_key, d.event_identity, d.keyid, p.payload,"
-            " p.signature, q.lane, q.attempt_limit, q.expires_at FROM deliveries d"
+            " p.signature, q.mode, q.attempt_limit, q.expires_at FROM deliveries d"
             " JOIN payloads p USING (tenant, stream, sequence) LEFT JOIN queue q USING (tenant, stream, sequence)"
             " WHERE tenant = %s AND stream = %s ORDER BY sequence"
         )
@@ -102,7 +102,7 @@ class Kept:
     keyid: str
     payload: bytes
     signature: bytes
-    lane: str | None
+    mode: str | None
     attempt_limit: int | None
     expires_at: Any
 
@@ -184,7 +184,7 @@ def decision(**changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def wish(destination: str = DESTINATION, /, **members: Any) -> DeliveryRequest:
+def delivery_request(destination: str = DESTINATION, /, **members: Any) -> DeliveryRequest:
     """Build a delivery request for a decision, with a fresh key. `members` overrides fields."""
     return DeliveryRequest(
         **({"destination": destination, "data": decision(), "idempotency_key": str(uuid4())} | members)

@@ -212,7 +212,7 @@ def test_bulk_send_now_applies_filters_in_bounded_batches(
                 "UPDATE destinations SET highest = 5 WHERE tenant = %s AND stream = %s", [each.tenant, each.stream]
             )
             owner.execute(
-                "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit)"
+                "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit)"
                 " SELECT %s, %s, n, 'push', now(), 8 FROM generate_series(1, 5) AS n",
                 [each.tenant, each.stream],
             )

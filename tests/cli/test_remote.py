@@ -145,7 +145,7 @@ def test_bulk_cancel_covers_only_the_credentials_projects(
         with as_owner(shared_access) as owner:
             owner.execute("UPDATE destinations SET highest = 1 WHERE tenant = %s AND stream = %s", key)
             owner.execute(
-                "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit)"
+                "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit)"
                 " VALUES (%s, %s, 1, 'push', now(), 8)",
                 key,
             )

@@ -15,7 +15,7 @@ from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
-from postseal.delivery.queue import Claimed, ClaimLimit, Lane, Lease, Settlement, claim, settle
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, Settlement, claim, settle
 from postseal.registry.operation import In, Operation, Out
 from postseal.rules.delivery import Code, Verdict
 
@@ -73,12 +73,12 @@ class Place:
 
         return transact(self.access, work)
 
-    def claim(self, *, fresh: int = 100, retries: int = 100, lane: Lane = "push", lease_s: float = 60) -> Claimed:
+    def claim(self, *, fresh: int = 100, retries: int = 100, mode: Mode = "push", lease_s: float = 60) -> Claimed:
         """Claim from this destination alone."""
         wanted = ClaimLimit(self.stream, fresh, retries)
 
         async def work(connection: Connection) -> Claimed:
-            return await claim(connection, self.tenant, [wanted], lane=lane, lease_s=lease_s)
+            return await claim(connection, self.tenant, [wanted], mode=mode, lease_s=lease_s)
 
         return transact(self.access, work)
 
@@ -181,7 +181,7 @@ async def seal(connection: Connection, place: Place, count: int, **changes: Any)
     locked = await lock_destinations(connection, place.tenant, [(place.project, place.name)])
     destination = locked.destinations[place.project, place.name]
     rows = [
-        sealed_row(place, destination.highest + number, lane=destination.mode, **changes)
+        sealed_row(place, destination.highest + number, mode=destination.mode, **changes)
         for number in range(1, count + 1)
     ]
     await insert_deliveries(connection, place.tenant, rows)
@@ -202,7 +202,7 @@ def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
         "keyid": "k" * 43,
         "payload": b'{"sequence":%d}' % sequence,
         "signature": b"s" * 64,
-        "lane": "push",
+        "mode": "push",
         "attempt_limit": 3,
         "expires_at_ms": None,
         "project": place.project,

@@ -12,9 +12,8 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
-from postseal.delivery.destinations import Mode
 from postseal.delivery.enqueue import insert_deliveries, lock_destinations
-from postseal.delivery.queue import Claimed, ClaimLimit, Lease, bring_forward, claim
+from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, bring_forward, claim
 from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
@@ -32,7 +31,7 @@ LATE = timedelta(seconds=50)
 
 
 def claim_from(access: Access, *limits: ClaimLimit, tenant: str = "acme") -> Claimed:
-    return transact(access, lambda c: claim(c, tenant, limits, lane="push", lease_s=60))
+    return transact(access, lambda c: claim(c, tenant, limits, mode="push", lease_s=60))
 
 
 def sequences(claimed: Claimed) -> list[int]:
@@ -123,15 +122,15 @@ def test_push_and_pull_claims_are_separate(access: Access):
     orders, device = place(access), place(access, "device-01", mode="pull")
     orders.seal()
     device.seal()
-    assert orders.claim(lane="pull").leases == device.claim(lane="push").leases == []
-    assert len(orders.claim(lane="push").leases) == len(device.claim(lane="pull").leases) == 1
+    assert orders.claim(mode="pull").leases == device.claim(mode="push").leases == []
+    assert len(orders.claim(mode="push").leases) == len(device.claim(mode="pull").leases) == 1
 
 
 def test_a_disabled_destination_is_skipped_until_it_is_enabled(access: Access):
     orders = place(access)
     orders.seal()
     orders.disable()
-    assert orders.rows("lane", "queue") == [("push",)]
+    assert orders.rows("mode", "queue") == [("push",)]
     assert orders.claim().leases == []
     orders.enable()
     assert len(orders.claim().leases) == 1
@@ -162,9 +161,9 @@ def test_a_worker_that_dies_costs_no_attempt(access: Access):
 def test_a_devices_last_expired_lease_makes_a_dead_letter(access: Access):
     orders = place(access, mode="pull")
     orders.seal(2, attempt_limit=1)
-    orders.claim(lane="pull")
+    orders.claim(mode="pull")
     orders.end_leases()
-    claimed = orders.claim(lane="pull")
+    claimed = orders.claim(mode="pull")
     assert (claimed.leases, claimed.ended) == ([], 2)
     assert orders.rows("sequence, state, code, project, attempt, attempt_limit", "settlements") == [
         (1, "dead", "attempts_exhausted", "apollo", 1, 1),
@@ -217,9 +216,9 @@ def test_concurrent_claims_get_different_deliveries(access: Access):
 
     async def outer(connection: Connection) -> list[Lease]:
         async def inner(connection: Connection) -> Claimed:
-            return await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60)
+            return await claim(connection, "acme", [ClaimLimit(orders.stream, 10, 10)], mode="push", lease_s=60)
 
-        first = await claim(connection, "acme", [ClaimLimit(orders.stream, 2, 2)], lane="push", lease_s=60)
+        first = await claim(connection, "acme", [ClaimLimit(orders.stream, 2, 2)], mode="push", lease_s=60)
         second = await transact_in_loop(access, inner)
         return first.leases + second.leases
 
@@ -231,7 +230,7 @@ def exchange(access: Access, orders: Place) -> Claimed:
     async def main() -> Claimed:
         async def work(connection: Connection) -> Claimed:
             return await claim(
-                connection, "acme", [ClaimLimit(orders.stream, 10, 10)], lane="push", lease_s=60, commit=True
+                connection, "acme", [ClaimLimit(orders.stream, 10, 10)], mode="push", lease_s=60, commit=True
             )
 
         async with Database(access.of(Part.DELIVERY), prepare=True, size=1) as database:
@@ -262,7 +261,7 @@ def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
 def test_enabling_a_destination_shortens_the_wait_of_its_retries(access: Access, mode: Mode):
     orders = place(access, mode=mode)
     orders.seal()
-    orders.settle(settled(orders.lease(lane=mode), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
+    orders.settle(settled(orders.lease(mode=mode), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
     orders.disable()
     orders.enable()
     assert orders.rows("due_at <= now() + interval '20 seconds'", "queue") == [(True,)]
@@ -274,7 +273,7 @@ def test_a_lease_can_be_settled_after_its_destination_is_disabled(access: Access
     first, second = orders.claim().leases
     orders.disable()
     assert orders.settle(settled(first, Verdict.DELIVERED), settled(second, Verdict.RETRY, Code.GONE)) == set()
-    assert orders.rows("lane, stage", "queue") == [("push", "retry")]
+    assert orders.rows("mode, stage", "queue") == [("push", "retry")]
 
 
 def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
@@ -349,8 +348,8 @@ def test_a_device_that_keeps_crashing_gets_one_attempt_an_hour(access: Access) -
     sensor = place(access, mode="pull")
     sensor.seal(attempt_limit=100)
     for _ in range(10):
-        sensor.lease(lane="pull")
+        sensor.lease(mode="pull")
         sensor.end_leases()
-    assert sensor.claim(lane="pull").leases == []
+    assert sensor.claim(mode="pull").leases == []
     sensor.as_owner("UPDATE queue SET due_at = due_at - interval '1 hour'")
-    assert sensor.lease(lane="pull").attempt == 11
+    assert sensor.lease(mode="pull").attempt == 11

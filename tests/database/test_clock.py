@@ -75,8 +75,8 @@ def test_a_large_backlog_is_adjusted_in_batches(shared_access: Access) -> None:
     orders.seal(2)
     with as_owner(shared_access) as owner:
         owner.execute(
-            "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit) "
-            "SELECT tenant, stream, g, lane, due_at, 1 FROM queue, generate_series(3, 2500) g WHERE sequence = 1"
+            "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit) "
+            "SELECT tenant, stream, g, mode, due_at, 1 FROM queue, generate_series(3, 2500) g WHERE sequence = 1"
         )
     set_back(shared_access)
     with as_owner(shared_access) as other, other.transaction():

@@ -180,10 +180,10 @@ def test_redrive_uses_the_mode_of_the_destination(access: Access, mode: Any):
     enabled, disabled = place(access, "enabled", mode=mode), place(access, "disabled", mode=mode)
     for each in (enabled, disabled):
         each.seal()
-        each.settle(settled(each.lease(lane=mode), Verdict.DEAD, Code.REJECTED))
+        each.settle(settled(each.lease(mode=mode), Verdict.DEAD, Code.REJECTED))
     disabled.disable()
     assert redriven(access) == 2
-    assert (enabled.rows("lane", "queue"), disabled.rows("lane", "queue")) == ([(mode,)], [(mode,)])
+    assert (enabled.rows("mode", "queue"), disabled.rows("mode", "queue")) == ([(mode,)], [(mode,)])
 
 
 def test_redrive_keeps_the_expiry(access: Access):

@@ -153,7 +153,7 @@ def test_a_page_reads_a_bounded_number_of_rows(access: Access):
         "sha256(''), sha256(''), '', now() FROM generate_series(1, 20000) AS n"
     )
     orders.as_owner(
-        "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit) "
+        "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit) "
         "SELECT 'acme', %(stream)s, n, 'push', now(), 8 FROM generate_series(10001, 20000) AS n"
     )
     orders.as_owner(

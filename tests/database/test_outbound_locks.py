@@ -68,14 +68,14 @@ class Crowd:
         wanted = [ClaimLimit(each.stream, 5, 5) for each in self.chance.sample(self.places, len(self.places))]
 
         async def slowly(connection: Connection) -> list[Lease]:
-            claimed = await claim(connection, "acme", wanted, lane="push", lease_s=self.chance.choice((0, 60)))
+            claimed = await claim(connection, "acme", wanted, mode="push", lease_s=self.chance.choice((0, 60)))
             await connection.execute("SELECT FROM destination_health")
             return claimed.leases
 
         if self.chance.random() < 0.5:
             self.leases += await in_transaction(connection, slowly)
         else:
-            claimed = await claim(connection, "acme", wanted, lane="push", lease_s=60, commit=True)
+            claimed = await claim(connection, "acme", wanted, mode="push", lease_s=60, commit=True)
             self.leases += claimed.leases
 
     def some(self) -> list[Lease]:

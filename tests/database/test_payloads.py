@@ -125,7 +125,7 @@ def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - sequence * interval '1 hour'")
     assert expiries_set(access, most=1) == 1
     with as_owner(access) as owner:
-        assert owner.execute("SELECT sequence FROM settlements WHERE dated").fetchall() == [(4,)]
+        assert owner.execute("SELECT sequence FROM settlements WHERE has_expiry").fetchall() == [(4,)]
         with owner.transaction():
             owner.execute("SELECT FROM settlements WHERE sequence = 3 FOR UPDATE")
             assert expiries_set(access) == 2

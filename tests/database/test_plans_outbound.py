@@ -36,7 +36,7 @@ INSERT INTO deliveries
     SELECT tenant, stream, n, gen_random_uuid(), gen_random_uuid(), 'key:' || n, sha256(''), sha256(''), '', now()
     FROM destinations, generate_series(1, {deliveries}) AS n;
 INSERT INTO payloads SELECT tenant, stream, sequence, NULL, '', '' FROM deliveries;
-INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt_limit)
+INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt_limit)
     SELECT tenant, stream, sequence, 'push', CASE sequence % 4 WHEN 1 THEN 'fresh' ELSE 'retry' END, now(), 8
     FROM deliveries WHERE sequence % 2 = 1;
 INSERT INTO settlements (tenant, stream, sequence, state, code, project, attempt, attempt_limit)
@@ -98,14 +98,14 @@ ID = ("deliveries_tenant_delivery_key", {"tenant", "delivery"})
 INTENT = ("intents_pkey", {"tenant", "delivery"})
 
 
-def in_lane(lane: str) -> tuple[str, set[str]]:
-    """Describe a time-ordered range scan of one queue lane."""
-    return (f"queue_{lane}", {"tenant", "stream", "stage", "due_at"})
+def in_queue(mode: str) -> tuple[str, set[str]]:
+    """Describe a time-ordered range scan of one queue mode."""
+    return (f"queue_{mode}", {"tenant", "stream", "stage", "due_at"})
 
 
-def claim_in(lane: str) -> list[tuple[str, set[str]]]:
+def claim_in(mode: str) -> list[tuple[str, set[str]]]:
     """Return the expected index probes of a claim."""
-    return [DESTINATION, in_lane(lane), in_lane(lane), HEALTH, HEALTH, HEALTH, PAYLOAD]
+    return [DESTINATION, in_queue(mode), in_queue(mode), HEALTH, HEALTH, HEALTH, PAYLOAD]
 
 
 REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, HEALTH, HEALTH]
@@ -122,7 +122,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
-    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_lane("push")]),
+    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_queue("push")]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
@@ -152,7 +152,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     (
         "found among leased",
         PAGE_OF_LEASED,
-        [*((f"queue_{lane}", {"tenant", "stream", "stage"}) for lane in ("push", "pull")), *FOUND_IN],
+        [*((f"queue_{mode}", {"tenant", "stream", "stage"}) for mode in ("push", "pull")), *FOUND_IN],
     ),
     ("found by key", PAGE_BY_KEY, [KEY, *FOUND_IN]),
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT]),
@@ -160,7 +160,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         "date",
         SET_EXPIRIES,
         [
-            ("settlements_undated", set()),
+            ("settlements_without_expiry", set()),
             DESTINATION,
             ("projects_pkey", {"tenant", "project"}),
             ("tenants_pkey", {"tenant"}),
@@ -266,7 +266,7 @@ def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
     orders = place(access)
     orders.seal(100)
     orders.as_owner(
-        "INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt_limit) "
+        "INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt_limit) "
         "SELECT %(tenant)s, %(stream)s, n, 'push', stage, now() + interval '1 hour', 8 "
         "FROM generate_series(1000, 11000) AS n, unnest(ARRAY['retry']) AS stage"
     )
@@ -289,7 +289,7 @@ def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
     disabled, waiting, orders = (place(access, name) for name in ("disabled", "waiting", "orders"))
     for each in (disabled, waiting):
         each.as_owner(
-            "INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt_limit) "
+            "INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt_limit) "
             "SELECT %(tenant)s, %(stream)s, n, 'push', 'retry', now() + interval '1 hour', 8 "
             "FROM generate_series(1, 5000) AS n"
         )

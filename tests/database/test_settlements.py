@@ -246,7 +246,7 @@ def test_a_settlement_that_races_with_a_claim_is_fenced(access: Access):
         return (await transact_in_loop(access, lambda connection: settle(connection, "acme", [stale]))).fenced
 
     async def claim_meanwhile(connection: Connection) -> asyncio.Task[set[tuple[int, int]]]:
-        claimed = await claim(connection, "acme", [ClaimLimit(orders.stream, 0, 1)], lane="push", lease_s=60)
+        claimed = await claim(connection, "acme", [ClaimLimit(orders.stream, 0, 1)], mode="push", lease_s=60)
         assert [lease.attempt for lease in claimed.leases] == [2]
         settling = asyncio.create_task(settle_stale())
         await until_async(lambda: waits_for_lock(access))

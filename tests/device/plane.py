@@ -15,7 +15,7 @@ from uuid import uuid4
 from anyio.from_thread import start_blocking_portal
 
 from fleet import as_owner, local_operator
-from outgoing import signing_key, wish
+from outgoing import delivery_request, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
@@ -148,7 +148,7 @@ class Plane:
             async with Database(self.access.of(Part.DELIVERY), prepare=False) as database:
                 outbox = Outbox(database, PemFolder(self.signing), kinds=NO_KINDS, attempt_limit=8)
                 return await outbox.enqueue(
-                    self.tenant, PROJECT, [wish(name, **members) for _ in range(count)], "operator-1"
+                    self.tenant, PROJECT, [delivery_request(name, **members) for _ in range(count)], "operator-1"
                 )
 
         return asyncio.run(run())

@@ -34,7 +34,7 @@ def queue_one(destination: Destination) -> None:
             "INSERT INTO payloads VALUES (%s, %s, 1, NULL, '', '', gen_random_uuid(), repeat('k', 43))", place
         )
         owner.execute(
-            "INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit)"
+            "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit)"
             " VALUES (%s, %s, 1, 'push', now(), 8)",
             place,
         )
@@ -85,7 +85,7 @@ def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: 
         service.terminate()
         assert service.wait(60) == 0
     [row] = orders.rows()
-    assert (str(row.delivery), row.keyid, row.lane) == (delivery, keyid, None)
+    assert (str(row.delivery), row.keyid, row.mode) == (delivery, keyid, None)
     with as_owner(access) as owner:
         assert owner.execute("SELECT tenant, state FROM settlements").fetchall() == [("acme", "delivered")]
         assert owner.execute("SELECT tenant, stage FROM queue").fetchall() == [("globex", "fresh")]

@@ -17,7 +17,7 @@ import tables
 from typer.testing import CliRunner
 
 from fleet import Device, as_owner, enrol, issue
-from outgoing import Destination, new_destination, wish
+from outgoing import Destination, delivery_request, new_destination
 from postseal.cli.program import program
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
@@ -80,7 +80,7 @@ def enqueue_one(access: Access, destination: Destination, folder: Path) -> None:
     async def flow() -> None:
         settings = Settings(signing_keys_dir=str(folder / "signing"))
         async with running_service(settings, access) as service:
-            await service.outbox.enqueue("acme", "apollo", [wish(destination.name)], "owner-1")
+            await service.outbox.enqueue("acme", "apollo", [delivery_request(destination.name)], "owner-1")
 
     asyncio.run(flow())
 

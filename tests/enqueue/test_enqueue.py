@@ -19,11 +19,11 @@ from outgoing import (
     Destination,
     audited,
     decision,
+    delivery_request,
     new_destination,
     new_tenant,
     require_whole,
     signing_key,
-    wish,
 )
 from postseal.database.access import Access
 from postseal.database.pool import Database
@@ -74,7 +74,7 @@ class FailingKeys:
 async def test_enqueue_writes_envelope_queue_row_and_audit_event(
     outbox: Outbox, destination: Destination, public_key: bytes, access: Access
 ):
-    request = wish(attempt_limit=3, expires_at_ms=4_000_000_000_000)
+    request = delivery_request(attempt_limit=3, expires_at_ms=4_000_000_000_000)
     before_ms = time.time() * 1000
     made = await enqueued(outbox, request)
     [row] = require_whole(destination, public_key)
@@ -83,12 +83,12 @@ async def test_enqueue_writes_envelope_queue_row_and_audit_event(
     )
     assert row.event["data"] == request.data
     assert abs(row.event["issuedAtMs"] - before_ms) < 60_000
-    assert (row.lane, row.attempt_limit, row.expires_at.timestamp()) == ("push", 3, 4_000_000_000)
+    assert (row.mode, row.attempt_limit, row.expires_at.timestamp()) == ("push", 3, 4_000_000_000)
     assert audited(access) == [("owner-1", "enqueue", "accepted", row.event_identity)]
 
 
 async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destination, public_key: bytes):
-    first = wish()
+    first = delivery_request()
     same = DeliveryRequest(
         destination=DESTINATION, data=dict(reversed(first.data.items())), idempotency_key=first.idempotency_key
     )
@@ -103,11 +103,13 @@ async def test_repeated_key_within_one_batch(outbox: Outbox, destination: Destin
 
 async def test_delivery_id_is_unique(outbox: Outbox, destination: Destination, public_key: bytes):
     taken = uuid4()
-    await enqueued(outbox, wish(delivery=taken))
-    results = await outbox.enqueue(TENANT, PROJECT, [wish(delivery=taken), wish()], "owner-1")
+    await enqueued(outbox, delivery_request(delivery=taken))
+    results = await outbox.enqueue(TENANT, PROJECT, [delivery_request(delivery=taken), delivery_request()], "owner-1")
     assert code(results[0]) is EnqueueCode.IDEMPOTENCY_CONFLICT
     twice = uuid4()
-    results = await outbox.enqueue(TENANT, PROJECT, [wish(delivery=twice), wish(delivery=twice)], "owner-1")
+    results = await outbox.enqueue(
+        TENANT, PROJECT, [delivery_request(delivery=twice), delivery_request(delivery=twice)], "owner-1"
+    )
     assert code(results[1]) is EnqueueCode.IDEMPOTENCY_CONFLICT
     assert len(require_whole(destination, public_key)) == 3
 
@@ -128,7 +130,10 @@ BAD = {
 
 
 async def test_invalid_requests_do_not_affect_the_batch(outbox: Outbox, destination: Destination, public_key: bytes):
-    requests = [wish(**members) for members in BAD.values()] + [wish(expires_at_ms=NOW_MS), wish()]
+    requests = [delivery_request(**members) for members in BAD.values()] + [
+        delivery_request(expires_at_ms=NOW_MS),
+        delivery_request(),
+    ]
     *refused, _ = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
     assert [code(each) for each in refused] == [EnqueueCode.PAYLOAD_INVALID] * len(BAD) + [EnqueueCode.EXPIRED]
     assert len(require_whole(destination, public_key)) == 1
@@ -136,7 +141,7 @@ async def test_invalid_requests_do_not_affect_the_batch(outbox: Outbox, destinat
 
 async def test_malformed_destination_is_unknown(outbox: Outbox, public_key: bytes):
     for name in ("", "Orders", "../orders", "orders\0", "orders\n", "x" * 64):
-        assert code(await enqueue_one(outbox, wish(name))) is EnqueueCode.DESTINATION_UNKNOWN
+        assert code(await enqueue_one(outbox, delivery_request(name))) is EnqueueCode.DESTINATION_UNKNOWN
 
 
 async def test_nothing_crosses_tenants_or_projects(
@@ -144,17 +149,17 @@ async def test_nothing_crosses_tenants_or_projects(
 ):
     signing_key(access, folder)
     new_tenant(access, "beta", "apollo", "zeus")
-    assert code(await enqueue_one(outbox, wish(), tenant="beta")) is EnqueueCode.DESTINATION_UNKNOWN
-    assert code(await enqueue_one(outbox, wish(), project="zeus")) is EnqueueCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, delivery_request(), tenant="beta")) is EnqueueCode.DESTINATION_UNKNOWN
+    assert code(await enqueue_one(outbox, delivery_request(), project="zeus")) is EnqueueCode.DESTINATION_UNKNOWN
     new_destination(access, tenant="beta")
-    result = await enqueue_one(outbox, wish(), tenant="beta")
+    result = await enqueue_one(outbox, delivery_request(), tenant="beta")
     assert code(result) is EnqueueCode.SIGNING_KEY_MISSING
     assert destination.highest() == 0
 
 
 async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access: Access, public_key: bytes):
     small = new_destination(access, "small", max_pending=2)
-    requests = [wish("small") for _ in range(3)]
+    requests = [delivery_request("small") for _ in range(3)]
     results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
     assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
     assert results[2] == NotEnqueued(
@@ -163,19 +168,19 @@ async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access
     assert not (await enqueued(outbox, requests[0])).new
     small.end(1, "delivered")
     assert (await enqueued(outbox, requests[2])).sequence == 3
-    assert code(await enqueue_one(outbox, wish("small"))) is EnqueueCode.DESTINATION_FULL
+    assert code(await enqueue_one(outbox, delivery_request("small"))) is EnqueueCode.DESTINATION_FULL
 
 
 async def test_disabled_destination_still_accepts_deliveries(outbox: Outbox, access: Access, public_key: bytes):
     device = new_destination(access, "device", mode="pull")
     device.disable()
-    await enqueued(outbox, wish("device"))
-    assert [row.lane for row in require_whole(device, public_key)] == ["pull"]
+    await enqueued(outbox, delivery_request("device"))
+    assert [row.mode for row in require_whole(device, public_key)] == ["pull"]
 
 
 async def test_a_full_disk_refuses_both_kinds_of_request(outbox: Outbox):
     full = replace(outbox, has_space=lambda: False)
-    for call in (enqueue_one(full, wish()), full.enqueue_signed(TENANT, PROJECT, b"", "owner-1")):
+    for call in (enqueue_one(full, delivery_request()), full.enqueue_signed(TENANT, PROJECT, b"", "owner-1")):
         with pytest.raises(Unavailable, match="disk"):
             await call
 
@@ -213,13 +218,13 @@ async def test_failed_signature_uses_no_sequence(
     outbox = Outbox(database, FailingKeys(folder, fail), kinds=NO_KINDS, attempt_limit=8)
     with capture_logs() as logs, monkeypatch.context() as patch:
         patch.setattr("postseal.registry.signing_keys.SIGN_TIMEOUT_S", 0.05)
-        results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish()], "owner-1")
+        results = await outbox.enqueue(TENANT, PROJECT, [delivery_request(), delivery_request()], "owner-1")
     assert [entry["event"] for entry in logs].count("not_signed") == 1
     assert "hush" not in str(logs)
     assert [code(result) for result in results] == [EnqueueCode.SIGNING_FAILED] * 2
     assert results[0].reason is Reason.SIGNING_UNAVAILABLE  # type: ignore[union-attr]
     assert destination.highest() == 0
-    assert (await enqueued(outbox, wish())).sequence == 1
+    assert (await enqueued(outbox, delivery_request())).sequence == 1
     require_whole(destination, public_key)
 
 
@@ -227,7 +232,9 @@ async def test_failed_signature_keeps_earlier_deliveries(
     database: Database, destination: Destination, folder: Path, public_key: bytes
 ):
     outbox = Outbox(database, FailingKeys(folder, refuse, call=2), kinds=NO_KINDS, attempt_limit=8)
-    results = await outbox.enqueue(TENANT, PROJECT, [wish(), wish(), wish()], "owner-1")
+    results = await outbox.enqueue(
+        TENANT, PROJECT, [delivery_request(), delivery_request(), delivery_request()], "owner-1"
+    )
     assert [type(result) for result in results] == [Enqueued, NotEnqueued, NotEnqueued]
     assert len(require_whole(destination, public_key)) == 1
 
@@ -235,7 +242,7 @@ async def test_failed_signature_keeps_earlier_deliveries(
 async def test_retry_continues_after_the_signing_budget(
     outbox: Outbox, database: Database, destination: Destination, public_key: bytes
 ):
-    requests = [(PROJECT, "owner-1", wish()) for _ in range(3)]
+    requests = [(PROJECT, "owner-1", delivery_request()) for _ in range(3)]
 
     async def enqueue() -> list[Enqueued | NotEnqueued]:
         return await database.transact(
@@ -265,7 +272,7 @@ async def test_concurrent_enqueues_leave_no_gap(
     def batch() -> list[DeliveryRequest]:
         picked = chance.sample(keys, chance.randint(1, 20))
         good = [DeliveryRequest(destination=name, data=data, idempotency_key=key) for name, key, data in picked]
-        bad = [wish(data={"kind": "none"}), wish("nowhere")][: chance.randint(0, 2)]
+        bad = [delivery_request(data={"kind": "none"}), delivery_request("nowhere")][: chance.randint(0, 2)]
         mixed = good + bad
         chance.shuffle(mixed)
         return mixed
@@ -298,7 +305,7 @@ async def test_concurrent_enqueues_leave_no_gap(
 async def test_retry_after_a_lock_timeout_succeeds(
     outbox: Outbox, access: Access, public_key: bytes, destination: Destination
 ):
-    request = wish()
+    request = delivery_request()
     with as_owner(access) as owner, owner.transaction():
         owner.execute("LOCK TABLE deliveries IN ACCESS EXCLUSIVE MODE")
         with pytest.raises(Unavailable):
@@ -307,4 +314,4 @@ async def test_retry_after_a_lock_timeout_succeeds(
 
 
 def test_repr_hides_the_data() -> None:
-    assert "proposalId" not in repr(wish())
+    assert "proposalId" not in repr(delivery_request())

@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 
 from fleet import as_owner, signed
-from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, register, wish
+from outgoing import DESTINATION, PROJECT, TENANT, Destination, decision, delivery_request, register
 from postseal.database.access import Access
 from postseal.delivery.enqueue import Enqueued, Outbox
 from postseal.errors import Reason, Refused
@@ -111,7 +111,7 @@ async def test_on_commit_is_called_only_for_a_new_delivery(outbox: Outbox, own_s
 async def test_sender_and_service_share_the_sequence(
     outbox: Outbox, access: Access, destination: Destination, public_key: bytes
 ):
-    [made] = await outbox.enqueue(TENANT, PROJECT, [wish()], "owner-1")
+    [made] = await outbox.enqueue(TENANT, PROJECT, [delivery_request()], "owner-1")
     assert isinstance(made, Enqueued)
     retiring = ed25519.generate()
     register(access, retiring, state="retiring")

@@ -9,7 +9,7 @@ import pytest
 
 from fleet import as_owner
 from healthy import Healthy, dump
-from outgoing import wish
+from outgoing import delivery_request
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import Enqueued, Outbox
@@ -40,7 +40,7 @@ def queue_of(access: Access) -> dict[tuple[str, int, int], tuple[object, ...]]:
     """Stage, attempt, limit, whether there is a token, and code, by place."""
     with as_owner(access) as owner:
         rows = owner.execute(
-            "SELECT tenant, stream, sequence, stage, attempt, attempt_limit, token IS NOT NULL, code, lane FROM queue"
+            "SELECT tenant, stream, sequence, stage, attempt, attempt_limit, token IS NOT NULL, code, mode FROM queue"
         ).fetchall()
     return {(tenant, stream, sequence): tuple(row) for tenant, stream, sequence, *row in rows}
 
@@ -93,7 +93,7 @@ def test_released_delivery_is_claimable_and_its_old_holder_is_fenced(healthy: He
             settled = await database.transact(lambda connection: settle(connection, "acme", late), tenant=None)
             wanted = [ClaimLimit(orders, 0, 10)]
             claimed = await database.transact(
-                lambda connection: claim(connection, "acme", wanted, lane="push", lease_s=60), tenant=None
+                lambda connection: claim(connection, "acme", wanted, mode="push", lease_s=60), tenant=None
             )
             return settled.fenced, sorted((lease.sequence, lease.attempt) for lease in claimed.leases)
 
@@ -128,7 +128,9 @@ def test_destinations_skip_the_sequences_that_a_lost_database_may_have_given_out
     async def enqueue(number: int) -> list[int]:
         async with Database(copy.of(Part.DELIVERY), prepare=True, size=1) as database:
             outbox = Outbox(database, PemFolder(signing), kinds=NO_KINDS, attempt_limit=8)
-            results = await outbox.enqueue("acme", "apollo", [wish("orders") for _ in range(number)], "owner-1")
+            results = await outbox.enqueue(
+                "acme", "apollo", [delivery_request("orders") for _ in range(number)], "owner-1"
+            )
             return [each.sequence for each in results if isinstance(each, Enqueued)]
 
     first = asyncio.run(enqueue(2))
@@ -174,7 +176,7 @@ def test_thousands_of_leases_are_released_in_bounded_steps(healthy: Healthy, cop
     with as_owner(copy) as owner:
         owner.execute("DELETE FROM queue")
         owner.execute(
-            "INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit, token)"
+            "INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, token)"
             " SELECT tenant, stream, n, 'push', 'leased', now() - interval '1 hour', 1, 8, gen_random_uuid()"
             " FROM destinations, generate_series(1001, 2100) AS n WHERE destination = 'orders'"
         )

@@ -13,7 +13,7 @@ from psycopg.conninfo import make_conninfo
 
 from fleet import Device, as_owner, enrol
 from healthy import Healthy, dump
-from outgoing import new_destination, signing_key, wish
+from outgoing import delivery_request, new_destination, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery.enqueue import Outbox
@@ -217,7 +217,7 @@ BROKEN: dict[str, set[Found]] = {
     "UPDATE queue SET attempt = 9 {of_orders} AND sequence = 4": {outbound("delivery_impossible", 4)},
     "UPDATE queue SET attempt_limit = 1 {of_orders} AND sequence = 3": {outbound("delivery_impossible", 3)},
     "UPDATE queue SET attempt = 0 {of_orders} AND sequence = 4": {outbound("delivery_impossible", 4)},
-    "UPDATE queue SET lane = 'pull' {of_orders} AND sequence = 10": {outbound("delivery_impossible", 10)},
+    "UPDATE queue SET mode = 'pull' {of_orders} AND sequence = 10": {outbound("delivery_impossible", 10)},
     "UPDATE deliveries SET expires_at = now() + interval '1 day' {of_orders} AND sequence = 10": {
         outbound("delivery_impossible", 10)
     },
@@ -424,8 +424,8 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
         outbox = Outbox(database, PemFolder(folder), kinds=NO_KINDS, attempt_limit=2)
         wanted = [ClaimLimit(orders.stream, 10, 10)]
         while not done.is_set():
-            await outbox.enqueue("acme", "apollo", [wish() for _ in range(10)], "owner-1")
-            claimed = await database.transact(lambda c: claim(c, "acme", wanted, lane="push", lease_s=60), tenant=None)
+            await outbox.enqueue("acme", "apollo", [delivery_request() for _ in range(10)], "owner-1")
+            claimed = await database.transact(lambda c: claim(c, "acme", wanted, mode="push", lease_s=60), tenant=None)
             settles = [
                 Settlement(lease.stream, lease.sequence, lease.attempt, lease.token, verdict)
                 for lease, verdict in zip(claimed.leases, [Verdict.DELIVERED, Verdict.RELEASE] * 10, strict=False)

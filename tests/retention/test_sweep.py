@@ -299,4 +299,4 @@ def others_at_work(access: Access) -> bool:
 async def test_setting_expiries_causes_another_round(access: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sql, "set_expiries", AsyncMock(side_effect=[5, 0]))
     monkeypatch.setattr(sql, "delete_expired", delete := AsyncMock(return_value=Swept(0, "")))
-    assert ((await sweep(access)).dated, delete.await_count) == (5, 2)
+    assert ((await sweep(access)).expiries_set, delete.await_count) == (5, 2)

@@ -19,7 +19,7 @@ import psycopg
 from worker_process import DONE_WITHIN_S, Setting
 
 from fleet import local_operator
-from outgoing import Destination, wish
+from outgoing import Destination, delivery_request
 from own_server import OwnServer
 from postseal.database.pool import Database
 from postseal.delivery import deliveries, destinations
@@ -114,7 +114,7 @@ DO $$ BEGIN
 END $$
 """
 WAITING = """
-SELECT q.stream, d.disabled_at IS NOT NULL, q.lane, q.stage, count(*), min(q.due_at) - now()
+SELECT q.stream, d.disabled_at IS NOT NULL, q.mode, q.stage, count(*), min(q.due_at) - now()
 FROM postseal.queue q JOIN postseal.destinations d USING (tenant, stream) GROUP BY 1, 2, 3, 4
 """
 
@@ -154,7 +154,7 @@ class Chaos:
 
     async def enqueue(self, target: Destination, count: int) -> None:
         """Enqueue deliveries and make sure that they commit."""
-        requests = [wish(target.name, **self._options()) for _ in range(count)]
+        requests = [delivery_request(target.name, **self._options()) for _ in range(count)]
         for each in await _until_done(lambda: self.outbox.enqueue(target.tenant, target.project, requests, "owner-1")):
             if isinstance(each, NotEnqueued):  # the database was unavailable until then
                 assert each.code is EnqueueCode.EXPIRED

@@ -81,7 +81,7 @@ WITH given AS (
            id, repeat('k', 43)
     FROM numbers
 )
-INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit, code)
+INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, code)
 SELECT %(tenant)s, %(stream)s, sequence, mode, %(stage)s, clock_timestamp() + make_interval(secs => %(due_in_s)s),
        CASE %(stage)s WHEN 'retry' THEN 1 ELSE 0 END, %(limit)s, CASE %(stage)s WHEN 'retry' THEN 'status_5xx' END
 FROM numbers

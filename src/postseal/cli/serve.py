@@ -164,7 +164,7 @@ def sweep(
         access.check()
         if once:
             counts = run_until_signal(run_once(access), uvloop.run)
-            session.print({"swept": counts.swept, "dated": counts.dated})
+            session.print({"swept": counts.swept, "expiriesSet": counts.expiries_set})
             return
         uvloop.run(run(access))
     _log.info("stopped")

@@ -236,27 +236,27 @@ _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
 ), targets AS MATERIALIZED (
-    SELECT d.tenant, d.stream, d.mode AS lane
+    SELECT d.tenant, d.stream, d.mode
     FROM (SELECT DISTINCT tenant, stream FROM found ORDER BY stream) AS f
     CROSS JOIN LATERAL (
         SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
         ORDER BY d.stream LIMIT 1 FOR SHARE
     ) AS d
 ), ordered AS MATERIALIZED (
-    SELECT f.tenant, f.stream, f.sequence, p.lane FROM targets p JOIN found f ON f.stream = p.stream
+    SELECT f.tenant, f.stream, f.sequence, p.mode FROM targets p JOIN found f ON f.stream = p.stream
     ORDER BY f.stream, f.sequence
 ), revived AS (
     DELETE FROM settlements s USING ordered o
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (o.tenant, o.stream, o.sequence) AND (o.tenant, o.stream, o.sequence)
-    RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.lane
+    RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.mode
 ), needed AS (
     UPDATE payloads p SET expires_at = NULL
     FROM revived r
     WHERE (p.tenant, p.stream, p.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
 ), queued AS (
-    INSERT INTO queue (tenant, stream, sequence, lane, stage, due_at, attempt, attempt_limit, expires_at, code,
+    INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
-    SELECT v.tenant, v.stream, v.sequence, r.lane, 'retry', least(clock_timestamp(), v.expires_at), r.attempt,
+    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at), r.attempt,
            r.attempt + %(budget)s, v.expires_at, r.code, r.attempt
     FROM revived r
     CROSS JOIN LATERAL (

@@ -498,9 +498,9 @@ PAGE_OF_LEASED: LiteralString = _PAGE.replace(
     "{walk}",
     """
     SELECT * FROM (
-        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND lane = 'push' AND stage = 'leased'
+        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND mode = 'push' AND stage = 'leased'
         UNION ALL
-        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND lane = 'pull' AND stage = 'leased'
+        SELECT sequence FROM queue WHERE tenant = d.tenant AND stream = d.stream AND mode = 'pull' AND stage = 'leased'
     ) AS w WHERE w.sequence > d.since ORDER BY w.sequence LIMIT %(max_scanned)s
 """,
 )

@@ -20,7 +20,7 @@ from postseal.delivery.push.secrets import (
     Scheme,
     SecretUnusable,
 )
-from postseal.delivery.queue import bring_forward
+from postseal.delivery.queue import Mode, bring_forward
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
 from postseal.registry.operation import (
@@ -54,7 +54,6 @@ MAX_TESTS_PER_TENANT: Final = 4
 
 PATH: Final = "/v1/admin/projects/{project}/destinations"
 
-Mode = Literal["push", "pull"]
 Schemes = Literal["v1", "v1a", "both"]
 Url = Annotated[str, Meta(min_length=1, max_length=MAX_URL_CHARACTERS)]
 ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.", option="--webhook-url")]
@@ -156,13 +155,13 @@ SELECT d.tenant, d.project, d.destination, d.mode, d.url, d.max_pending, d.disab
            CROSS JOIN LATERAL (
                (
                    SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'push'
+                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'push'
                    ORDER BY q.due_at LIMIT 1
                )
                UNION ALL
                (
                    SELECT q.due_at FROM queue q
-                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.lane = 'pull'
+                   WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.stage = s.stage AND q.mode = 'pull'
                    ORDER BY q.due_at LIMIT 1
                )
            ) AS first

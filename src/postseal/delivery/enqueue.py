@@ -162,7 +162,7 @@ class DeliveryRow(Struct, frozen=True, gc=False):
     keyid: str
     payload: bytes
     signature: bytes
-    lane: str
+    mode: str
     attempt_limit: int
     expires_at_ms: int | None
     project: str
@@ -316,7 +316,7 @@ class Outbox:
                 keyid=envelope.keyid,
                 payload=envelope.payload,
                 signature=envelope.signature,
-                lane=destination.mode,
+                mode=destination.mode,
                 attempt_limit=attempt_limit or self.attempt_limit,
                 expires_at_ms=expires_at_ms,
                 project=project,
@@ -402,7 +402,7 @@ class _Batch:
             keyid=envelope.keyid,
             payload=payload,
             signature=envelope.signature,
-            lane=destination.mode,
+            mode=destination.mode,
             attempt_limit=request.attempt_limit or self.outbox.attempt_limit,
             expires_at_ms=request.expires_at_ms,
             project=project,
@@ -652,11 +652,11 @@ WITH inserted AS (
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[], %(signature)s::bytea[],
                 %(delivery)s::uuid[], %(keyid)s::text[]) AS n
 ), queued AS (
-    INSERT INTO queue (tenant, stream, sequence, lane, due_at, attempt_limit, expires_at)
-    SELECT %(tenant)s, n.stream, n.sequence, n.lane, least(clock_timestamp(), n.expires_at), n.attempt_limit,
+    INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit, expires_at)
+    SELECT %(tenant)s, n.stream, n.sequence, n.mode, least(clock_timestamp(), n.expires_at), n.attempt_limit,
            n.expires_at
-    FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(lane)s::text[], %(attempt_limit)s::bigint[],
-                %(expires_at)s::timestamptz[]) AS n (stream, sequence, lane, attempt_limit, expires_at)
+    FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(mode)s::text[], %(attempt_limit)s::bigint[],
+                %(expires_at)s::timestamptz[]) AS n (stream, sequence, mode, attempt_limit, expires_at)
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, action, outcome, event_identity, correlation_id)
     SELECT %(tenant)s, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id
@@ -695,7 +695,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         "keyid": arrays.texts([row.keyid for row in rows]),
         "payload": arrays.byteas([row.payload for row in rows]),
         "signature": arrays.byteas([row.signature for row in rows]),
-        "lane": arrays.texts([row.lane for row in rows]),
+        "mode": arrays.texts([row.mode for row in rows]),
         "attempt_limit": arrays.int8s([row.attempt_limit for row in rows]),
         "expires_at": arrays.timestamps([from_milliseconds(row.expires_at_ms) for row in rows]),
         "project": arrays.texts([row.project for row in rows]),

@@ -267,12 +267,12 @@ class PullQueue:
 
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
-            claimed = await queue.claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=limit)
+            claimed = await queue.claim(connection, tenant, limits, mode="pull", lease_s=self._lease_s, total=limit)
             unused = limit - len(claimed.leases)
             if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
                 return claimed
             limits = [ClaimLimit(stream, unused, unused) for stream in streams]
-            more = await queue.claim(connection, tenant, limits, lane="pull", lease_s=self._lease_s, total=unused)
+            more = await queue.claim(connection, tenant, limits, mode="pull", lease_s=self._lease_s, total=unused)
             return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)

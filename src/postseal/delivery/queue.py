@@ -37,7 +37,7 @@ from postseal.wire.envelope import identity_of
 MAX_CLAIMED = 100
 MAX_BROUGHT_FORWARD = 1_000
 
-Lane = Literal["push", "pull"]
+Mode = Literal["push", "pull"]
 QueueKey = tuple[int, int]
 """The stream and sequence of a tenant's delivery."""
 
@@ -138,7 +138,7 @@ WITH limits AS MATERIALIZED (
                    q.attempt_limit + ({free} AND q.attempt < 5000)::integer AS attempt_limit, q.expires_at,
                    q.schedule_attempt + ({free} AND q.attempt < 5000)::integer AS schedule_attempt
             FROM queue q
-            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = 'leased'
+            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.mode = '{mode}' AND q.stage = 'leased'
               AND q.due_at <= statement_timestamp() AND w.stage = 'retry'
               AND ({free} OR q.attempt - q.schedule_attempt < 10
                    OR q.due_at + interval '1 hour' <= statement_timestamp())
@@ -149,7 +149,7 @@ WITH limits AS MATERIALIZED (
             SELECT q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt, q.attempt_limit, q.expires_at,
                    q.schedule_attempt
             FROM queue q
-            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.lane = '{lane}' AND q.stage = w.stage
+            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.mode = '{mode}' AND q.stage = w.stage
               AND q.due_at BETWEEN to_timestamp(w.from_ms / 1000.0) AND statement_timestamp()
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS others
@@ -200,9 +200,9 @@ SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destin
        NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """.replace("{ongoing_since}", _ONGOING_SINCE)
-CLAIM: dict[Lane, LiteralString] = {
-    "push": _CLAIM.replace("{lane}", "push").replace("{free}", "true"),
-    "pull": _CLAIM.replace("{lane}", "pull").replace("{free}", "false"),
+CLAIM: dict[Mode, LiteralString] = {
+    "push": _CLAIM.replace("{mode}", "push").replace("{free}", "true"),
+    "pull": _CLAIM.replace("{mode}", "pull").replace("{free}", "false"),
 }
 
 
@@ -211,7 +211,7 @@ async def claim(
     tenant: str,
     limits: Sequence[ClaimLimit],
     *,
-    lane: Lane,
+    mode: Mode,
     lease_s: float,
     total: int = MAX_CLAIMED,
     commit: bool = False,
@@ -238,7 +238,7 @@ async def claim(
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }
-    rows = await _execute(connection, CLAIM[lane], parameters, commit=commit)
+    rows = await _execute(connection, CLAIM[mode], parameters, commit=commit)
     leases = [Lease(tenant, *row[3:], token=token, lease_ends=row[1]) for row in rows if row[1] is not None]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
@@ -458,7 +458,7 @@ async def read_fences(connection: Connection, tenant: str, keys: Collection[Queu
 _BRING_FORWARD: LiteralString = """
 WITH found AS MATERIALIZED (
     SELECT q.ctid AS row_id FROM queue q
-    WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.lane = '{lane}' AND q.stage = 'retry'
+    WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.mode = '{mode}' AND q.stage = 'retry'
       AND q.due_at > statement_timestamp() + make_interval(secs => %(to_s)s) AND NOT (%(once)s AND q.expedited)
     ORDER BY q.due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 )
@@ -480,8 +480,8 @@ async def bring_forward(
     """
     parameters = {"tenant": tenant, "stream": stream, "from_s": from_s, "to_s": to_s, "limit": MAX_BROUGHT_FORWARD}
     moved = 0
-    for lane in ("push", "pull"):  # Each has its own partial index.
-        moved += len(await _execute(connection, _BRING_FORWARD.replace("{lane}", lane), parameters | {"once": once}))
+    for mode in ("push", "pull"):  # Each has its own partial index.
+        moved += len(await _execute(connection, _BRING_FORWARD.replace("{mode}", mode), parameters | {"once": once}))
     return moved
 
 

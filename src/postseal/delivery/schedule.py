@@ -55,7 +55,7 @@ FIND_DUE: LiteralString = """
 WITH RECURSIVE streams AS (
     (
         SELECT q.tenant, q.stream FROM queue q
-        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (%(tenant)s, %(stream)s)
+        WHERE q.mode = 'push' AND (q.tenant, q.stream) > (%(tenant)s, %(stream)s)
           AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
         ORDER BY q.tenant, q.stream LIMIT 1
     )
@@ -64,7 +64,7 @@ WITH RECURSIVE streams AS (
     FROM streams s
     CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream FROM queue q
-        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
+        WHERE q.mode = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
           AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
@@ -77,7 +77,7 @@ LEFT JOIN LATERAL (
     FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
     CROSS JOIN LATERAL (
         SELECT q.due_at FROM queue q
-        WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = g.stage
+        WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.mode = 'push' AND q.stage = g.stage
           AND q.due_at <= statement_timestamp()
         ORDER BY q.due_at LIMIT 1
     ) AS q

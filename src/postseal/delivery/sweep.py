@@ -53,7 +53,7 @@ SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at
     FROM settlements s
-    WHERE NOT s.dated
+    WHERE NOT s.has_expiry
     ORDER BY s.settled_at LIMIT %(most)s
     FOR NO KEY UPDATE SKIP LOCKED
 ), kept AS MATERIALIZED (
@@ -71,7 +71,7 @@ WITH ended AS MATERIALIZED (
     FROM kept k
     WHERE (p.tenant, p.stream, p.sequence) BETWEEN (k.tenant, k.stream, k.sequence) AND (k.tenant, k.stream, k.sequence)
 )
-UPDATE settlements s SET dated = true
+UPDATE settlements s SET has_expiry = true
 FROM ended e
 WHERE (s.tenant, s.stream, s.sequence) BETWEEN (e.tenant, e.stream, e.sequence) AND (e.tenant, e.stream, e.sequence)
 """
@@ -199,7 +199,7 @@ async def survey(database: Database) -> list[Expired]:
 class Counts:
     """A sweep's totals: expiries set, payloads deleted and failed steps."""
 
-    dated: int = 0
+    expiries_set: int = 0
     swept: int = 0
     failed: int = 0
 
@@ -249,7 +249,7 @@ class Sweeper:
         expire = partial(set_expiries, default_retention_s=self._default_retention_s, most=batch)
         try:
             expiries = await self._admin.transact(expire, tenant=None)
-            self.counts.dated += expiries
+            self.counts.expiries_set += expiries
             self._has_changed |= expiries > 0  # They can belong to tenants that this round has already passed.
             swept = await self._sweep.transact(partial(delete_expired, after=self._after, most=batch), tenant=None)
         except (Unavailable, psycopg.Error):

@@ -323,7 +323,7 @@ class Worker:
             return dues
         limits = [_split_permits(due, permits[due.stream], self._chance) for due in dues if due.stream in permits]
         batch.renewed_s = self._clock()
-        claim = partial(queue.claim, tenant=tenant, limits=limits, lane="push", lease_s=lease_s, commit=True)
+        claim = partial(queue.claim, tenant=tenant, limits=limits, mode="push", lease_s=lease_s, commit=True)
         try:
             claimed = await self._database.exchange(claim, tenant=tenant)
             permits -= Counter(lease.stream for lease in claimed.leases)

@@ -382,8 +382,8 @@ CROSS JOIN LATERAL (VALUES
      format('queued for attempt %s of %s', q.attempt + 1, q.attempt_limit)),
     ('delivery_impossible', q.stage = 'leased' AND q.attempt = 0, 'leased without an attempt'),
     ('delivery_impossible', q.stage NOT IN ('fresh', 'retry', 'leased'), format('stage %s', q.stage)),
-    ('delivery_impossible', q.lane <> d.mode,
-     format('queued for %s, but the destination mode is %s', q.lane, d.mode)),
+    ('delivery_impossible', q.mode <> d.mode,
+     format('queued for %s, but the destination mode is %s', q.mode, d.mode)),
     ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at, 'the expiry differs from the signed one'),
     ('delivery_impossible', q.stage <> 'leased' AND q.due_at > q.expires_at, 'due after its expiry')
 ) AS f (invariant, broken, detail)

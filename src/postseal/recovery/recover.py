@@ -72,7 +72,7 @@ class Recovery:
 
 
 # As in a claim, the attempt of a crashed push worker does not count against the limit.
-_FREE: LiteralString = "(q.lane <> 'pull' AND q.attempt < 5000)"
+_FREE: LiteralString = "(q.mode <> 'pull' AND q.attempt < 5000)"
 _RETRIED: LiteralString = f"(q.attempt < q.attempt_limit OR {_FREE})"
 
 LEASES: LiteralString = """

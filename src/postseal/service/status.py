@@ -141,14 +141,14 @@ FROM (SELECT created_at FROM intents LIMIT %(limit)s) AS counted
 READ_OVERDUE: LiteralString = """
 WITH RECURSIVE streams AS (
     (
-        SELECT q.tenant, q.stream FROM queue q WHERE q.lane = 'push' ORDER BY q.tenant, q.stream LIMIT 1
+        SELECT q.tenant, q.stream FROM queue q WHERE q.mode = 'push' ORDER BY q.tenant, q.stream LIMIT 1
     )
     UNION ALL
     SELECT n.tenant, n.stream
     FROM streams s
     CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream FROM queue q
-        WHERE q.lane = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
+        WHERE q.mode = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
 )
@@ -165,7 +165,7 @@ JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) A
 CROSS JOIN (VALUES ('fresh'), ('retry'), ('leased')) AS g (stage)
 CROSS JOIN LATERAL (
     SELECT q.due_at FROM queue q
-    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.lane = 'push' AND q.stage = g.stage
+    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.mode = 'push' AND q.stage = g.stage
     ORDER BY q.due_at LIMIT 1
 ) AS first
 """
@@ -223,7 +223,7 @@ class Sampler:
             self._sample_worker(self._worker)
         if sweeper := self.sweeper:
             self._advance(self.metrics.swept, sweeper.counts.swept)
-            self._advance(self.metrics.expiries_set, sweeper.counts.dated)
+            self._advance(self.metrics.expiries_set, sweeper.counts.expiries_set)
             self._advance(self.metrics.sweeps_failed, sweeper.counts.failed)
         self._sample_database()
         self._sample_process()

@@ -419,7 +419,7 @@ CREATE TABLE queue (
     stream           bigint NOT NULL,
     sequence         bigint NOT NULL,
     -- The destination's mode. Keeps pulled deliveries out of the workers' index.
-    lane             text COLLATE "C" NOT NULL CHECK (lane IN ('push', 'pull')),
+    mode             text COLLATE "C" NOT NULL CHECK (mode IN ('push', 'pull')),
     -- Each stage has its own range in the indexes. Retries have their own concurrency limit, and each finished lease
     -- leaves a dead index entry that claims should not scan.
     stage            text COLLATE "C" NOT NULL DEFAULT 'fresh' CHECK (stage IN ('fresh', 'retry', 'leased')),
@@ -439,8 +439,8 @@ CREATE TABLE queue (
     CHECK ((stage = 'leased') = (token IS NOT NULL)),
     CHECK (schedule_attempt BETWEEN 0 AND attempt)
 ) WITH (fillfactor = 50);
-CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE lane = 'push';
-CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE lane = 'pull';
+CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE mode = 'push';
+CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE mode = 'pull';
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
@@ -484,15 +484,15 @@ CREATE TABLE settlements (
     attempt_limit integer NOT NULL,
     settled_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- Whether the expiry of the delivery's payload has been set.
-    dated         boolean NOT NULL DEFAULT false,
+    has_expiry    boolean NOT NULL DEFAULT false,
     CHECK ((state = 'dead') = (code IS NOT NULL)),
     CHECK ((state = 'dead') = (project IS NOT NULL))
 );
 CREATE INDEX settlements_dead ON settlements (tenant, project, settled_at, stream, sequence) WHERE state = 'dead';
 CREATE INDEX settlements_dead_by_stream ON settlements (tenant, stream, settled_at, sequence) WHERE state = 'dead';
 ALTER TABLE settlements ADD PRIMARY KEY (tenant, stream, sequence);
-CREATE INDEX settlements_undated ON settlements (settled_at) WHERE NOT dated;
-GRANT SELECT, INSERT, UPDATE (state, code, project, dated), DELETE ON settlements TO {prefix}_admin;
+CREATE INDEX settlements_without_expiry ON settlements (settled_at) WHERE NOT has_expiry;
+GRANT SELECT, INSERT, UPDATE (state, code, project, has_expiry), DELETE ON settlements TO {prefix}_admin;
 GRANT SELECT, INSERT ON settlements TO {prefix}_delivery;
 
 
