@@ -8,6 +8,7 @@ ARGS ?=
 WORKERS ?= 3
 
 .PHONY: bench-device bench-parts bench-sweep help install setup demo test soak check bench bench-large bench-outbox lock clean
+.PHONY: dist dist-files dist-test
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -60,6 +61,41 @@ bench-parts: $(VENV)/.dev ## time each step of one envelope alone
 
 bench-outbox: $(VENV)/.dev ## measure sending beside other queues on PostgreSQL, which it installs (needs npm)
 	$(BIN)/python -m bench.outbox $(ARGS)
+
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+# The image's base: a Debian image, or by default a root file system from debootstrap.
+BASE ?= build/debian
+CONDA := micromamba create --quiet --yes --override-channels --channel conda-forge --prefix
+
+dist-files: $(VENV)/.dev ## build the wheel, the sdist and the files for a server into dist/
+	rm -rf dist
+	$(BIN)/uv build --quiet --no-build-isolation --no-create-gitignore --python $(BIN)/python
+	cp requirements/server.txt dist/requirements.txt
+	cd deploy && cp -R install bin postseal.toml systemd monitoring Caddyfile nginx.conf compose.yaml ../dist
+
+dist: dist-files build/tools $(filter build/%,$(BASE)) ## the same with the image and the Helm chart (needs root)
+	build/tools/bin/helm package deploy/helm --destination dist
+	deploy/build-image $(VERSION) $(BASE)
+	cd dist && find * -type f ! -name SHA256SUMS | sort | xargs sha256sum > SHA256SUMS
+
+dist-test: $(VENV)/.dev build/tools build/debian $(addprefix build/python3.,11 12 13 14) ## test dist/ (needs root)
+	PATH="$$PATH:$(CURDIR)/build/tools/bin:$(CURDIR)/$(BIN)" \
+		$(BIN)/pytest tests/artifacts --confcutdir tests/artifacts --timeout 1800 --timeout-method signal $(ARGS)
+
+build/tools:
+	$(CONDA) $(CURDIR)/$@ kubernetes-helm kubernetes-server kubernetes-client etcd docker-compose
+
+build/python%:
+	$(CONDA) $(CURDIR)/$@ python=$*
+
+# The sed command adds Debian's security updates. policy-rc.d keeps apt from starting daemons.
+build/debian:
+	mkdir -p build && rm -rf $@.new
+	unshare --mount debootstrap --variant=minbase bookworm $@.new
+	sed -i 'p; s/ bookworm /-security bookworm-security /' $@.new/etc/apt/sources.list
+	printf '#!/bin/sh\nexit 101\n' | install /dev/stdin $@.new/usr/sbin/policy-rc.d
+	cd $@.new && rm -rf var/cache/apt/* var/lib/apt/lists/* usr/share/locale/* etc/hostname etc/resolv.conf
+	mv $@.new $@
 
 lock: $(VENV)/.dev ## renew the lock files (exact versions and hashes, no addresses)
 	$(BIN)/uv pip compile $(LOCK) --extra server --group build -o requirements/server.txt pyproject.toml

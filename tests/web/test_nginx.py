@@ -104,6 +104,12 @@ def test_metrics_are_not_public(proxy: Proxy, path: str) -> None:
     assert proxy.status(get(path)) == 404
 
 
+def test_administration_is_limited_to_listed_addresses(proxy: Proxy) -> None:
+    assert proxy.status(get("/v1/admin/devices")) == 401
+    assert proxy.status(get("/v1/admin/devices"), "127.0.0.4") == 403
+    assert proxy.status(get("/v1/%61dmin/devices"), "127.0.0.4") == 403
+
+
 def test_client_address_is_forwarded_and_cannot_be_forged(proxy: Proxy) -> None:
     forged = [post("wrong", b"{}", x_forwarded_for=f"203.0.113.{number}") for number in range(3)]
     assert [proxy.status(raw, "127.0.0.2") for raw in forged] == [401, 401, 429]

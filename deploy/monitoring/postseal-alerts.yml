@@ -1,0 +1,130 @@
+groups:
+  - name: postseal
+    rules:
+      - alert: PostsealDown
+        expr: up{job="postseal"} == 0 or absent(up{job="postseal"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot reach postseal. Read the service's log.
+
+      - alert: PostsealUnavailable
+        expr: rate(postseal_refusals_total{reason="unavailable"}[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Requests fail as unavailable, and devices retry. Check the database and its disk.
+
+      - alert: PostsealDatabaseUnreadable
+        expr: time() - postseal_backlog_read_timestamp_seconds > 120
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: The backlog queries fail or time out. Check the database.
+
+      - alert: PostsealNotAccepting
+        expr: postseal_accepting == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The embedded database's disk is almost full, so ingest has stopped. Free some space.
+
+      - alert: PostsealRestarting
+        expr: changes(postseal_process_start_time_seconds[1h]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: Processes keep restarting. Read the service's log.
+
+      - alert: PostsealCommitErrors
+        expr: increase(postseal_commits_total{result="rerun"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A commit hit an internal error. Look for group_failed in the log.
+
+      - alert: PostsealCommitsSlow
+        expr: histogram_quantile(0.99, rate(postseal_commit_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Commits take over 0.5 s. Check the database's disk and standbys.
+
+      - alert: PostsealOverloaded
+        expr: postseal_queue_entries > 5000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Envelopes arrive faster than they are committed. Check the database's load.
+
+      - alert: PostsealAuthenticationFailures
+        expr: rate(postseal_refusals_total{reason=~"unauthenticated|peer_rate_limited"}[5m]) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients use guessed or expired credentials. Look for refused in the log.
+
+      - alert: PostsealInvalidSignatures
+        expr: increase(postseal_refusals_total{reason="signature_invalid"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A device has a wrong key, or its credential was stolen. Run `postseal audit list`.
+
+      - alert: PostsealSweepFailing
+        expr: increase(postseal_sweep_failures_total[1h]) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: Deleting expired payloads fails. Look for sweep_failed in the log.
+
+  # Every server reports these gauges for the whole database, so the rules drop the instance.
+  - name: postseal-backlog
+    rules:
+      - alert: PostsealDeliveriesOverdue
+        expr: max without (instance) (postseal_overdue_seconds) > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Due deliveries wait for a worker. Start or add workers, and end long transactions.
+
+      - alert: PostsealIntentsOverdue
+        expr: max without (instance) (postseal_intent_age_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Intents are not being signed. Run `postseal intent list`.
+
+      - alert: PostsealDeadLetters
+        expr: max without (instance) (postseal_dead_letters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Deliveries have failed permanently. Run `postseal dead-letter list`, then redrive or dismiss them.
+
+      - alert: PostsealStreamGaps
+        expr: max without (instance) (postseal_streams_with_gaps) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Consumers wait for missing events. Run `postseal recover --dry-run` to list the streams.
+
+      - alert: PostsealSweepBehind
+        expr: max without (instance) (postseal_expired_payload_age_seconds) > 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Expired payloads are not being deleted. Check that a sweep runs.
+
+  # These rules need the node exporter and postseal-backup.service. Remove the group if you use neither.
+  - name: postseal-host
+    rules:
+      - alert: PostsealBackupMissing
+        expr: absent(time() - node_textfile_mtime_seconds{file=~".*postseal-backup.prom"} < 26 * 3600)
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: No backup succeeded in 26 hours, or the node exporter is down. Read the log of postseal-backup.
+
+      - alert: PostsealDiskLow
+        expr: node_filesystem_avail_bytes{job="postseal-host",fstype=~"ext4|xfs|btrfs|zfs"} / node_filesystem_size_bytes < 0.15
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: A disk has less than 15% free, and PostgreSQL stops on a full disk. Free some space.
