@@ -1,0 +1,69 @@
+"""promtool evaluates each alert rule on a healthy and on a faulty series."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from built import DIST, run
+
+RULES = DIST / "monitoring/postseal-alerts.yml"
+
+# Each alert's series, healthy samples and faulty samples. `a+b` starts at a and grows by b every minute.
+CASES = {
+    "Down": ('up{job="postseal"}', "1+0", "0+0"),
+    "Unavailable": ('postseal_refusals_total{reason="unavailable"}', "7+0", "0+1"),
+    "DatabaseUnreadable": ("postseal_backlog_read_timestamp_seconds", "0+60", "0+0"),
+    "NotAccepting": ("postseal_accepting", "1+0", "0+0"),
+    "Restarting": ("postseal_process_start_time_seconds", "7+0", "0+60"),
+    "CommitErrors": ('postseal_commits_total{result="rerun"}', "7+0", "0+1"),
+    "CommitsSlow": ('postseal_commit_seconds_bucket{le="0.25"}', "0+100", "0+90"),
+    "Overloaded": ("postseal_queue_entries", "4000+0", "6000+0"),
+    "AuthenticationFailures": ('postseal_refusals_total{reason="unauthenticated"}', "0+500", "0+700"),
+    "InvalidSignatures": ('postseal_refusals_total{reason="signature_invalid"}', "7+0", "0+1"),
+    "SweepFailing": ("postseal_sweep_failures_total", "0+0.1", "0+1"),
+    "DeliveriesOverdue": ("postseal_overdue_seconds", "200+0", "400+0"),
+    "IntentsOverdue": ("postseal_intent_age_seconds", "200+0", "400+0"),
+    "DeadLetters": ("postseal_dead_letters", "0+0", "1+0"),
+    "StreamGaps": ("postseal_streams_with_gaps", "0+0x30 1+0", "1+0"),
+    "SweepBehind": ("postseal_expired_payload_age_seconds", "3000+0", "4000+0"),
+    "BackupMissing": ('node_textfile_mtime_seconds{file="postseal-backup.prom"}', "-86400+0", "-93600+0"),
+    "DiskLow": ('node_filesystem_avail_bytes{job="postseal-host",fstype="ext4"}', "20+0", "10+0"),
+}
+HEALTHY = {series: healthy for series, healthy, _ in CASES.values()} | {
+    'postseal_commit_seconds_bucket{le="1.0"}': "0+100",
+    'postseal_commit_seconds_bucket{le="+Inf"}': "0+100",
+    'node_filesystem_size_bytes{job="postseal-host",fstype="ext4"}': "100+0",
+}
+
+
+def assert_firing(samples: dict[str, str], alerts: list[str], folder: Path) -> None:
+    """Check that exactly these alerts fire after 70 minutes."""
+    expected = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "70m",
+        "exp_samples": [{"labels": f'{{alertname="Postseal{alert}"}}', "value": 1} for alert in alerts],
+    }
+    inputs = [{"series": series, "values": f"{values}x70"} for series, values in samples.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [expected]}
+    (folder / "test.json").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
+    run("promtool", "test", "rules", folder / "test.json")
+
+
+def test_rules_are_valid_and_each_has_a_case():
+    run("promtool", "check", "rules", RULES)
+    assert re.findall(r"alert: Postseal(\w+)", RULES.read_text()) == list(CASES)
+
+
+def test_healthy_service_fires_no_alert(tmp_path: Path):
+    assert_firing(HEALTHY, [], tmp_path)
+
+
+def test_missing_metrics_fire_alerts(tmp_path: Path):
+    assert_firing({"unrelated": "1+0"}, ["Down", "BackupMissing"], tmp_path)
+
+
+@pytest.mark.parametrize("alert", CASES)
+def test_fault_fires_only_its_alert(alert: str, tmp_path: Path):
+    series, _, faulty = CASES[alert]
+    assert_firing(HEALTHY | {series: faulty}, [alert], tmp_path)
