@@ -15,8 +15,6 @@ KEPT = [pytest.param(name, file, id=f"{name}-{file.stem}") for name in HARNESSES
 MAX_KEPT_FILES = 200
 MAX_KEPT_FILE_BYTES = 9 * 1024
 
-RUNS = {"body": 2000, "payload": 2500, "kind": 400, "lines": 2000, "peer": 4000, "head": 4000, "enrol": 4000}
-"""How many inputs `make test` tries, about a second's worth each."""
 MAX_INPUT_BYTES = {"kind": 4096, "body": 8192}
 MAX_INPUT_S = 10
 """No input of at most 8 KiB may take longer, on a busy machine too."""
@@ -59,9 +57,9 @@ needs_atheris = pytest.mark.skipif(
 
 
 @needs_atheris
-@pytest.mark.parametrize("name", HARNESSES)
-def test_a_seeded_fuzzer_run_finds_no_failure(name: str, tmp_path: Path):
-    fuzz(name, tmp_path, "-seed=1", f"-runs={RUNS[name]}", deadline_s=100)
+def test_a_seeded_fuzzer_run_finds_no_failure(tmp_path: Path):
+    """Instrumenting takes seconds per harness, so only the soak test fuzzes the others."""
+    fuzz("body", tmp_path, "-seed=1", "-runs=2000", deadline_s=200)
 
 
 @needs_atheris
