@@ -10,6 +10,7 @@ from uuid import UUID, uuid4
 import psycopg
 
 from fleet import as_owner, local_operator
+from outgoing import new_destination
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import Connection, in_transaction
@@ -163,16 +164,9 @@ def place(
     max_pending: int = 1000,
 ) -> Place:
     """Make a destination, and its tenant and project where they are missing."""
-    with as_owner(access) as owner:
-        owner.execute("INSERT INTO tenants VALUES (%s) ON CONFLICT DO NOTHING", [tenant])
-        owner.execute("INSERT INTO projects VALUES (%s, %s) ON CONFLICT DO NOTHING", [tenant, project])
-
-    async def work(connection: Connection) -> int | None:
-        url = URL if mode == "push" else None
-        return await destinations.create(connection, tenant, project, name, mode=mode, url=url, max_pending=max_pending)
-
-    stream = transact(access, work, Part.ADMIN)
-    assert stream is not None
+    stream = new_destination(
+        access, name, tenant=tenant, project=project, mode=mode, url=URL, max_pending=max_pending
+    ).stream
     return Place(access, tenant, project, name, stream)
 
 

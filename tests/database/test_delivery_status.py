@@ -12,13 +12,7 @@ from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.deliveries import (
-    Cancelled,
-    DeliveryDetails,
-    FailedAttempt,
-    cancel,
-    find_delivery,
-)
+from postseal.delivery.deliveries import Cancelled, DeliveryDetails, FailedAttempt, cancel, find_delivery
 from postseal.delivery.relay import IntentQuery, drop_intents, list_intents, take_intents
 from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict

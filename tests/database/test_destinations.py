@@ -1,15 +1,14 @@
 """Constraints, lists and health of destinations, and access to their secrets."""
 
-import asyncio
 from uuid import UUID, uuid4
 
 import pytest
-from orders import URL, Place, empty, place, settled, transact
+from orders import URL, Place, empty, place, run_operation, settled, transact
 from psycopg import errors
 
-from fleet import as_owner, local_operator
+from fleet import as_owner
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Part
 from postseal.database.transaction import Connection
 from postseal.delivery import destinations
 from postseal.delivery.destination_secrets import INSERT_ENCRYPTED, TargetRow, read_targets
@@ -28,12 +27,7 @@ def access(shared_access: Access) -> Access:
 
 def listed(access: Access, tenant: str | None, query: DestinationsQuery) -> DestinationList:
     """Return a page of destinations."""
-
-    async def run() -> DestinationList:
-        async with Database(access.of(Part.ADMIN), prepare=False, size=1) as database:
-            return await destinations.list_destinations(local_operator(database, tenant), query)
-
-    return asyncio.run(run())
+    return run_operation(access, destinations.list_destinations, query, tenant)
 
 
 def found(orders: Place) -> Destination:
@@ -41,15 +35,11 @@ def found(orders: Place) -> Destination:
     return listed(orders.access, orders.tenant, DestinationsQuery(orders.project, orders.name)).items[0]
 
 
-@pytest.mark.parametrize(("mode", "url"), [("push", None), ("pull", URL)])
-def test_only_push_destinations_have_an_address(access: Access, mode: destinations.Mode, url: str | None):
-    place(access)
-
-    async def work(connection: Connection) -> None:
-        await destinations.create(connection, "acme", "apollo", "others", mode=mode, url=url, max_pending=1)
-
-    with pytest.raises(errors.CheckViolation):
-        transact(access, work, Part.ADMIN)
+def test_only_push_destinations_have_an_address(access: Access):
+    orders = place(access)
+    for statement in ("UPDATE destinations SET url = NULL", "UPDATE destinations SET mode = 'pull'"):
+        with pytest.raises(errors.CheckViolation):
+            orders.as_owner(statement)
 
 
 def test_a_destination_reports_its_backlog_and_health(access: Access):
@@ -94,14 +84,10 @@ def test_retiring_a_device_permanently_disables_its_pull_destinations(access: Ac
     mine[1].disable()
     before = found(mine[1]).disabled_at_ms
 
-    async def retire() -> None:
-        async with Database(access.of(Part.ADMIN), prepare=False) as database:
-            await retire_device(local_operator(database), DeviceName("d1"))
-
     with as_owner(access) as owner:
         owner.execute("INSERT INTO devices (tenant, device, account) VALUES ('acme', 'd1', 'd1')")
         try:
-            asyncio.run(retire())
+            run_operation(access, retire_device, DeviceName("d1"))
         finally:
             owner.execute("DELETE FROM devices")  # The database is shared with the other tests.
     assert [found(each).disabled_reason for each in mine] == ["retired", "retired"]

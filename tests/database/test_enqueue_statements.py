@@ -3,27 +3,13 @@
 from uuid import uuid4
 
 import pytest
-from orders import (
-    Place,
-    empty,
-    place,
-    require_whole,
-    seal,
-    sealed_row,
-    transact,
-    transact_in_loop,
-)
+from orders import Place, empty, place, require_whole, seal, sealed_row, transact, transact_in_loop
 from psycopg import errors
 
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import Connection
-from postseal.delivery.enqueue import (
-    Lookup,
-    find_existing,
-    insert_deliveries,
-    lock_destinations,
-)
+from postseal.delivery.enqueue import Lookup, find_existing, insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
 from postseal.registry.signing_keys import SigningKey, list_signing
 
@@ -62,7 +48,7 @@ def test_lookups_are_scoped_to_the_tenant_and_the_stream(access: Access):
 
     async def work(connection: Connection) -> None:
         for tenant, each, counts in (("acme", orders, (1, 1, 1)), ("acme", other, (0, 0, 1)), ("b", orders, (0, 0, 0))):
-            found = await find_existing(connection, tenant, [Lookup(each.stream, "key:0001", delivery, event)])
+            found = await find_existing(connection, tenant, [Lookup(each.stream, "key:0001", delivery)], event)
             assert (len(found.by_key), len(found.by_event), len(found.by_delivery)) == counts
 
     transact(access, work)

@@ -174,7 +174,7 @@ CANNOT: dict[Part, list[str]] = {
         ),
     ],
 }
-# What an application can do with intents, the only other table, is in test_waiting_intents.py.
+# What an application can do with intents, the only other table, is in test_intents.py.
 NOTHING_ELSE = [
     statement.format(table)
     for table in TABLES - {"intents", "schema_migrations"}

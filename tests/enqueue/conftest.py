@@ -17,12 +17,6 @@ ATTEMPT_LIMIT = 8
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    """Psycopg needs asyncio."""
-    return "asyncio"
-
-
-@pytest.fixture
 async def database(access: Access) -> AsyncIterator[Database]:
     """A pool of the delivery role."""
     async with Database(access.of(Part.DELIVERY), prepare=True) as database:

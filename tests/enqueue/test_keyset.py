@@ -30,16 +30,16 @@ HOUR_S = 3_600
 
 
 class Signing:
-    """A tenant's signing keys: their acts, their files, and the set as a device is given it."""
+    """A tenant's signing keys: their operations, their files, and the set as a device is given it."""
 
     def __init__(self, access: Access, database: Database, folder: Path) -> None:
         self.access, self.database, self.folder = access, database, folder
 
-    async def do(self, act: Any, *arguments: Any, **options: Any) -> Any:
-        """One act."""
+    async def do(self, operation: Any, *arguments: Any, **options: Any) -> Any:
+        """One operation."""
         async with Database(self.access.of(Part.ADMIN), prepare=True, size=1) as admin:
             operator = Operator(admin, Settings(key_removal_days=1), "os:ada", "acme")
-            return await operator.transact(lambda operator: act(operator, *arguments, **options))
+            return await operator.transact(lambda operator: operation(operator, *arguments, **options))
 
     async def rotate(self) -> bytes:
         """Another key in place of the active one; its seed."""
@@ -73,7 +73,7 @@ def keyid_of(seed: bytes) -> str:
     return keyid
 
 
-def believed(raw: bytes, *seeds: bytes, version: int = 0) -> keyset.Keyset:
+def verified(raw: bytes, *seeds: bytes, version: int = 0) -> keyset.Keyset:
     return verify_update(raw, tenant="acme", trusted=trusting(*seeds), version=version)
 
 
@@ -85,12 +85,12 @@ def forged(seed: bytes, payload: Any, kind: str = keyset.KEYSET_PAYLOAD_TYPE) ->
 
 
 async def test_old_key_verifies_two_rotations(signing: Signing, first: bytes) -> None:
-    before = believed(await signing.served(), first)
+    before = verified(await signing.served(), first)
     second = await signing.rotate()
-    between = believed(await signing.served(), first, version=before.version)
+    between = verified(await signing.served(), first, version=before.version)
     third = await signing.rotate()
     raw = await signing.served()
-    after = believed(raw, first, version=between.version)
+    after = verified(raw, first, version=between.version)
     assert before.version < between.version < after.version
     assert verify_update(raw, tenant="acme", trusted=between.trusted(), version=between.version) == after
     assert after.trusted() == trusting(first, second, third)
@@ -117,10 +117,10 @@ async def test_revoked_key_neither_signs_nor_is_trusted(signing: Signing, first:
     raw = await signing.served()
     assert [each["keyid"] for each in json.loads(raw)["signatures"]] == [keyid_of(second)]
     with pytest.raises(KeysetRefused, match="no signature"):
-        believed(raw, first)
-    followed = believed(raw, second)
-    assert followed.trusted() == trusting(second)
-    assert [key.state for key in followed.keys] == ["revoked", "active"]
+        verified(raw, first)
+    updated = verified(raw, second)
+    assert updated.trusted() == trusting(second)
+    assert [key.state for key in updated.keys] == ["revoked", "active"]
 
 
 async def test_removed_key_is_omitted(signing: Signing, first: bytes) -> None:
@@ -129,7 +129,7 @@ async def test_removed_key_is_omitted(signing: Signing, first: bytes) -> None:
         owner.execute("UPDATE signing_keys SET accept_until = now() - interval '9 days' WHERE state = 'retiring'")
     await signing.do(keys.remove_key, KeyName(keyid_of(first)))
     raw = await signing.served()
-    assert [key.keyid for key in believed(raw, second).keys] == [keyid_of(second)]
+    assert [key.keyid for key in verified(raw, second).keys] == [keyid_of(second)]
     assert len(json.loads(raw)["signatures"]) == 1
 
 
@@ -154,7 +154,7 @@ async def test_standard_dsse_library_verifies_the_set(signing: Signing, first: b
 async def test_stale_foreign_and_malformed_sets_are_refused(signing: Signing, first: bytes) -> None:
     stranger = ed25519.generate()
     raw = await signing.served()
-    whole = believed(raw, first)
+    whole = verified(raw, first)
     document = json.loads(keyset.encode(whole))
     [key] = document["keys"]
     other = {"keyid": keyid_of(stranger), "publicKey": key["publicKey"], "state": "active"}
@@ -176,5 +176,5 @@ async def test_stale_foreign_and_malformed_sets_are_refused(signing: Signing, fi
     ]
     for body, version, line in refused:
         with pytest.raises(KeysetRefused, match=line):
-            believed(body, first, version=version)
-    assert believed(forged(first, document), first, version=whole.version) == whole
+            verified(body, first, version=version)
+    assert verified(forged(first, document), first, version=whole.version) == whole

@@ -8,10 +8,7 @@ from fleet import as_owner, local_operator
 from outgoing import new_destination, new_tenant
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.registry.devices import (
-    NewInvitation,
-    invite_device,
-)
+from postseal.registry.devices import NewInvitation, invite_device
 from postseal.registry.enrolment import enrol
 from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof

@@ -16,15 +16,7 @@ from applications import Application, new_application, new_intent
 from structlog.testing import CapturingLogger
 
 from fleet import as_owner
-from outgoing import (
-    Destination,
-    audited,
-    decision,
-    insert_intent,
-    new_destination,
-    require_whole,
-    signing_key,
-)
+from outgoing import Destination, audited, decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.database.transaction import Connection

@@ -245,20 +245,20 @@ WITH found AS MATERIALIZED (
 ), ordered AS MATERIALIZED (
     SELECT f.tenant, f.stream, f.sequence, p.mode FROM targets p JOIN found f ON f.stream = p.stream
     ORDER BY f.stream, f.sequence
-), revived AS (
+), removed AS (
     DELETE FROM settlements s USING ordered o
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (o.tenant, o.stream, o.sequence) AND (o.tenant, o.stream, o.sequence)
     RETURNING s.tenant, s.stream, s.sequence, s.attempt, s.code, o.mode
-), needed AS (
+), retained AS (
     UPDATE payloads p SET expires_at = NULL
-    FROM revived r
+    FROM removed r
     WHERE (p.tenant, p.stream, p.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
     SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at), r.attempt,
            r.attempt + %(budget)s, v.expires_at, r.code, r.attempt
-    FROM revived r
+    FROM removed r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
         WHERE v.tenant = r.tenant AND v.stream = r.stream AND v.sequence BETWEEN r.sequence AND r.sequence
@@ -266,14 +266,14 @@ WITH found AS MATERIALIZED (
     ) AS v
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
-    FROM (SELECT tenant, stream, count(*) AS number FROM revived GROUP BY tenant, stream) AS r
+    FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (r.tenant, r.stream) AND (r.tenant, r.stream)
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT count(*) FROM revived
+SELECT count(*) FROM removed
 """
 _NAMED: LiteralString = """
     SELECT s.tenant, s.stream, s.sequence

@@ -16,18 +16,9 @@ from psycopg import sql
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection
-from postseal.delivery.push.secrets import (
-    DeploymentKey,
-    Scheme,
-    for_receiver,
-    load_deployment_key,
-    make_secret,
-)
+from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, load_deployment_key, make_secret
 from postseal.errors import StartupError, Unavailable
-from postseal.registry.operation import (
-    Operator,
-    SecretResult,
-)
+from postseal.registry.operation import Operator, SecretResult
 from postseal.settings import Settings
 
 _log = structlog.get_logger("postseal.destinations")

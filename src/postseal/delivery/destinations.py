@@ -14,12 +14,7 @@ from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest, http_sender
-from postseal.delivery.push.secrets import (
-    PROBE,
-    DeploymentKey,
-    Scheme,
-    SecretUnusable,
-)
+from postseal.delivery.push.secrets import PROBE, DeploymentKey, Scheme, SecretUnusable
 from postseal.delivery.queue import Mode, bring_forward
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
@@ -256,40 +251,19 @@ WITH created AS (
     SET mode = excluded.mode, url = excluded.url, max_pending = excluded.max_pending, created_at = clock_timestamp(),
         disabled_at = NULL, disabled_reason = NULL
     WHERE d.disabled_reason = 'deleted'
-    RETURNING tenant, stream
+    RETURNING tenant, stream, url, highest, disabled_reason
 ), healthy AS (
     INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
     ON CONFLICT (tenant, stream) DO UPDATE
     SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL,
         paused_until = CASE WHEN %(url)s::text IS NOT NULL THEN clock_timestamp() + interval '10 seconds' END
 )
-SELECT stream FROM created
+SELECT stream, url, highest, disabled_reason FROM created
 """
-
-
-async def create(
-    connection: Connection,
-    tenant: str,
-    project: str,
-    destination: str,
-    *,
-    mode: Mode,
-    url: str | None,
-    max_pending: int,
-) -> int | None:
-    """Insert a destination and return its stream, or None if the name is taken."""
-    name = {"tenant": tenant, "project": project, "destination": destination}
-    cursor = await connection.execute(CREATE, name | {"mode": mode, "url": url, "max_pending": max_pending})
-    row = await cursor.fetchone()
-    return row[0] if row else None
 
 
 def _summary(document: Document) -> Document:
     return {name: document[name] for name in ("tenant", "project", "destination", "mode", "url", "maxPending")}
-
-
-def _created_view(created: Document) -> View:
-    return _summary(created) | {"secrets": [secret["receiver"] for secret in created["secrets"]]}
 
 
 def _check_url(operator: Operator, url: str) -> None:
@@ -297,6 +271,10 @@ def _check_url(operator: Operator, url: str) -> None:
         check_url(url, allow_http=operator.settings.allow_http)
     except ValueError as error:
         raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
+
+
+def _created_view(created: Document) -> View:
+    return _summary(created) | {"secrets": [secret["receiver"] for secret in created["secrets"]]}
 
 
 @operation(
@@ -323,15 +301,13 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
             raise AdminError(Reason.CONFLICT, f"device {name!r} is retired: enrol a new one")
 
     max_pending = request.max_pending or operator.settings.max_pending
-    stream = await create(
-        operator.connection, operator.tenant, project, name, mode=request.mode, url=request.url, max_pending=max_pending
-    )
-    if stream is None:
+    rows = await operator.fetch(_Row, CREATE, request, max_pending=max_pending)
+    if not rows:
         raise AdminError(
             Reason.CONFLICT,
             f"project {project!r} has a destination {name!r} already: change it, or choose another name",
         )
-    secrets = await add_secrets(operator, stream, _schemes(request.scheme or "v1")) if request.url else []
+    secrets = await add_secrets(operator, rows[0].stream, _schemes(request.scheme or "v1")) if request.url else []
     detail = {"secrets": _secret_ids(secrets)} if secrets else {}
     await _audit(operator, "destination.create", request, mode=request.mode, maxPending=max_pending, **detail)
     return CreatedDestination(name, request.mode, request.url, max_pending, secrets)
@@ -638,16 +614,16 @@ class TestResult(Result, omit_defaults=True):
     advice: str | None = None
 
 
-def _test_view(result: Document) -> View:
-    return f"the test of destination {result['destination']} succeeded" if result["delivered"] else []
-
-
 def _test_failure(result: Document) -> str | None:
     if result["delivered"]:
         return None
     status = f", HTTP {result['status']}" if "status" in result else ""
     advice = result.get("advice") or ADVICE.get(result["code"], "see the log of the sending machine")
     return f"the test of destination {result['destination']} failed ({result['code']}{status}): {advice}"
+
+
+def _test_view(result: Document) -> View:
+    return f"the test of destination {result['destination']} succeeded" if result["delivered"] else []
 
 
 @operation(

@@ -16,7 +16,6 @@ from uuid import UUID
 
 import structlog
 from msgspec import Struct, field
-from structlog.typing import FilteringBoundLogger
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
@@ -25,18 +24,10 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import TimeSlice
+from postseal.registry import signing_keys
 from postseal.registry.kinds import kinds_of
 from postseal.registry.operation import from_milliseconds
-from postseal.registry.signing_keys import (
-    FIND_ACTIVE,
-    PemFolder,
-    SigningFailed,
-    SigningKey,
-    SigningKeys,
-    folder_of,
-    list_signing,
-    sign,
-)
+from postseal.registry.signing_keys import PemFolder, SigningFailed, SigningKey, SigningKeys, folder_of, sign
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import ed25519
@@ -73,7 +64,7 @@ _REASONS = {
     EnqueueCode.SIGNING_FAILED: Reason.SIGNING_UNAVAILABLE,
     EnqueueCode.EXPIRED: Reason.REQUEST_INVALID,
 }
-_log: FilteringBoundLogger = structlog.get_logger("postseal.outbox")
+_log = structlog.get_logger("postseal.outbox")
 
 
 def new_id() -> UUID:
@@ -179,7 +170,6 @@ class Lookup(Struct, frozen=True, gc=False):
     stream: int
     idempotency_key: str
     delivery: UUID
-    event_id: UUID | None = None
 
 
 class Existing(Struct, frozen=True, gc=False):
@@ -292,8 +282,8 @@ class Outbox:
             destination = locked.destinations.get((project, name))
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
-            lookup = Lookup(destination.stream, ids.idempotency_key, new_id(), ids.event_id)
-            found = await find_existing(connection, tenant, [lookup])
+            lookup = Lookup(destination.stream, ids.idempotency_key, new_id())
+            found = await find_existing(connection, tenant, [lookup], ids.event_id)
             if existing := await _check_envelope(connection, tenant, envelope, found, self.kinds):
                 return _result(existing, name, ids.idempotency_key)
             if destination.is_retired:
@@ -467,9 +457,7 @@ def _read_address(envelope: Envelope, tenant: str, project: str) -> tuple[str, I
     if (route.tenant, route.project) != (tenant, project):
         raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
     if route.producer != PRODUCER:
-        raise Refused(
-            Reason.ROUTE_MISMATCH, f"the producer must be {PRODUCER}: use `postseal envelope seal --delivery`"
-        )
+        raise Refused(Reason.ROUTE_MISMATCH, f"the producer must be {PRODUCER}: use `envelope seal --delivery`")
     audience = claims.members["route"].get("audience")
     if not isinstance(audience, str) or not ID.fullmatch(audience):
         raise Refused(Reason.IDENTITY_OUT_OF_BOUNDS, "route.audience must be the name of a destination")
@@ -481,7 +469,8 @@ async def _check_envelope(
 ) -> Existing | None:
     """Verify an envelope and its identifiers. Returns its delivery if it is a repeat. Raises Refused."""
     original = next((each for each in found.by_event.values() if each.event_identity == envelope.identity), None)
-    key = next((key for key in await list_signing(connection, tenant) if key.keyid == envelope.keyid), None)
+    keys = {key.keyid: key for key in await signing_keys.list_signing(connection, tenant)}
+    key = keys.get(envelope.keyid)
     # A repeat stores nothing. Refusing it after its key has ended would invite a second delivery.
     if not key and not original:
         raise Refused(Reason.KEY_UNKNOWN, "the key is not an active or retiring signing key of the tenant")
@@ -537,11 +526,10 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
 
     After a restore or failover, a destination first skips the sequences that its receiver may have seen.
     """
-    distinct = list(dict.fromkeys(names))
     parameters = {
-        "tenants": arrays.repeated(tenant, len(distinct)),
-        "projects": arrays.texts([project for project, _ in distinct]),
-        "names": arrays.texts([name for _, name in distinct]),
+        "tenants": arrays.repeated(tenant, len(names)),
+        "projects": arrays.texts([project for project, _ in names]),
+        "names": arrays.texts([name for _, name in names]),
     }
     seen = seen_positions()
     async with connection.pipeline():
@@ -549,7 +537,7 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
         locked = await connection.execute(LOCK_DESTINATIONS, parameters, binary=True)
         read = await connection.execute(READ_SETTLED, parameters, binary=True)
         clock = await connection.execute(READ_CLOCK, binary=True)
-        active = await connection.execute(FIND_ACTIVE, {"tenant": tenant}, binary=True)
+        active = await connection.execute(signing_keys.FIND_ACTIVE, {"tenant": tenant}, binary=True)
         newest = await connection.execute(READ_TIMELINE, binary=True)
     settled = dict(await read.fetchall())
     [(now_ms,)] = await clock.fetchall()
@@ -588,12 +576,12 @@ FROM (
     ) AS v
     UNION ALL
     SELECT 'event', v.*
-    FROM unnest(%(event_tenants)s::text[], %(event_streams)s::bigint[], %(events)s::uuid[]) AS w (tenant, stream, name)
+    FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS w (tenant, stream)
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
-        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.event_id BETWEEN w.name AND w.name
+        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.event_id BETWEEN %(event)s AND %(event)s
         ORDER BY v.event_id LIMIT 1
-    ) AS v
+    ) AS v WHERE %(event)s::uuid IS NOT NULL
     UNION ALL
     SELECT 'delivery', v.*
     FROM unnest(%(tenants)s::text[], %(deliveries)s::uuid[]) AS w (tenant, name)
@@ -610,17 +598,16 @@ LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
 """.replace("{state}", STATE)
 
 
-async def find_existing(connection: Connection, tenant: str, lookups: Sequence[Lookup]) -> Found:
-    """Find the deliveries that have any identifier in `lookups`. The caller has locked the destinations."""
-    events = [(lookup.stream, lookup.event_id) for lookup in lookups if lookup.event_id is not None]
+async def find_existing(
+    connection: Connection, tenant: str, lookups: Sequence[Lookup], event: UUID | None = None
+) -> Found:
+    """Find deliveries by `lookups` or by `event` id. Lock the destinations first."""
     parameters = {
         "tenants": arrays.repeated(tenant, len(lookups)),
         "streams": arrays.int8s([lookup.stream for lookup in lookups]),
         "keys": arrays.texts([lookup.idempotency_key for lookup in lookups]),
         "deliveries": arrays.uuids([lookup.delivery.bytes for lookup in lookups]),
-        "event_tenants": arrays.repeated(tenant, len(events)),
-        "event_streams": arrays.int8s([stream for stream, _ in events]),
-        "events": arrays.uuids([event.bytes for _, event in events]),
+        "event": event,
     }
     cursor = await connection.execute(FIND_EXISTING, parameters, binary=True)
     found = Found({}, {}, {})
@@ -707,6 +694,6 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
 
 
-def outbox_of(settings: Settings, database: Database, signing_keys: SigningKeys | None = None) -> Outbox:
+def outbox_of(settings: Settings, database: Database, keys: SigningKeys | None = None) -> Outbox:
     """Build the outbox. Signing keys default to the PEM directory. Raises StartupError."""
-    return Outbox(database, signing_keys or PemFolder(folder_of(settings)), kinds_of(settings), settings.attempt_limit)
+    return Outbox(database, keys or PemFolder(folder_of(settings)), kinds_of(settings), settings.attempt_limit)
