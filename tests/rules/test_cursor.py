@@ -24,7 +24,7 @@ def contiguous_of(retained: set[int], floor: int) -> int:
 
 @given(STEPS)
 def test_a_cursor_agrees_with_a_set(steps: list[tuple[str, int]]):
-    """Contiguous, highest, holes and `retains` after any mix of arrivals and raised floors."""
+    """Contiguous, highest, gaps and `retains` after any mix of arrivals and raised floors."""
     cursor, retained, floor = Cursor(), set[int](), 0
     for step, number in steps:
         if step == "raise":
@@ -50,9 +50,9 @@ def test_gaps_are_nonempty_and_never_adjacent(retained: set[int]):
     cursor = Cursor()
     for sequence in retained:
         cursor = cursor.retaining(sequence)
-    holes = cursor.gaps()
-    assert all(first <= last for first, last in holes)
-    assert all(last + 1 < first for (_, last), (first, _) in pairwise(holes))
+    gaps = cursor.gaps()
+    assert all(first <= last for first, last in gaps)
+    assert all(last + 1 < first for (_, last), (first, _) in pairwise(gaps))
 
 
 def test_the_floor_cannot_be_lowered():

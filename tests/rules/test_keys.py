@@ -59,10 +59,10 @@ def test_an_unused_or_finished_key_has_no_blockers(state: KeyState):
     ],
 )
 def test_each_use_blocks_removal_independently(use: Use, kind: BlockerKind, until: datetime | None):
-    [obstacle] = of_device(GONE, use, GONE)
-    assert (obstacle.kind, obstacle.until) == (kind, until)
-    assert obstacle.place == (None if kind is BlockerKind.WINDOW else "apollo")
-    assert free_at([obstacle]) == until
+    [blocker] = of_device(GONE, use, GONE)
+    assert (blocker.kind, blocker.until) == (kind, until)
+    assert blocker.place == (None if kind is BlockerKind.WINDOW else "apollo")
+    assert free_at([blocker]) == until
     if until is not None:
         assert of_device(use, now=until) == []
 
@@ -70,29 +70,29 @@ def test_each_use_blocks_removal_independently(use: Use, kind: BlockerKind, unti
 def test_a_key_that_can_sign_new_events_cannot_be_removed():
     """An active key is blocked indefinitely, and a retiring key until its deadline."""
     assert of_device(state=KeyState.ACTIVE) == [Blocker(BlockerKind.ACTIVE)]
-    [obstacle] = of_device(state=KeyState.RETIRING, accept_until=NOW + DAY)
-    assert obstacle == Blocker(BlockerKind.RETIRING, until=NOW + DAY)
+    [blocker] = of_device(state=KeyState.RETIRING, accept_until=NOW + DAY)
+    assert blocker == Blocker(BlockerKind.RETIRING, until=NOW + DAY)
 
 
 def test_all_blockers_are_reported_with_the_latest_end():
     """The end is unknown if any blocker has no end."""
     recent = Use("apollo", NOW, NOW + 7 * DAY, has_gaps=False)
-    obstacles = of_device(recent, Use("zeus", LONG_AGO, NOW + 3 * DAY, has_gaps=False))
-    assert [obstacle.kind for obstacle in obstacles] == [
+    blockers = of_device(recent, Use("zeus", LONG_AGO, NOW + 3 * DAY, has_gaps=False))
+    assert [blocker.kind for blocker in blockers] == [
         BlockerKind.WINDOW,
         BlockerKind.PAYLOAD,
         BlockerKind.PAYLOAD,
     ]
-    assert free_at(obstacles) == NOW + WINDOW + MAX_USE_LAG
-    assert free_at([*obstacles, Blocker(BlockerKind.GAPS, "zeus")]) is None
+    assert free_at(blockers) == NOW + WINDOW + MAX_USE_LAG
+    assert free_at([*blockers, Blocker(BlockerKind.GAPS, "zeus")]) is None
     assert free_at([]) is None
 
 
 def test_a_legal_hold_blocks_removal_of_the_verifying_keys():
     """The blocker has no known end. A key that signed nothing is exempt."""
-    [obstacle] = of_device(GONE, on_hold=True)
-    assert obstacle == Blocker(BlockerKind.ON_HOLD)
-    assert free_at([obstacle]) is None
+    [blocker] = of_device(GONE, on_hold=True)
+    assert blocker == Blocker(BlockerKind.ON_HOLD)
+    assert free_at([blocker]) is None
 
 
 def test_use_recent_retirement_and_legal_holds_block_signing_key_removal():
