@@ -141,7 +141,7 @@ def test_once_ends_when_nothing_is_left(on_database: Cli, access: Access, device
     """The output counts deleted payloads and payloads of finished deliveries whose expiry was set."""
     add_expired(access, device, 1200)
     assert on_database("sweep", "--once", "--json").document == {"swept": 1200, "expiriesSet": 0}
-    assert on_database("sweep", "--once").text == "swept  0\ndated  0\n"
+    assert on_database("sweep", "--once").text == "swept        0\nexpiriesSet  0\n"
     assert count_payloads(access) == 0
 
 

@@ -43,7 +43,7 @@ LARGE, RETAINED = 1_000_000, 20_000
 GROWTH_KIB = 64 * 1024
 
 UNCHECKED = (
-    "ALTER TABLE queue DROP CONSTRAINT queue_check, DROP CONSTRAINT queue_check1, DROP CONSTRAINT queue_lane_check"
+    "ALTER TABLE queue DROP CONSTRAINT queue_check, DROP CONSTRAINT queue_check1, DROP CONSTRAINT queue_mode_check"
 )
 UNCHECKED_ENDS = (
     "ALTER TABLE settlements DROP CONSTRAINT settlements_check, DROP CONSTRAINT settlements_check1,"
