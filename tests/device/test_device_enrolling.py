@@ -37,7 +37,7 @@ def enrol_with(plane: Plane, home: Path, code: str, name: str = "sensor", tenant
 def test_interrupted_enrolment_can_be_retried_with_the_same_code(
     plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, nth: int, *, arrives: bool
 ):
-    code, call, calls = plane.invite("sensor"), HttpClient._request, 0
+    code, call, calls = plane.invite("sensor"), HttpClient.request, 0
 
     def lose(client: HttpClient, *arguments: object) -> Response:
         nonlocal calls
@@ -48,7 +48,7 @@ def test_interrupted_enrolment_can_be_retried_with_the_same_code(
             call(client, *arguments)  # pyright: ignore[reportArgumentType]
         raise Lost
 
-    monkeypatch.setattr(HttpClient, "_request", lose)
+    monkeypatch.setattr(HttpClient, "request", lose)
     with pytest.raises(Lost):
         enrol_with(plane, tmp_path / "home", code)
     with Device(tmp_path / "home") as early, pytest.raises(NotEnrolled, match="postseal device init"):

@@ -6,13 +6,12 @@ import sqlite3
 import threading
 from contextlib import closing, suppress
 from dataclasses import asdict
-from urllib.parse import urlsplit
 from uuid import uuid4
 
 import msgspec
 
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Session
+from postseal.device.http import HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     Identity,
     KeyStore,
@@ -52,7 +51,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
     They are first sent under the old name, unless `skip_sync`: an event may then arrive under both names.
     """
-    _require_secure(url)
+    if not is_allowed_url(url):
+        raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
     home.create()
     keys, previous = KeyStore(home), None
     with home.lock("renewing"):
@@ -81,15 +81,6 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)
-
-
-def _require_secure(url: str) -> None:
-    with suppress(ValueError):
-        parts = urlsplit(url)
-        is_loopback = parts.scheme == "http" and parts.hostname in ("localhost", "127.0.0.1", "::1")
-        if parts.hostname and parts.port != 0 and (parts.scheme == "https" or is_loopback):
-            return
-    raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
 
 
 def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:

@@ -1,4 +1,4 @@
-"""The device's HTTP client: one persistent connection, deadlines for whole requests, no redirects.
+"""The HTTP client of devices and consumers: one persistent connection, deadlines for whole requests, no redirects.
 
 Gateways, proxies and login pages also send responses. Only a response in the service's own format counts. The status,
 `Retry-After` and `Date` of any other response are not trusted.
@@ -90,6 +90,7 @@ class _Problem(msgspec.Struct, frozen=True):
     reason: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
     retryable: bool = False
     highest: Unsigned = 0
+    detail: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +149,9 @@ def _foreign_response(status: int) -> RequestLost:
 class HttpClient:
     """Sends one request at a time. Requests raise Unreachable, or NotEnrolled if the credential is refused."""
 
+    user_agent = "postseal-device"
+    success_statuses: tuple[int, ...] = (HTTPStatus.OK,)
+
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
         self._session = session
@@ -181,26 +185,27 @@ class HttpClient:
 
     def get(self, path: str) -> Response:
         """Send a GET request."""
-        return self._request(path, None, {}, 0.0)
+        return self.request("GET", path, None, {}, 0.0)
 
     def post(self, path: str, document: Mapping[str, Any], *, wait_s: float = 0, seed: bytes | None = None) -> Response:
         """POST a JSON document, signed with `seed` or the session's key. `wait_s` is the duration of a long poll."""
         body, headers = msgspec.json.encode(document), {"Content-Type": "application/json"}
         if seed := seed or self._session.signing_seed():
             headers |= identity.sign_request(seed, method="POST", path=path, body=body)
-        return self._request(path, body, headers, wait_s)
+        return self.request("POST", path, body, headers, wait_s)
 
     def send(self, path: str, body: bytes, media_type: str) -> Response:
         """POST a body without a request signature."""
-        return self._request(path, body, {"Content-Type": media_type}, 0.0)
+        return self.request("POST", path, body, {"Content-Type": media_type}, 0.0)
 
-    def _request(self, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+    def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+        """Send a request with the session's credential, if it has one."""
         for _ in range(2):
             url, credential = self._session.endpoint()
             if credential is not None:
                 headers["Authorization"] = f"Bearer {credential}"
             with self._lock:
-                response = self._exchange(url, path, body, {"User-Agent": "postseal-device", **headers}, wait_s)
+                response = self._exchange(method, url, path, body, {"User-Agent": self.user_agent, **headers}, wait_s)
             if response.problem:
                 response.on_verified()
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
@@ -209,13 +214,15 @@ class HttpClient:
                 break
         raise NotEnrolled("the service does not accept this device's credential", NEW_CODE, code="credential_refused")
 
-    def _exchange(self, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
+    def _exchange(
+        self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
+    ) -> Response:
         self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
         try:
             connection = self._connect(url)
             with self._deadline(RESPONSE_TIMEOUT_S + wait_s):
                 with suppress(BrokenPipeError):  # An early response may explain why the peer stopped reading.
-                    connection.request("GET" if body is None else "POST", target.path.rstrip("/") + path, body, headers)
+                    connection.request(method, target.path.rstrip("/") + path, body, headers)
                 response = connection.getresponse()
                 received_s = time.monotonic()
                 raw = response.read(MAX_RESPONSE_BYTES + 1)
@@ -244,7 +251,7 @@ class HttpClient:
 
     def _parse(self, response: http.client.HTTPResponse, raw: bytes, received_s: float) -> Response:
         now_ms = _date_ms(response.headers.get("date"))
-        media_type, is_ok = response.headers.get_content_type(), response.status == HTTPStatus.OK
+        media_type, is_ok = response.headers.get_content_type(), response.status in self.success_statuses
 
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
@@ -333,6 +340,16 @@ class HttpClient:
         self._connection = self._socket = None
         for resource in filter(None, resources):
             resource.close()
+
+
+def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
+    """Return whether a credential may be sent to `url`. Plain HTTP is always allowed to this machine."""
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        allow_http = allow_http or parts.hostname in ("localhost", "127.0.0.1", "::1")
+        if parts.hostname and parts.port != 0:
+            return parts.scheme == "https" or (parts.scheme == "http" and allow_http)
+    return False
 
 
 def _proxy_for(host: str) -> SplitResult | None:

@@ -1,0 +1,310 @@
+"""`Feed` and `AsyncFeed`: the events of all devices of a project, in order.
+
+Both alternate between `_exchange`, which uses the network and fills a buffer, and `_take`, which never blocks.
+"""
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Final, Literal, Self
+
+from msgspec import Struct
+
+from postseal.consumer.events import Cursor, Event, Missing, Verifier
+from postseal.consumer.transport import Transport, log, run_in_thread
+from postseal.errors import Refused, Unavailable
+
+PAGE_ITEMS: Final = 1_000
+LONG_POLL_S: Final = 30
+ACK_INTERVAL_S: Final = 1
+BUSY_INTERVAL_S: Final = 0.02  # Between reads at the head, which keeps a reader within its rate limit.
+IDLE_INTERVAL_S: Final = 1.0  # Between empty reads. An overloaded service ends long polls immediately.
+CLOSE_RETRY_S: Final = 2.0
+
+
+class _Page(Struct):
+    items: list[Event | Missing]
+    next: int
+    check: str
+    head: int
+
+
+class _Claim(Struct):
+    reader: str
+    position: int
+
+
+class _Acknowledged(Struct):
+    position: int
+
+
+def _warn_of_missing(item: Missing) -> None:
+    log.warning("postseal: the feed has no data for %r. Pass on_missing to handle this.", item)
+
+
+class _Reader:
+    def __init__(
+        self,
+        url: str,
+        credential: str,
+        *,
+        project: str,
+        subscription: str | None = None,
+        after: int | Literal["now"] = 0,
+        check: str = "",
+        device: str | None = None,
+        kind: str | None = None,
+        partition: tuple[int, int] = (1, 1),
+        verify: bool = False,
+        follow: bool = True,
+        on_missing: Callable[[Missing], object] = _warn_of_missing,
+        retry_for_s: float = math.inf,
+        allow_http: bool = False,
+    ) -> None:
+        """Prepare to read a feed, without using the network. Raises ValueError for unusable arguments.
+
+        Args:
+            url: The service's URL.
+            credential: A credential with the role consumer.
+            project: The project to read.
+            subscription: The name under which the service keeps the cursor. It is created if necessary.
+            after: The last position that is already handled. An existing subscription continues at its own cursor.
+            check: The `check` of the event at `after`, to detect a restore of the service's database.
+            device: Read only this device's events.
+            kind: Read only events of this kind.
+            partition: `(i, n)` reads the i-th of n groups of devices, counting from 1.
+            verify: Verify each event's signature in this process too.
+            follow: Wait for new events. Otherwise, iteration stops at the end of the feed.
+            on_missing: Called in place of events that cannot be read. By default, a warning is logged.
+            retry_for_s: Seconds for which a failing request is retried.
+            allow_http: Allow an http:// URL beyond localhost.
+
+        """
+        if not 1 <= partition[0] <= partition[1]:
+            raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
+        if subscription is not None and check:
+            raise ValueError("A subscription keeps its own cursor. Pass either subscription, or after and check.")
+        self._new_transport = partial(Transport, url, credential, project, allow_http=allow_http)
+        self._transport = self._new_transport(retry_for_s=retry_for_s)
+        self._verifier = Verifier(self._transport, project) if verify else None
+        self._subscription_path = "" if subscription is None else f"/subscriptions/{subscription}"
+        self._after: int | Literal["now"] = after
+        self._filters = {"device": device, "kind": kind}
+        self._partition, self._partitions = "{}/{}".format(*partition), partition[1]
+        self._follow, self._on_missing = follow, on_missing
+        self._reader: str | None = None
+        self._is_open = self._is_at_head = False
+        self._buffer = deque[Event | Missing]()
+        self._next_read_s = self._next_ack_s = 0.0
+        # A position passes these four stages in order.
+        self._fetched = Cursor(0 if after == "now" else after, check)
+        self._yielded_position = 0
+        self._handled = Cursor(0, "")
+        self._saved_position = 0
+
+    def ack(self, event: Event) -> None:
+        """Mark `event` and all earlier events as handled. Raises ValueError without a subscription.
+
+        This never blocks. The feed saves its cursor about once a second during iteration, and when it is closed.
+        """
+        if not self._subscription_path:
+            raise ValueError("Only a subscription takes acknowledgements. Pass subscription, or store event.position.")
+        if event.position > self._yielded_position:
+            raise ValueError("This feed has not yielded the event. Acknowledge it on the feed that it came from.")
+        if event.position > self._handled.position:
+            self._handled = event
+
+    def _open(self) -> None:
+        if self._is_open:
+            return
+        call, path = self._transport.call, self._subscription_path
+        if path:
+            call("PUT", path, object, document={"from": self._after, "partitions": self._partitions, **self._filters})
+            claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition})
+            self._reader, self._fetched, self._saved_position = claim.reader, Cursor(claim.position, ""), claim.position
+        elif self._after == "now":
+            self._fetched = Cursor(call("GET", "/events", _Page, query={"limit": 1}).head, "")
+        self._is_open = True
+
+    def _has_ended(self) -> bool:
+        return self._transport.closed.is_set() or (self._is_at_head and not self._follow and not self._buffer)
+
+    def _has_unsaved_ack(self) -> bool:
+        return self._reader is not None and self._handled.position > self._saved_position
+
+    def _is_ack_due(self) -> bool:
+        return self._has_unsaved_ack() and time.monotonic() >= self._next_ack_s
+
+    def _take(self, limit: int) -> list[Event]:
+        """Take buffered events up to the next missing item. An empty list means that an exchange comes first."""
+        if limit < 1:
+            raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
+        if self._is_ack_due():
+            return []
+        events: list[Event] = []
+        while self._buffer and len(events) < limit:
+            item = self._buffer[0]
+            if isinstance(item, Event):
+                events.append(item)
+                self._yielded_position = item.position
+            elif events:
+                break
+            else:
+                self._on_missing(item)  # If this raises, the item stays in the buffer.
+            self._buffer.popleft()
+        if not self._buffer and self._handled.position >= self._yielded_position:
+            self._handled = self._fetched  # Positions that the filters left out must not count as lag.
+        return events
+
+    def _exchange(self) -> None:
+        try:
+            self._open()
+            if self._is_ack_due():
+                self._save_cursor(self._transport)
+            elif not self._buffer:
+                self._fetch_page()
+        except Unavailable:
+            if not self._transport.closed.is_set():
+                raise
+
+    def _fetch_page(self) -> None:
+        self._transport.closed.wait(self._next_read_s - time.monotonic())
+        started_s = time.monotonic()
+        expects_ack = self._reader is not None and self._fetched.position > self._saved_position
+        wait_s = 0 if not self._follow else ACK_INTERVAL_S if expects_ack else LONG_POLL_S
+        query = {
+            "after": self._fetched.position,
+            "check": self._fetched.check or None,
+            "limit": PAGE_ITEMS,
+            "wait": wait_s,
+            "partition": self._partition,
+            "envelope": "true" if self._verifier else None,
+            **({"reader": self._reader} if self._reader else self._filters),
+        }
+        page = self._transport.call("GET", f"{self._subscription_path}/events", _Page, query=query, wait_s=wait_s)
+        try:
+            for item in page.items:
+                self._buffer.append(self._verifier.verify(item) if self._verifier and isinstance(item, Event) else item)
+                self._fetched = item
+        except Refused:
+            if self._buffer:
+                return  # The valid events come first. The next page starts with the invalid one.
+            raise
+        self._fetched, self._is_at_head = Cursor(page.next, page.check), page.next == page.head
+        if self._is_at_head:
+            self._next_read_s = started_s + (BUSY_INTERVAL_S if page.items else IDLE_INTERVAL_S)
+
+    def _save_cursor(self, transport: Transport) -> None:
+        cursor = self._handled
+        ack = {"position": cursor.position, "check": cursor.check, "partition": self._partition, "reader": self._reader}
+        transport.call("POST", f"{self._subscription_path}/ack", _Acknowledged, document=ack)
+        self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + ACK_INTERVAL_S
+
+    def _close(self) -> None:
+        self._transport.close()
+        if self._has_unsaved_ack():
+            try:
+                with closing(self._new_transport(retry_for_s=CLOSE_RETRY_S)) as transport:
+                    self._save_cursor(transport)
+            except (Refused, Unavailable) as error:
+                log.warning("postseal: the cursor was not saved, so the next reader may repeat events: %s", error)
+
+
+class Feed(_Reader):
+    """An iterator over a project's events, for one thread. It reconnects without skipping or repeating an event.
+
+    Entering and iterating raise Unavailable after `retry_for_s`, and Refused if a retry cannot help: `reader_fenced`
+    if another reader has taken over the subscription, `position_lost` after a restore, and `signature_invalid`.
+
+    Example:
+        with Feed(url, credential, project="apollo", subscription="billing") as feed:
+            for event in feed:
+                handle(event.device, event.kind, event.data)
+                feed.ack(event)
+
+    """
+
+    def __enter__(self) -> Self:
+        try:
+            self._open()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        if batch := self._next_batch(1):
+            return batch[0]
+        raise StopIteration
+
+    def batches(self, limit: int = PAGE_ITEMS) -> Iterator[list[Event]]:
+        """Yield lists of 1 to `limit` events, without waiting for a list to fill."""
+        while batch := self._next_batch(limit):
+            yield batch
+
+    def close(self) -> None:
+        """Save the cursor, or log why that failed, and end the iteration. Another thread may call this."""
+        self._close()
+
+    def _next_batch(self, limit: int) -> list[Event]:
+        while not self._transport.closed.is_set():
+            if (batch := self._take(limit)) or self._has_ended():
+                return batch
+            self._exchange()
+        return []
+
+
+class AsyncFeed(_Reader):
+    """`Feed` for one asyncio task, with `async with` and `async for`. Cancelling a wait loses no event."""
+
+    _exchanging: asyncio.Future[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        try:
+            await run_in_thread(self._open)
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.aclose()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        if batch := await self._next_batch(1):
+            return batch[0]
+        raise StopAsyncIteration
+
+    async def batches(self, limit: int = PAGE_ITEMS) -> AsyncIterator[list[Event]]:
+        """Yield lists of 1 to `limit` events, without waiting for a list to fill."""
+        while batch := await self._next_batch(limit):
+            yield batch
+
+    async def aclose(self) -> None:
+        """Save the cursor, or log why that failed, and end the iteration. Another task may call this."""
+        await run_in_thread(self._close)
+
+    async def _next_batch(self, limit: int) -> list[Event]:
+        while not self._transport.closed.is_set():
+            if self._exchanging is None:
+                if (batch := self._take(limit)) or self._has_ended():
+                    return batch
+                self._exchanging = run_in_thread(self._exchange)
+            exchange = self._exchanging
+            await asyncio.wait([exchange])  # After a cancellation, the next call waits for the same exchange.
+            self._exchanging = None
+            exchange.result()
+        return []

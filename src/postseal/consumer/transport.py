@@ -1,0 +1,110 @@
+"""JSON calls to one project of the service, with retries, on the device's HTTP client."""
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from http import HTTPStatus
+from typing import Final, TypeVar
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
+from postseal.errors import Reason, Refused, Unavailable, Unreachable
+
+T = TypeVar("T")
+log: Final = logging.getLogger("postseal.consumer")
+
+
+class _Client(HttpClient):
+    user_agent = "postseal-consumer"
+    success_statuses = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
+
+
+class Transport:
+    """One connection, on which threads take turns. Raises ValueError for an unusable URL or credential."""
+
+    def __init__(self, url: str, credential: str, project: str, *, retry_for_s: float, allow_http: bool) -> None:
+        if not is_allowed_url(url, allow_http=allow_http):
+            raise ValueError("The URL must start with https://. For http:// beyond localhost, pass allow_http=True.")
+        credential = credential.strip()
+        if not (credential and credential.isascii() and credential.isprintable()):
+            raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
+        self.closed = threading.Event()
+        self._client = _Client(Session(url))
+        self._authorization = f"Bearer {credential}"
+        self._prefix = f"/v1/projects/{quote(project, safe='')}"
+        self._retry_for_s = retry_for_s
+
+    def close(self) -> None:
+        """Close the connection permanently. A call in another thread raises Unavailable."""
+        self.closed.set()
+        self._client.close()
+
+    def call(
+        self,
+        method: str,
+        path: str,
+        schema: type[T],
+        *,
+        query: Mapping[str, object] | None = None,
+        document: object = None,
+        headers: Mapping[str, str] | None = None,
+        wait_s: float = 0,
+    ) -> T:
+        """Send a request that is safe to repeat, and decode the response. `path` is relative to the project.
+
+        Parameters that are None are left out of `query`. `wait_s` is the duration of a long poll.
+        Raises Refused if a retry cannot help, and Unavailable once the request has failed for `retry_for_s` seconds.
+        """
+        target = self._prefix + quote(path)
+        if query:
+            target += "?" + urlencode({name: value for name, value in query.items() if value is not None})
+        body, fields = None, {"Authorization": self._authorization, **(headers or {})}
+        if document is not None:
+            body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
+
+        backoff, deadline_s = Backoff(), None
+        while not self.closed.is_set():
+            try:
+                response = self._client.request(method, target, body, fields, wait_s)
+                if (problem := response.problem) is None:
+                    return response.read(schema)
+                if problem.retryable:
+                    raise Unreachable(f"the service responded with {problem.reason}", response.retry_after_s)
+                raise _refusal(problem.reason, problem.detail)
+            except Unreachable as error:
+                if self.closed.is_set():
+                    break
+                deadline_s = deadline_s or time.monotonic() + self._retry_for_s
+                pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
+                if pause_s <= 0:
+                    raise Unavailable(f"{error.problem}. Check the URL and the service, then retry.") from None
+                log.warning("postseal: %s. Retrying in %.1f s.", error.problem, pause_s)
+                self.closed.wait(pause_s)
+        raise Unavailable("The client is closed. Create a new one.")
+
+
+def _refusal(reason: str, detail: str) -> Refused:
+    try:
+        return Refused(Reason(reason), detail)
+    except ValueError:  # The service is newer than this client.
+        return Refused(Reason.REQUEST_INVALID, f"{reason}: {detail}")
+
+
+def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Start `work` in a daemon thread. Long polls would exhaust asyncio's executor and delay the program's exit."""
+    future = Future[T]()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="postseal", daemon=True).start()
+    return asyncio.wrap_future(future)
