@@ -8,7 +8,7 @@ ARGS ?=
 WORKERS ?= 3
 
 .PHONY: bench-device bench-parts bench-sweep help install setup demo test soak check bench bench-large bench-outbox lock clean
-.PHONY: dist dist-files dist-test
+.PHONY: bench-feed dist dist-files dist-test
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -46,6 +46,9 @@ check: $(VENV)/.dev ## lint, format, types, import contracts
 
 bench: $(VENV)/.dev ## measure ingest beside pgbench and print the ratios
 	$(BIN)/python -m bench.ingest $(ARGS)
+
+bench-feed: $(VENV)/.dev ## measure a reader that follows 10,000 devices
+	$(BIN)/python -m bench.feed $(ARGS)
 
 bench-large: $(VENV)/.dev ## measure ingest with ten million identities, with holes, and into one stream
 	$(BIN)/python -m bench.large $(ARGS)

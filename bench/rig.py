@@ -80,21 +80,31 @@ class Site:
     load: Path
 
     def drive(
-        self, shares: Sequence[Share], lines: int, seconds: float, *, rate: float = 0, ahead: int | None = None
+        self,
+        shares: Sequence[Share],
+        lines: int,
+        seconds: float,
+        *,
+        rate: float = 0,
+        ahead: int | None = None,
+        connections: int = 0,
+        during: contextlib.AbstractContextManager[None] | None = None,
     ) -> dict[str, float]:
         """Send `shares`, `lines` envelopes a request, and measure; `rate` is in requests a second, 0 for the most.
 
         Each share has a connection of its own. With `ahead`, the requests of all shares, taken in turn, are one list
         for as many connections, and none is sent that is `ahead` or more places beyond an unanswered one.
+        With `connections`, the shares are dealt out to that many. `during` is entered while the load runs.
 
         Raises RuntimeError if anything was refused. The devices then stand behind what was sent.
         """
         file = self.home.with_suffix(".requests")
-        write_requests(file, shares, lines, as_one_list=ahead is not None)
+        write_requests(file, shares, lines, as_one_list=ahead is not None, connections=connections)
         command = [str(self.load), "127.0.0.1", str(self.server.port), str(seconds), str(rate), str(file)]
         command += [] if ahead is None else [str(len(shares)), str(ahead)]
         before = self._cpu_seconds()
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        with during or contextlib.nullcontext():
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
         after = self._cpu_seconds()
         file.unlink()
         if done.returncode:
@@ -104,8 +114,10 @@ class Site:
         refused = answer["lines_refused"] + answer["http_4xx"] + answer["http_5xx"]
         if refused:
             raise RuntimeError(f"{refused} envelopes or requests were refused: {answer}")
-        for share in shares:  # what was not sent leaves no hole: the next round begins after what was
-            share.device.sequence = contiguous(self.access, share.device)
+        with psycopg.connect(self.access.owner) as owner:
+            cursors = dict(owner.execute("SELECT producer, contiguous FROM postseal.streams").fetchall())
+        for share in shares:  # The next round continues after the envelopes that were sent, so it leaves no gap.
+            share.device.sequence = cursors[share.device.name]
         result = {"rate": envelopes / answer["seconds"], "p50_ms": answer["p50_ms"], "p99_ms": answer["p99_ms"]}
         return result | {f"{part}_cpu_us": round((after[part] - before[part]) * 1e6 / envelopes, 1) for part in before}
 
@@ -156,10 +168,10 @@ def database(home: Path) -> Generator[Access]:
 
 
 @contextmanager
-def serving(home: Path, settings: Mapping[str, object]) -> Generator[Server]:
+def serving(home: Path, settings: Mapping[str, object], processes: int = PROCESSES) -> Generator[Server]:
     """`postseal serve` on a free port."""
     command = [str(Path(sys.executable).with_name("postseal")), "serve", "--data-dir", str(home), "--port", "0"]
-    command += ["--processes", str(PROCESSES), "--json"]
+    command += ["--processes", str(processes), "--json"]
     variables = {ENVIRONMENT_PREFIX + name.upper(): str(value) for name, value in settings.items()}
     process = subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:
@@ -199,17 +211,6 @@ def enrolled(access: Access, names: Iterable[str]) -> list[Device]:
     return devices
 
 
-def contiguous(access: Access, device: Device) -> int:
-    """Where the device's stream stands."""
-    with psycopg.connect(access.owner) as owner:
-        row = owner.execute(
-            "SELECT contiguous FROM postseal.streams WHERE tenant = 'bench' AND project = 'main' AND producer = %s",
-            [device.name],
-        ).fetchone()
-    assert row is not None
-    return row[0]
-
-
 def in_order(devices: Sequence[Device], envelopes: float, lines: int, kind: str = TASK_STATUS) -> list[Share]:
     """At least so many envelopes, in whole requests, as many by each device: what follows in its stream."""
     each = requests_each(devices, envelopes, lines) * lines
@@ -221,10 +222,13 @@ def requests_each(devices: Sequence[Device], envelopes: float, lines: int) -> in
     return round(envelopes / lines / len(devices)) + 2
 
 
-def write_requests(file: Path, shares: Sequence[Share], lines: int, *, as_one_list: bool) -> None:
+def write_requests(file: Path, shares: Sequence[Share], lines: int, *, as_one_list: bool, connections: int = 0) -> None:
     """Sign and frame all that a measurement sends; load.c describes the form."""
     with ProcessPoolExecutor() as pool, file.open("wb") as out:
-        lists: Iterable[Iterable[bytes]] = pool.map(framed, shares, repeat(lines))
+        lists: Iterable[Iterable[bytes]] = pool.map(framed, shares, repeat(lines), chunksize=1 + len(shares) // 64)
+        if connections:
+            signed = list(lists)
+            lists = [chain.from_iterable(signed[first::connections]) for first in range(connections)]
         if as_one_list:
             lists = [chain.from_iterable(zip(*lists, strict=True))]
         for requests in map(list, lists):

@@ -56,6 +56,8 @@ class Reason(StrEnum):
     IDEMPOTENCY_KEY_MISSING = "idempotency_key_missing"
     DESTINATION_FULL = "destination_full"
     SIGNING_UNAVAILABLE = "signing_unavailable"
+    POSITION_LOST = "position_lost"
+    READER_FENCED = "reader_fenced"
 
     @property
     def retryable(self) -> bool:

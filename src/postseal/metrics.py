@@ -93,6 +93,7 @@ class Metrics:
         self.commit_seconds = histogram("commit_seconds", "Duration of group transactions", SECONDS)
         self.commits = _series(counter("commits_total", "Group transactions", "result"), CommitResult)
         self.queue_entries = self._gauge("queue_entries", "Entries awaiting commit; up to about 20,000 per process")
+        self.feed_items = counter("feed_items_total", "Feed items returned to consumers")
         self.signatures = counter("signatures_verified_total", "Signatures checked, valid or not")
         self.signature_seconds = counter("signature_seconds_total", "Time spent checking signatures")
         self.limiter_requests = counter("limiter_requests_total", "Rate limit decisions", "limiter", "decision")
@@ -137,6 +138,8 @@ class Metrics:
             "oldest_payload_age_s": gauge(
                 "oldest_payload_age_seconds", "Greatest age of a tenant's next event to expire"
             ),
+            "subscription_lag": gauge("subscription_lag", "Most feed positions that a subscription is behind"),
+            "subscription_lag_s": gauge("subscription_lag_seconds", "Age of the oldest unacknowledged feed position"),
             "tenants_on_hold": gauge("tenants_on_hold", "Tenants under a legal hold"),
             "expired_payloads": gauge("expired_payloads", "Expired payloads awaiting deletion, excluding legal holds"),
             "expired_age_s": gauge("expired_payload_age_seconds", "Longest wait of an expired payload for deletion"),

@@ -7,8 +7,6 @@ from pathlib import Path
 
 from ran import Cli
 
-from fleet import as_owner, enrol
-from postseal.database.access import Access
 from postseal.wire import ed25519
 from postseal.wire.envelope import unwrap
 
@@ -57,13 +55,3 @@ def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path)
     assert (
         "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"x":1.5}').why
     )
-
-
-def test_inbox_reports_envelopes_blocked_by_a_gap(on_database: Cli, access: Access):
-    device = enrol(access)
-    with_hole = "UPDATE streams SET highest = 5, above = '\\x10' WHERE producer = %s"
-    with as_owner(access) as owner:
-        owner.execute(with_hole, [device.name])
-    ran = on_database("inbox", "tail", device.tenant, device.project)
-    assert (ran.code, ran.out) == (0, "")
-    assert ran.err == f"postseal: {device.name} is retained up to 5, sequences 1-4 missing\n"

@@ -1,7 +1,6 @@
 """The effects and the text and JSON output of commands, on a real database."""
 
 import asyncio
-import json
 import os
 import pwd
 import stat
@@ -259,51 +258,6 @@ def test_audit_log_is_ordered_filtered_and_paginated(on_database: Cli, access: A
     assert lines[2].endswith('{"device":"d1"}')
     for wrong in (("--since", "yesterday"), ("--limit", 1001), ("--before", 1, "--after", 1)):
         assert on_database("audit", "list", "acme", *wrong).code == 2
-
-
-def test_inbox_is_ordered_and_stops_at_the_contiguous_cursor(on_database: Cli, access: Access) -> None:
-    """Expired payloads and closed ranges appear in sequence."""
-    device, other = enrol(access, "d1"), enrol(access, "d2")
-    send(access, device, 1, 2, 5, 7)
-    send(access, other, 1)
-    with as_owner(access) as owner:
-        owner.execute("DELETE FROM payloads WHERE stream = %s AND sequence = 1", [device.stream])
-    on_database("stream", "raise-floor", "acme", "apollo", "d1", 4, "--reason", "lost")
-
-    ran = on_database("inbox", "tail", "acme", "apollo", "--json")
-    assert (ran.code, ran.err) == (0, "postseal: d1 is retained up to 7, sequence 6 missing\n")
-    first, second, closed, fifth, others = [json.loads(line) for line in ran.out.splitlines()]
-    assert first == {
-        "producer": "d1",
-        "sequence": 1,
-        "acceptedAtMs": near_ms(0),
-        "eventIdentity": first["eventIdentity"],
-        "expired": True,
-    }
-    assert (second["sequence"], second["kind"], len(second["eventIdentity"])) == (2, "heartbeat", 64)
-    assert closed == {"producer": "d1", "from": 3, "to": 4, "closed": True}
-    assert (fifth["producer"], fifth["sequence"]) == ("d1", 5)
-    assert (others["producer"], others["sequence"]) == ("d2", 1)
-    only = on_database("inbox", "tail", "acme", "apollo", "--producer", "d1", "--after", 4).out
-    assert only.split()[:2] == ["d1", "5"]
-    assert only.split()[-1] == "heartbeat"
-    assert only.count("\n") == 1
-    assert on_database("inbox", "tail", "acme", "apollo", "--after", 4).code == 2
-    assert "tenant 'acme' has no project 'nope': see" in on_database("inbox", "tail", "acme", "nope").why
-    assert "not_found" in on_database("inbox", "tail", "acme", "apollo", "--producer", "d9").why
-
-
-def test_inbox_pagination_neither_skips_nor_repeats(
-    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("postseal.cli.inbox.PAGE_ENVELOPES", 2)
-    monkeypatch.setattr("postseal.cli.inbox.PAGE_STREAMS", 1)
-    for name in ("d1", "d2"):
-        send(access, enrol(access, name), 1, 2, 3, 4, 5)
-    shown = [
-        (line["producer"], line["sequence"]) for line in on_database("inbox", "tail", "acme", "apollo", "--json").lines
-    ]
-    assert shown == [(name, sequence) for name in ("d1", "d2") for sequence in range(1, 6)]
 
 
 def test_data_folder_from_migrate_suits_the_embedded_database(on_database: Cli, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`postseal inbox tail --follow` through an outage of its database."""
+"""`postseal feed tail --follow` through an outage of its database."""
 
 import asyncio
 import json
@@ -34,7 +34,7 @@ def test_follow_reports_an_outage_once_and_resumes() -> None:
     with own_server() as server:
         device = enrol(server.access, "d1")
         send(server.access, device, 1)
-        with started("inbox", "tail", "acme", "apollo", "--follow", "--json", **on(server.access)) as (tail, out, err):
+        with started("feed", "tail", "acme", "apollo", "--follow", "--json", **on(server.access)) as (tail, out, err):
             assert json.loads(out.next())["sequence"] == 1
             server.stop()
             assert "the database cannot be used at the moment" in err.next()

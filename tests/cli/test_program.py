@@ -89,7 +89,7 @@ def test_sigterm_exits_with_143_and_stops_an_unshared_database(run_folder: Path)
     assert ran("tenant", "create", "acme", **environment).returncode == 0
     assert ran("project", "create", "acme", "apollo", **environment).returncode == 0
     assert not is_running(home)
-    with started("inbox", "tail", "acme", "apollo", "--follow", **environment) as (tail, out, err):
+    with started("feed", "tail", "acme", "apollo", "--follow", **environment) as (tail, out, err):
         until(lambda: is_running(home))
         tail.send_signal(signal.SIGTERM)
         assert tail.wait(DEADLINE_S) == 143
@@ -106,15 +106,15 @@ def is_running(home: Path) -> bool:
     return True
 
 
-def test_inbox_follow_prints_each_event_once_until_interrupted(access: Access) -> None:
+def test_feed_follow_prints_each_event_once_until_interrupted(access: Access) -> None:
     device = enrol(access, "d1")
     send(access, device, 1)
-    with started("inbox", "tail", "acme", "apollo", "--follow", "--json", **on(access)) as (tail, out, err):
+    with started("feed", "tail", "acme", "apollo", "--follow", "--json", **on(access)) as (tail, out, err):
         assert json.loads(out.next())["sequence"] == 1
         send(access, device, 2, 3)
         send(access, enrol(access, "d2"), 1)
         lines = [json.loads(out.next()) for _ in range(3)]
-        assert {(line["producer"], line["sequence"]) for line in lines} == {("d1", 2), ("d1", 3), ("d2", 1)}
+        assert {(line["device"], line["sequence"]) for line in lines} == {("d1", 2), ("d1", 3), ("d2", 1)}
         tail.send_signal(signal.SIGINT)
         assert tail.wait(DEADLINE_S) == 130
         assert (out.rest(), err.rest()) == ([], [])

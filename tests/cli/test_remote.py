@@ -1,5 +1,6 @@
 """Commands with `--url`, against a running service."""
 
+import asyncio
 import json
 import socket
 from collections.abc import Iterator
@@ -17,6 +18,8 @@ from running import DEADLINE_S, on, started
 from fleet import as_owner, enrol, issue
 from outgoing import new_destination, new_tenant
 from postseal.database.access import Access
+from postseal.service.compose import running_service
+from postseal.settings import Settings
 from postseal.wire.identity import generate_credential
 from until import until
 
@@ -212,3 +215,35 @@ def test_enrolment_before_the_first_signing_key_audits_no_refusal(
 
     until(lambda: "not_found" in reasons())
     assert reasons() == ["not_found"]
+
+
+def test_feed_and_subscription_commands(
+    local: Cli, remote: Cli, tenant: str, shared_access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.cli.feed.PAGE_ITEMS", 2)
+    device, project = enrol(shared_access, "d2", tenant=tenant), (tenant, "apollo")
+
+    async def send() -> None:
+        async with running_service(Settings(), shared_access) as service:
+            await service.inbox.receive_batch(device.inbound(b"\n".join(map(device.envelope, (1, 2, 5)))))
+
+    asyncio.run(send())
+    assert local("feed", "tail", *project).err == "postseal: events of d2 up to 5 wait for the missing sequence 3\n"
+    remote("stream", "raise-floor", *project, "d2", 4, "--reason", "lost")
+
+    created = remote("subscription", "create", *project, "billing", "--from", "now", "--partitions", 2, "--json")
+    assert created.document["positions"] == [4, 4]
+    assert local("subscription", "seek", *project, "billing", 1, "--yes", "--json").document["lag"] == 3
+    assert remote("feed", "lag", tenant).text.splitlines()[1].split()[:5] == ["apollo", "billing", "4", "1,1", "3"]
+    assert remote("subscription", "delete", *project, "billing", "--yes").code == 0
+    assert local("subscription", "list", tenant, "--json").document["items"] == []
+
+    monkeypatch.setenv("POSTSEAL_CREDENTIAL", issue(shared_access, tenant, None, ["apollo"], "consumer").reveal())
+    for run in (local, remote):
+        first, _, closed, _ = run("feed", "tail", *project).text.splitlines()
+        assert '  d2  1  heartbeat  {"bootId":' in first
+        assert closed.startswith("3  -  d2  3-4  (closed")
+        assert [line["position"] for line in run("feed", "tail", *project, "--last", 1, "--json").lines] == [4]
+        assert run("feed", "tail", *project, "--device", "d1").text == ""
+        assert "ends at position 4" in run("feed", "tail", *project, "--after", 5).why
+        assert run("feed", "tail", "other", "apollo").why

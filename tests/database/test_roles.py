@@ -169,7 +169,7 @@ CANNOT: dict[Part, list[str]] = {
         "SELECT reason FROM holds",
         *(
             statement.format(table)
-            for table in TABLES - {"payloads"}
+            for table in TABLES - {"payloads", "feed_ranges"}
             for statement in ("DELETE FROM {}", "INSERT INTO {} DEFAULT VALUES", "TRUNCATE {}")
         ),
     ],

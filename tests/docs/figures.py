@@ -39,6 +39,22 @@ def ingest(found: Results) -> str:
     )
 
 
+def feed(found: Results) -> str:
+    """What `make bench-feed` measured."""
+    return (
+        f"`{found['command']}`, {found['cpus']} cores:\n\n"
+        "| processes | requests | envelopes/s | with a reader | delay at the end | median delay at half load |\n"
+        "|---|---|---|---|---|---|\n"
+        + "".join(
+            f"| {processes} | {load} | {each['alone']:,} | {each['followed']:,} | {each['behind_ms']} ms "
+            f"| {each['latency_ms']} ms |\n"
+            for processes, loads in found["processes"].items()
+            for load, each in loads.items()
+        )
+        + f"\nA reader that catches up gets {found['read_rate']:,} events per second.\n"
+    )
+
+
 def large(found: Results) -> str:
     """What `make bench-large` measured."""
     pairs = (
@@ -122,6 +138,7 @@ def device(found: Results) -> str:
 
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "ingest": ingest,
+    "feed": feed,
     "parts": parts,
     "large": large,
     "outbox": outbox,

@@ -108,7 +108,7 @@ def output(home: Path, address: str) -> dict[str, str]:
 def test_quickstart(home: Path, output: dict[str, str]):
     """Covers the inbox, the audit log, each outcome of manual requests, and push, fetch and pull delivery."""
     assert output["device"].endswith("sent 1; pending 0\n")
-    assert re.search(r"^device-01  1  .*  heartbeat$", output["look"], re.MULTILINE)
+    assert re.search(r"^1  .*  device-01  1  heartbeat  ", output["look"], re.MULTILINE)
     for word in ("tenant.create", "device.enrol", "accepted"):
         assert word in output["look"]
     [event] = documents(output["read"])

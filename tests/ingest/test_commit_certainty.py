@@ -90,7 +90,7 @@ async def test_failed_write_acknowledges_nothing_and_rolls_back_the_group(
 ):
     for number, table in enumerate(WRITES):
         device = enrol(access, tenant=f"tenant-{number}")
-        bodies = batch(device)
+        bodies = batch(device)[: 1 if table == "feed_ranges" else None]  # Events behind a gap need no feed row.
         with trigger(access, table, raising(sqlstate)):
             require_unavailable(await send(service, device, bodies))
             require_nothing_written(access, device)

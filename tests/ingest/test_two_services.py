@@ -9,6 +9,7 @@ import pytest
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
 from postseal.errors import Outcome, Receipt, Verdict
+from postseal.registry.feed import FeedKey, FeedReader
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 
@@ -52,6 +53,10 @@ async def test_many_streams_in_groups_that_cross_do_not_deadlock(access: Access,
             return Counter(word for verdicts in answers for word in outcomes(verdicts))
 
         both = sum(await asyncio.gather(all_of_them(one), all_of_them(other)), Counter[str]())
+        for device in devices:
+            items = (await FeedReader(one.reads, FeedKey(device.tenant, device.project)).read(0, limit=1000)).items
+            assert [item.position for item in items] == list(range(1, 201))
+            assert [item.sequence for item in items if item.device == device.name] == list(range(1, 101))
     assert both.keys() <= set(Outcome)
     assert both[Outcome.DUPLICATE] == both.total() // 2 == 6 * 100
     for device in devices:

@@ -8,7 +8,13 @@ from psycopg import sql
 from fleet import as_owner
 from postseal.database.access import Access
 
-WRITES = {"identities": "INSERT", "payloads": "INSERT", "audit_events": "INSERT", "streams": "UPDATE"}
+WRITES = {
+    "identities": "INSERT",
+    "payloads": "INSERT",
+    "audit_events": "INSERT",
+    "streams": "UPDATE",
+    "feed_ranges": "INSERT",
+}
 """What a group writes, in the order of its statement."""
 
 

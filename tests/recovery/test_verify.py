@@ -102,8 +102,13 @@ BROKEN: dict[str, set[Found]] = {
     "UPDATE streams SET contiguous = 11, above = '\\x0b' {of_whole}": {
         inbound("identity_missing", 11),
         inbound("bitmap_malformed", 12),
+        inbound("feed_broken", 1),
     },
-    "UPDATE streams SET contiguous = 9, above = '\\x2d' {of_whole}": {inbound("bitmap_malformed", 10)},
+    "UPDATE streams SET contiguous = 9, above = '\\x2d' {of_whole}": {
+        inbound("bitmap_malformed", 10),
+        inbound("feed_broken", 1),
+    },
+    "INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1)": {("subscription_broken", "acme", None, None)},
     "UPDATE streams SET above = '\\x06' {of_whole}": {inbound("identity_unmarked", 15)},
     "UPDATE streams SET above = '\\x1e' {of_whole}": {inbound("identity_missing", 14)},
     "UPDATE streams SET above = '\\x1600' {of_whole}": {inbound("bitmap_malformed", 11)},
@@ -135,6 +140,7 @@ BROKEN: dict[str, set[Found]] = {
         inbound("identity_missing", 5, "device-09", "umbra"),
         inbound("highest_wrong", 5, "device-09", "umbra"),
         inbound("floor_unexplained", 2, "device-09", "umbra"),
+        ("feed_broken", "acme", None, 1),
         ("reference_broken", "acme", None, 1),
         ("audit_missing", "acme", None, 1),
         ("audit_missing", "acme", None, 3),

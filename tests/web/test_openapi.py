@@ -58,7 +58,7 @@ CHECKS = [
 EXAMPLES = 2
 """Random requests of each call."""
 SOAK_EXAMPLES = 500
-METHODS = ("get", "post")
+METHODS = ("get", "post", "put")
 
 schemathesis.serializer.alias(NDJSON, "text/plain")
 
@@ -159,7 +159,7 @@ def test_protocol_section_10_matches_the_routes_and_roles(document: dict[str, An
     section = (Path(__file__).parents[2] / "docs/protocol.md").read_text().split("## 10. HTTP")[1].split("## 11.")[0]
     listed: dict[str, str] = {}
     for cells in (line.split("|") for line in section.splitlines() if line.startswith("| `")):
-        listed |= dict.fromkeys(re.findall(r"`((?:GET|POST) [^`]+)`", cells[1]), cells[2].strip())
+        listed |= dict.fromkeys(re.findall(r"`((?:GET|POST|PUT) [^`]+)`", cells[1]), cells[2].strip())
     described = {
         f"{method.upper()} {path}": ", ".join(roles_of(operation)) or "anyone"
         for path, item in document["paths"].items()
@@ -198,6 +198,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     yield f"GET {admin}/{{producer}}", "operator", {"path_parameters": stream}
     floor = {"floor": 3, "reason": "the third is lost"}
     yield f"POST {admin}/{{producer}}/raise-floor", "operator", {"path_parameters": stream, "body": floor}
+    yield from feed_requests()
     spare = enrol(site.access, f"spare-{uuid4()}")
     token = str(spare.token.credential_id)
     for act in ("retire", "revoke", "remove"):
@@ -296,6 +297,25 @@ def good_destinations(world: World) -> Iterator[tuple[str, str | None, dict[str,
     yield "GET /v1/admin/projects/{project}/deliveries/count", "operator", project
     bills = {"path_parameters": {"project": "apollo", "destination": "bills"}}
     yield f"POST {path}/{{destination}}/delete", "operator", bills
+
+
+def feed_requests() -> Iterator[tuple[str, str, dict[str, Any]]]:
+    """Valid requests for the feed and its subscriptions."""
+    project = {"path_parameters": {"project": "apollo"}}
+    named = {"path_parameters": {"project": "apollo", "subscription": f"billing-{uuid4()}"}}
+    path, admin = "/v1/projects/{project}/subscriptions/{subscription}", "/v1/admin/projects/{project}"
+    yield "GET /v1/projects/{project}/events", "consumer", project | {"query": {"envelope": "true"}}
+    yield f"PUT {path}", "consumer", named | {"body": {"from": "start", "partitions": 1, "kind": "heartbeat"}}
+    yield f"GET {path}", "consumer", named
+    yield f"GET {path}/events", "consumer", named
+    yield f"POST {path}/ack", "consumer", named | {"body": {"position": 1, "check": ""}}
+    yield f"POST {path}/claim", "consumer", named | {"body": {"partition": "1/1"}}
+    yield f"POST {admin}/subscriptions", "operator", project | {"body": {"subscription": "billing"}}
+    for listing in ("subscriptions", "feed/lag"):
+        yield f"GET {admin}/{listing}", "operator", project
+        yield f"GET /v1/admin/{listing}", "operator", {}
+    yield f"POST {admin}/subscriptions/{{subscription}}/seek", "operator", named | {"body": {"position": 0}}
+    yield f"POST {admin}/subscriptions/{{subscription}}/delete", "operator", named
 
 
 def test_success_responses_match_the_document(world: World) -> None:
@@ -459,6 +479,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
         "destination": world.mailer.destination.name,
         "delivery": world.mailer.send().document["delivery"],
         "hold": "case-17",
+        "subscription": "billing",
     }
     statuses: set[int] = set()
     for name, operation in world.operations.items():

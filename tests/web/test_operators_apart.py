@@ -49,6 +49,8 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/destinations/{destination}/skip": [{"through": 99, **WHY}],
     "/projects/{project}/dead-letters/{delivery}/redrive": [{}],
     "/projects/{project}/deliveries": [{"destination": "orders", "data": decision()}],
+    "/projects/{project}/subscriptions": [{"subscription": "mine"}],
+    "/projects/{project}/subscriptions/{subscription}/seek": [{"position": "now"}],
     "/intents/cancel": [{}],
     "/projects/{project}/intents/cancel": [{}],
     **{
@@ -91,6 +93,9 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
     )
     orders.end(1, "dead", "status_4xx")
     insert_intent(site.access, tenant=tenant, project=project, destination=mark)
+    with as_owner(site.access) as owner:
+        owner.execute("INSERT INTO subscriptions VALUES (%s, %s, 'billing', 1, %s)", [tenant, project, mark])
+        owner.execute("INSERT INTO subscription_cursors VALUES (%s, %s, 'billing', 1)", [tenant, project])
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +158,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
     ids = {
         "project": {"apollo", "zeus"},
         "hold": {"case-17"},
+        "subscription": {"billing"},
         "device": set(DEVICES),
         "producer": set(DEVICES),
         "destination": {"orders", "elsewhere"},

@@ -20,7 +20,7 @@ from postseal.database.migrate import read_passwords
 from postseal.database.transaction import Connection
 from postseal.http import ingest
 from postseal.ingest import read
-from postseal.ingest.read import channel_of, read_contiguous
+from postseal.ingest.read import channel_of, read_positions
 from postseal.registry import authentication
 from postseal.rules.stream import StreamKey
 from postseal.settings import Settings
@@ -49,12 +49,12 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
     """Record each completed database poll."""
     done = Looks()
 
-    async def look(connection: Connection, wanted: Sequence[StreamKey]) -> dict[int, int]:
-        reached = await read_contiguous(connection, wanted)
+    async def look(connection: Connection, wanted: Sequence[StreamKey]) -> dict[str, int]:
+        reached = await read_positions(connection, wanted)
         done.put(Look(time.monotonic(), [stream.stream for stream in wanted]))
         return reached
 
-    monkeypatch.setattr(read, "read_contiguous", look)
+    monkeypatch.setattr(read, "read_positions", look)
     return done
 
 
@@ -240,13 +240,13 @@ def test_revocation_ends_a_long_poll_within_the_cache_lifetime(
     assert (answer.status, answer.reason) == (401, "unauthenticated")
 
 
-@pytest.mark.parametrize("hint", ["x", "1", "1:", "1:2:3", "1:2,", "9" * 5000 + ":1"])
+@pytest.mark.parametrize("hint", ["x", "1", "1:", "1:2:3", "1:2,", "1:" + "9" * 5000])
 def test_malformed_notification_is_detected(hint: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         read.decode_hint(hint)
 
 
 def test_notification_carries_positions_only_if_they_fit() -> None:
-    few = {1: 5, 7_000_000_000: 9_007_199_254_740_991}
+    few = {"1": 5, "acme/apollo": 9_007_199_254_740_991}
     assert read.decode_hint(read.encode_hint(few)) == few
     assert read.decode_hint(read.encode_hint(dict.fromkeys(range(1000), 1 << 50))) == {}

@@ -42,7 +42,7 @@ Try this in a second terminal:
   export POSTSEAL_DATA_DIR={folder}/data POSTSEAL_DEVICE_HOME={folder}/device
   {program} device send heartbeat '{heartbeat}'
   {program} device sync
-  {program} inbox tail demo main
+  {program} feed tail demo main
   {program} audit list demo
 """
 

@@ -366,7 +366,9 @@ class Problem(msgspec.Struct):
 class RemoteService:
     """A client of the admin API. It verifies certificates and follows no redirects. A failure ends the command."""
 
-    def __init__(self, url: str, credential_file: Path | None, tenant: str | None) -> None:
+    def __init__(
+        self, url: str, credential_file: Path | None, tenant: str | None, *, owner: str = "an operator"
+    ) -> None:
         try:
             parts = urlsplit(url)
             self._host, self._port, self._prefix = parts.hostname or "", parts.port, parts.path.rstrip("/")
@@ -386,7 +388,7 @@ class RemoteService:
         else:
             credential = os.environ.get("POSTSEAL_CREDENTIAL", "").strip()
         if not _is_token(credential):
-            fail("an operator's credential is required: set POSTSEAL_CREDENTIAL or use --credential-file")
+            fail(f"{owner}'s credential is required: set POSTSEAL_CREDENTIAL or use --credential-file")
         self._headers = {"Authorization": f"Bearer {credential}", "Content-Type": "application/json"}
         if tenant is not None:
             if not _is_token(tenant):
@@ -397,23 +399,25 @@ class RemoteService:
         """Return the operation's result with all its pages. Raises Unavailable if the outcome is unknown."""
         pager = Pager(operation, request)
         while pager.request is not None:
-            pager.add(self._call(operation, pager.request))
+            pager.add(
+                self.send(operation.method, *_encode(operation, pager.request), operation.result_type, operation.status)
+            )
         return pager.result
 
-    def _call(self, operation: AnyOperation, request: Request) -> Any:
-        target, body = _encode(operation, request)
-        status, content = self._send(operation.method, target, body)
+    def send(self, method: str, target: str, body: bytes | None, result_type: Any, success: int = 200) -> Any:
+        """Send one request and decode its result. Raises Unavailable if the outcome is unknown."""
+        status, content = self._send(method, target, body)
         for _ in range(RATE_LIMIT_RETRIES):
             # The rate limit applies before an operation starts, so repeating a write is safe too.
             if status != HTTPStatus.TOO_MANY_REQUESTS:
                 break
             sleep(1)
-            status, content = self._send(operation.method, target, body)
+            status, content = self._send(method, target, body)
         try:
-            if operation.result_type is None and status == HTTPStatus.NO_CONTENT:
+            if result_type is None and status == HTTPStatus.NO_CONTENT:
                 return None
-            if operation.result_type is not None and status == operation.status:
-                return msgspec.json.decode(content, type=operation.result_type)
+            if result_type is not None and status == success:
+                return msgspec.json.decode(content, type=result_type)
             problem = msgspec.json.decode(content, type=Problem)
         except (ValueError, RecursionError):
             raise Unavailable(f"unexpected response from {self._address} (HTTP {status})") from None

@@ -25,6 +25,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
+from postseal.registry.feed import FeedKey, trim
 from postseal.settings import Settings
 
 SWEEP_CONNECTIONS = 2  # one per database role
@@ -213,6 +214,7 @@ class Sweeper:
         self._default_retention_s = default_retention_s
         self._pause_s = pause_s
         self._after = ""
+        self._after_feed: FeedKey | None = None
         self._has_changed = self._has_skipped = False  # in the current round
         self._batch = MAX_BATCH
         self.counts = Counts()
@@ -252,6 +254,8 @@ class Sweeper:
             self.counts.expiries_set += expiries
             self._has_changed |= expiries > 0  # They can belong to tenants that this round has already passed.
             swept = await self._sweep.transact(partial(delete_expired, after=self._after, most=batch), tenant=None)
+            trim_feeds = partial(trim, after=self._after_feed, most=batch)
+            trimmed, self._after_feed = await self._sweep.transact(trim_feeds, tenant=None)
         except (Unavailable, psycopg.Error):
             self.counts.failed += 1
             raise
@@ -259,7 +263,7 @@ class Sweeper:
             self._batch = min(batch * 2, MAX_BATCH)
 
         self.counts.swept += swept.payloads
-        self._has_changed |= swept.payloads > 0
+        self._has_changed |= swept.payloads + trimmed > 0
         self._has_skipped |= swept.has_skipped
         self._after = swept.through
         return bool(self._after) or self._has_changed

@@ -21,6 +21,7 @@ from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
 from postseal.http.device import DeviceEndpoints
+from postseal.http.feed import FeedEndpoints
 from postseal.http.ingest import EnvelopeEndpoints, StreamEndpoints
 from postseal.http.openapi import reference_routes
 from postseal.http.request import (
@@ -59,6 +60,7 @@ class App:
         routes = [
             *DeviceEndpoints(service).routes(router),
             *EnvelopeEndpoints(service, refusals).routes(),
+            *FeedEndpoints(service).routes(router),
             *StreamEndpoints(service).routes(router),
             *SenderEndpoints(service, refusals).routes(router),
             *PullEndpoints(service).routes(router),

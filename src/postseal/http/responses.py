@@ -62,6 +62,8 @@ _STATUS_AND_TITLE_OF_REASON = {
     Reason.UNAVAILABLE: (503, "The service is unavailable and the outcome is unknown"),
     Reason.ENROLMENT_REFUSED: (403, "The enrolment is refused"),
     Reason.CLAIM_REPEATED: (409, "The claim number is not greater than the previous one"),
+    Reason.POSITION_LOST: (409, "The feed does not have this position"),
+    Reason.READER_FENCED: (409, "The partition has another reader"),
     Reason.NOT_FOUND: (404, "Not found"),
     Reason.METHOD_NOT_ALLOWED: (405, "The method is not allowed here"),
     Reason.REQUEST_INVALID: (400, "The request is not valid"),

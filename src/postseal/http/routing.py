@@ -44,6 +44,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
     "credential": Uuid,
     "delivery": Uuid,
     "hold": Id,
+    "subscription": Id,
 }
 
 Q = TypeVar("Q", bound=Struct)

@@ -7,7 +7,7 @@
 import asyncio
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Self
@@ -35,7 +35,7 @@ from postseal.limits import Cache
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
-from postseal.rules.stream import Cursor, StreamKey, decide
+from postseal.rules.stream import StreamKey, decide
 
 GROUP_ENTRIES = 256
 """A group of this size takes no further submission. This bounds how long its streams are locked."""
@@ -199,7 +199,7 @@ def _fail(group: list[_Submission], error: Unavailable) -> None:
 class CommitConnection:
     """Commits one group at a time on a dedicated connection, and reconnects when necessary.
 
-    `on_commit` receives the changed cursors after each confirmed commit.
+    `on_commit` receives each group after its commit is confirmed.
     """
 
     def __init__(
@@ -209,7 +209,7 @@ class CommitConnection:
         window: int,
         default_retention_s: int,
         metrics: Metrics,
-        on_commit: Callable[[Mapping[StreamKey, Cursor]], None],
+        on_commit: Callable[[Group], None],
     ) -> None:
         self._connect = connect
         self._window = window
@@ -285,7 +285,7 @@ class CommitConnection:
         if entries:
             self._failures.count = 0
         try:
-            self._on_commit(group.cursors)
+            self._on_commit(group)
         except Exception as error:  # noqa: BLE001 - a committed group must be acknowledged
             _log.error("notify_failed", error=type(error).__name__, at=where(error))
         return verdicts

@@ -24,13 +24,15 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Reason, Refused, Unavailable
+from postseal.ingest.store import Group
 from postseal.logs import where
 from postseal.registry import streams
 from postseal.registry.authentication import Role, VerifiedIdentity, require_role
+from postseal.registry.feed import FeedKey, read_heads
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
 from postseal.registry.operation import Result, milliseconds
 from postseal.registry.streams import Stream
-from postseal.rules.stream import Cursor, StreamKey
+from postseal.rules.stream import StreamKey
 from postseal.wire.envelope import to_base64url
 
 PAGE_PAYLOAD_BYTES = 256 * 1024
@@ -54,7 +56,7 @@ async def read_streams(
     if caller.role is Role.DEVICE:
         own = caller.device or ""
         return [await read_stream(database, caller, project, own)] if after < own else []
-    _require_project(caller, project)
+    require_project(caller, project)
     return await database.transact(
         lambda connection: streams.page(connection, caller.tenant, project, after=after, rows=limit),
         tenant=caller.tenant,
@@ -66,7 +68,7 @@ async def read_stream(database: Database, caller: VerifiedIdentity, project: str
     require_role(caller, Role.DEVICE, Role.CONSUMER)
     if caller.role is Role.DEVICE and producer != caller.device:
         raise _not_found()
-    _require_project(caller, project)
+    require_project(caller, project)
     return await database.transact(
         lambda connection: _find(connection, caller, project, producer), tenant=caller.tenant
     )
@@ -131,7 +133,7 @@ async def read_page(
 ) -> Page:
     """Return up to `limit` items that follow the sequence `after`."""
     require_role(caller, Role.CONSUMER)
-    _require_project(caller, project)
+    require_project(caller, project)
 
     async def work(connection: Connection) -> Page:
         stream = await _find(connection, caller, project, producer)
@@ -190,7 +192,7 @@ ORDER BY k.registered_at, k.keyid
 async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[ProducerKey]:
     """Return the public keys that verify a producer's envelopes, including tombstones, oldest first."""
     require_role(caller, Role.CONSUMER)
-    _require_project(caller, project)
+    require_project(caller, project)
 
     async def work(connection: Connection) -> list[ProducerKey]:
         await _find(connection, caller, project, producer)
@@ -217,7 +219,8 @@ async def _find(connection: Connection, caller: VerifiedIdentity, project: str, 
     return stream
 
 
-def _require_project(caller: VerifiedIdentity, project: str) -> None:
+def require_project(caller: VerifiedIdentity, project: str) -> None:
+    """Raise `not_found` unless the project is one of the caller's."""
     if project not in caller.projects:
         raise _not_found()
 
@@ -226,16 +229,20 @@ def _not_found() -> Refused:
     return Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
 
 
+def _topic(source: StreamKey | FeedKey) -> str:
+    return "/".join(source) if isinstance(source, FeedKey) else str(source.stream)
+
+
 @dataclass(eq=False, slots=True)
 class LongPoll:
-    """A reader that waits for a sequence above `after`."""
+    """A reader that waits for a stream or a feed to pass `after`."""
 
-    stream: StreamKey
+    source: StreamKey | FeedKey
     after: int
     woken: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def wait(self, wait_s: float) -> bool:
-        """Return True when the stream has passed `after` or the service stops, and False after `wait_s` seconds."""
+        """Return True when the source has passed `after` or the service stops, and False after `wait_s` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self.woken.wait()
@@ -257,12 +264,12 @@ class LongPolls:
         self._limit = limit
         self._tenant_limit = max(1, limit // 2)
         self._counts: Counter[str] = Counter()
-        self._by_stream: dict[int, set[LongPoll]] = {}
+        self._by_topic: dict[str, set[LongPoll]] = {}
         self._first_reader = asyncio.Event()
         self.ended = False
-        self._to_poll: set[int] = set()
+        self._to_poll: set[str] = set()
         self._poll_requested = asyncio.Event()
-        self._unsent: dict[StreamKey, Cursor] = {}
+        self._unsent: dict[str, int] = {}
         self._has_unsent = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -277,41 +284,41 @@ class LongPolls:
         await asyncio.wait(self._tasks)
 
     @contextmanager
-    def register(self, stream: StreamKey, after: int) -> Generator[LongPoll | None]:
+    def register(self, source: StreamKey | FeedKey, after: int) -> Generator[LongPoll | None]:
         """Register a reader until the block ends. Yields None if a limit is reached or the service is stopping."""
-        if self.ended or self._counts[stream.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
+        if self.ended or self._counts[source.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
             yield None
             return
-        reader = LongPoll(stream, after)
-        readers = self._by_stream.setdefault(stream.stream, set())
+        reader, topic = LongPoll(source, after), _topic(source)
+        readers = self._by_topic.setdefault(topic, set())
         readers.add(reader)
-        self._counts[stream.tenant] += 1
+        self._counts[source.tenant] += 1
         self._first_reader.set()
-        self._poll_soon({stream.stream})  # Envelopes may have arrived since the reader's query.
+        self._poll_soon({topic})  # Envelopes may have arrived since the reader's query.
         try:
             yield reader
         finally:
-            self._counts[stream.tenant] -= 1
+            self._counts[source.tenant] -= 1
             readers.remove(reader)
             if not readers:
-                del self._by_stream[stream.stream]
+                del self._by_topic[topic]
 
-    def _wake(self, stream: int, contiguous: int) -> None:
-        """Wake the stream's readers that are behind `contiguous`."""
-        for reader in self._by_stream.get(stream, ()):
-            if reader.after < contiguous:
+    def _wake(self, topic: str, position: int) -> None:
+        """Wake the topic's readers that are behind `position`."""
+        for reader in self._by_topic.get(topic, ()):
+            if reader.after < position:
                 reader.woken.set()
 
     def end(self) -> None:
         """Wake all readers and accept no new ones."""
         self.ended = True
-        for readers in self._by_stream.values():
+        for readers in self._by_topic.values():
             for reader in readers:
                 reader.woken.set()
 
-    def _poll_soon(self, streams: Iterable[int]) -> None:
-        """Query these streams without waiting for the next regular poll."""
-        self._to_poll.update(streams)
+    def _poll_soon(self, topics: Iterable[str]) -> None:
+        """Query these topics without waiting for the next regular poll."""
+        self._to_poll.update(topics)
         self._poll_requested.set()
 
     async def _run(self) -> None:
@@ -322,40 +329,41 @@ class LongPolls:
                     await self._poll_requested.wait()
             now_s = time.monotonic()
             if now_s >= due_s:
-                self._poll_soon(self._by_stream)
+                self._poll_soon(self._by_topic)
                 due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter between processes
             self._poll_requested.clear()
             await self._poll()
             await asyncio.sleep(MIN_POLL_S)
 
     async def _poll(self) -> None:
-        numbers, self._to_poll = self._to_poll, set()
-        streams = [next(iter(self._by_stream[number])).stream for number in numbers if number in self._by_stream]
-        if not streams:
+        topics, self._to_poll = self._to_poll, set()
+        sources = [next(iter(self._by_topic[topic])).source for topic in topics if topic in self._by_topic]
+        if not sources:
             return
         try:
-            found = await self._database.transact(lambda connection: read_contiguous(connection, streams), tenant=None)
+            found = await self._database.transact(lambda connection: read_positions(connection, sources), tenant=None)
         except Exception as error:  # noqa: BLE001 - polling must continue
             _log.warning("stream_poll_failed", error=type(error).__name__, at=where(error))
             return
-        for number, contiguous in found.items():
-            self._wake(number, contiguous)
+        for topic, position in found.items():
+            self._wake(topic, position)
 
-    def on_commit(self, cursors: Mapping[StreamKey, Cursor]) -> None:
-        """Announce committed cursors: to local readers now, to other processes with the next notification."""
-        if not cursors:
+    def on_commit(self, group: Group) -> None:
+        """Announce new positions: to local readers now, to other processes with the next notification."""
+        if not group.heads:
             return
-        for key, cursor in cursors.items():
-            self._wake(key.stream, cursor.contiguous)
-        self._unsent.update(cursors)
+        positions = {_topic(key): cursor.contiguous for key, cursor in group.cursors.items()}
+        positions |= {_topic(key): head for key, head in group.heads.items()}
+        for topic in positions.keys() & self._by_topic.keys():
+            self._wake(topic, positions[topic])
+        self._unsent |= {topic: max(position, self._unsent.get(topic, 0)) for topic, position in positions.items()}
         self._has_unsent.set()
 
     async def _send(self) -> None:
         while True:
             await self._has_unsent.wait()
             self._has_unsent.clear()
-            cursors, self._unsent = self._unsent, {}
-            hint = encode_hint({key.stream: cursor.contiguous for key, cursor in cursors.items()})
+            hint, self._unsent = encode_hint(self._unsent), {}
             try:
                 has_listener = await send_hint(self._hints, hint)
             except Exception as error:  # noqa: BLE001 - later hints must still be sent
@@ -372,36 +380,40 @@ class LongPolls:
             positions = decode_hint(hint)
         except ValueError:
             positions = {}  # NOTIFY needs no privilege, so the payload may be anything.
-        for stream, contiguous in positions.items():
-            self._wake(stream, contiguous)
+        for topic, position in positions.items():
+            self._wake(topic, position)
         if not positions:
-            self._poll_soon(self._by_stream)
+            self._poll_soon(self._by_topic)
 
 
 READ_CONTIGUOUS: LiteralString = """
-SELECT s.stream, s.contiguous
+SELECT s.stream::text, s.contiguous
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
 JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
 """
 
 
-async def read_contiguous(connection: Connection, streams: Sequence[StreamKey]) -> dict[int, int]:
-    """The contiguous cursor of each stream, by its number."""
-    tenants, numbers = [stream.tenant for stream in streams], [stream.stream for stream in streams]
-    cursor = await connection.execute(READ_CONTIGUOUS, {"tenants": tenants, "streams": numbers})
-    return dict(await cursor.fetchall())
+async def read_positions(connection: Connection, sources: Sequence[StreamKey | FeedKey]) -> dict[str, int]:
+    """Return the contiguous cursors of streams and the heads of feeds, by topic."""
+    positions: dict[str, int] = {}
+    if keys := [each for each in sources if isinstance(each, StreamKey)]:
+        parameters = {"tenants": [key.tenant for key in keys], "streams": [key.stream for key in keys]}
+        positions.update(await (await connection.execute(READ_CONTIGUOUS, parameters)).fetchall())
+    if feeds := [each for each in sources if isinstance(each, FeedKey)]:
+        positions |= {_topic(key): head for key, head in (await read_heads(connection, feeds)).items()}
+    return positions
 
 
-def encode_hint(positions: Mapping[int, int]) -> str:
-    """Return `stream:contiguous,...`. If that is too long, return the empty hint, which means "any stream"."""
-    hint = ",".join(f"{stream}:{contiguous}" for stream, contiguous in positions.items())
+def encode_hint(positions: Mapping[str, int]) -> str:
+    """Return `topic:position,...`. If that is too long, return the empty hint, which means "any topic"."""
+    hint = ",".join(f"{topic}:{position}" for topic, position in positions.items())
     return hint if len(hint) <= MAX_HINT_BYTES else ""
 
 
-def decode_hint(hint: str) -> dict[int, int]:
+def decode_hint(hint: str) -> dict[str, int]:
     """Parse the result of `encode_hint`. Raises ValueError."""
     pairs = (pair.split(":") for pair in hint.split(",") if hint)
-    return {int(stream): int(contiguous) for stream, contiguous in pairs}
+    return {topic: int(position) for topic, position in pairs}
 
 
 def channel_of(password: str) -> str:

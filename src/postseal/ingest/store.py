@@ -23,6 +23,7 @@ from postseal.database.transaction import (
 )
 from postseal.errors import Reason
 from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.feed import FeedKey, FeedRange, append_call
 from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
@@ -91,6 +92,7 @@ class Group(Struct, frozen=True):
     retained: list[Arrival] = []
     audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
     cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
+    heads: dict[FeedKey, int] = {}  # of the feeds that the commit has advanced
 
 
 LOCK_STREAMS: LiteralString = """
@@ -280,5 +282,15 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
                 retention_s=arrays.int8s(list(uses.values())),
             )
         )
-    *_, committed = await exchange(connection, [*calls, COMMIT])
+    projects = {row.stream: row.project for row in retained}
+    ranges = [
+        FeedRange(FeedKey(key.tenant, projects[key]), key.stream, before + 1, cursor.contiguous)
+        for key, cursor in cursors.items()
+        if (before := group.streams[key].cursor.contiguous) < cursor.contiguous
+    ]
+    if ranges:  # Last, because other groups of these projects wait from here until the commit.
+        calls.append(append_call(ranges))
+    *_, appended, committed = await exchange(connection, [*calls, COMMIT])
     witness.require_commit(committed.tag)
+    if ranges:
+        group.heads.update({FeedKey(tenant, project): head for tenant, project, head in appended.rows})

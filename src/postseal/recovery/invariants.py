@@ -24,6 +24,8 @@ class Invariant(StrEnum):
     HIGHEST_WRONG = "highest_wrong"
     BITMAP_MALFORMED = "bitmap_malformed"
     FLOOR_UNEXPLAINED = "floor_unexplained"
+    FEED_BROKEN = "feed_broken"
+    SUBSCRIPTION_BROKEN = "subscription_broken"
     # outbound
     DELIVERY_MISSING = "delivery_missing"
     DELIVERY_UNNUMBERED = "delivery_unnumbered"
@@ -440,4 +442,48 @@ FROM (
     GROUP BY tenant, project, event_identity
     HAVING sum(kept) <> 1 OR sum(audited) <> 1
 ) AS f
+"""
+
+# Each range ends where the next one starts, and the last one ends at the head. The sweep removes the first ones.
+CHECKS["feed positions"] = """
+SELECT 'feed_broken', tenant, project, NULL, NULL, NULL::bigint,
+       format('position %s is followed by position %s', r.last_position, coalesce(r.following, f.head + 1, 1))
+FROM (
+    SELECT tenant, project, last_position,
+           lead(last_position - CASE WHEN closed THEN 0 ELSE last_sequence - first_sequence END)
+               OVER (PARTITION BY tenant, project ORDER BY last_position) AS following
+    FROM feed_ranges
+) AS r LEFT JOIN feeds f USING (tenant, project)
+WHERE r.last_position + 1 <> coalesce(r.following, f.head + 1, 1)
+"""
+
+# A stream's ranges are consecutive and end at its cursor. Sequences before the first range have no payload left.
+CHECKS["feed sequences"] = """
+SELECT 'feed_broken', tenant, project, s.producer, NULL, r.first_sequence,
+       CASE WHEN s.producer IS NULL THEN format('the feed has stream %s, which the project does not have', stream)
+            WHEN NOT r.is_consecutive THEN 'the feed skips or repeats sequences of the stream'
+            ELSE format('the feed should have the stored events up to sequence %s', s.through) END
+FROM (SELECT *, CASE WHEN retired THEN highest ELSE contiguous END AS through FROM streams) AS s
+FULL JOIN (
+    SELECT tenant, project, stream, min(first_sequence) AS first_sequence, max(last_sequence) AS last_sequence,
+           bool_and(first_sequence = previous + 1) AS is_consecutive
+    FROM (
+        SELECT *, lag(last_sequence) OVER (PARTITION BY tenant, stream ORDER BY last_position) AS previous
+        FROM feed_ranges
+    ) AS ordered
+    GROUP BY tenant, project, stream
+) AS r USING (tenant, project, stream)
+WHERE s.producer IS NULL OR NOT r.is_consecutive OR r.last_sequence <> s.through OR (
+    SELECT min(p.sequence) FROM payloads p WHERE p.tenant = s.tenant AND p.stream = s.stream
+) < coalesce(r.first_sequence, s.through + 1)
+"""
+
+CHECKS["subscriptions"] = """
+SELECT 'subscription_broken', tenant, project, NULL, NULL, NULL::bigint,
+       format('subscription %s lacks a cursor, or has one beyond the end of the feed', subscription)
+FROM subscriptions s
+LEFT JOIN subscription_cursors c USING (tenant, project, subscription) LEFT JOIN feeds f USING (tenant, project)
+GROUP BY tenant, project, subscription, s.partitions, f.head
+HAVING count(*) FILTER (WHERE c.partition BETWEEN 1 AND s.partitions AND c.position <= coalesce(f.head, 0))
+       <> s.partitions
 """

@@ -7,6 +7,7 @@ OPERATION_MODULES = {
     "postseal.registry.keys": ("key",),
     "postseal.registry.signing_keys": ("key",),
     "postseal.registry.streams": ("stream",),
+    "postseal.registry.subscriptions": ("subscription", "feed"),
     "postseal.delivery.destinations": ("destination",),
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),

@@ -12,6 +12,7 @@ from typing import Annotated, LiteralString
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
+from postseal.registry import feed
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     DeviceId,
@@ -26,6 +27,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
+from postseal.registry.streams import COLUMNS, stream_of
 
 RESERVED_DEVICE = "controlplane"
 """The producer of the service's own envelopes (protocol section 1)."""
@@ -333,14 +335,18 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     """Retire a device permanently.
 
     Its new envelopes are refused, its pull destinations are disabled and its id cannot be reused. Its credential stays
-    valid, so duplicates are still acknowledged.
+    valid, so duplicates are still acknowledged. Events that wait behind a gap enter the feed.
     """
     device = request.device
     if (await lock_with_streams(operator, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired already: nothing is left to do")
+    rows = await operator.connection.execute(COLUMNS + "WHERE tenant = %s AND producer = %s", (operator.tenant, device))
+    streams = [stream_of(row) async for row in rows]
     await operator.execute(RETIRE, request)
     await operator.audit("device.retire", device=device)
     cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, device))
     for project, stream in sorted(await cursor.fetchall()):
         await operator.execute(DISABLE_DESTINATION, stream=stream)
         await operator.audit("destination.disable", project, destination=device, reason="retired")
+    waiting = [each for stream in streams for each in stream.feed_ranges(stream.cursor.highest)]
+    await feed.append(operator.connection, waiting)

@@ -8,6 +8,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database.transaction import Connection
 from postseal.errors import AdminError, Reason
+from postseal.registry import feed
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     AuditReason,
@@ -72,6 +73,13 @@ class Stream:
     producer: str
     retired: bool
     cursor: Cursor
+
+    def feed_ranges(self, through: int) -> list[feed.FeedRange]:
+        """Return the ranges that enter the feed when the gaps up to `through` are closed."""
+        # Retiring has already put everything up to `highest` into the feed.
+        cursor = self.cursor.raised_to(self.cursor.highest) if self.retired else self.cursor
+        key = feed.FeedKey(self.key.tenant, self.project)
+        return [feed.FeedRange(key, self.key.stream, *each) for each in cursor.ranges_through(through)]
 
     def status(self, max_ranges: int | None = None) -> StreamStatus:
         """Describe the stream, with all its gaps or the first `max_ranges`."""
@@ -226,6 +234,7 @@ async def raise_floor(operator: Operator, request: NewFloor) -> StreamStatus:
     await operator.connection.execute(SET_CURSOR, (*position, operator.tenant, stream.key.stream))
     change = {"producer": request.producer, "from": old.floor, "to": new.floor}
     await operator.audit("stream.raise-floor", request.project, reason=request.reason, forced=request.force, **change)
+    await feed.append(operator.connection, stream.feed_ranges(new.contiguous))
     return replace(stream, cursor=new).status()
 
 

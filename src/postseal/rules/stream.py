@@ -61,6 +61,17 @@ class Cursor(Struct, frozen=True, gc=False):
             first += missing + present
         return ranges
 
+    def ranges_through(self, through: int) -> list[tuple[int, int, bool]]:
+        """Split the sequences above `contiguous` up to `through` into inclusive ranges, and mark the missing ones."""
+        ranges: list[tuple[int, int, bool]] = []
+        retained_from = self.contiguous + 1
+        for first, last in [*self.gaps(), (self.highest + 1, through)]:
+            ranges += [(retained_from, first - 1, False), (first, last, True)]
+            retained_from = last + 1
+        return [
+            (first, min(last, through), is_missing) for first, last, is_missing in ranges if first <= min(last, through)
+        ]
+
 
 def bitmap_to_bytes(above: int) -> bytes:
     """Encode `Cursor.above` for the column `streams.above`: little-endian, without trailing zero bytes."""

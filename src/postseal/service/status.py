@@ -27,6 +27,7 @@ from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.logs import where
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
+from postseal.registry import subscriptions
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings
@@ -46,6 +47,7 @@ MAX_EXPIRED = 10_000
 MAX_TENANTS = 20_000
 MAX_DESTINATIONS = 200_000
 MAX_QUEUED_STREAMS = 2_000
+MAX_SUBSCRIPTIONS = 10_000
 MAX_DEAD = 10_000
 MAX_INTENTS = 10_000
 
@@ -60,6 +62,8 @@ class Backlog(NamedTuple):
     tenants_on_hold: int
     expired_payloads: int
     expired_age_s: float
+    subscription_lag: int
+    subscription_lag_s: float
 
 
 class OutboundBacklog(NamedTuple):
@@ -113,6 +117,11 @@ SELECT coalesce(max(extract(epoch FROM now() - accepted_at)), 0)::float8,
 FROM of_tenants
 """
 
+READ_LAG: LiteralString = """
+SELECT coalesce(max(lag), 0), coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8
+FROM ({subscriptions} LIMIT %(limit)s) AS described
+""".replace("{subscriptions}", subscriptions.DESCRIBE)
+
 
 async def read_backlog(connection: Connection) -> Backlog:
     """Read the inbound backlog. Each statement times out after one second."""
@@ -120,7 +129,8 @@ async def read_backlog(connection: Connection) -> Backlog:
     gaps = await _one_row(connection, READ_GAPS, {"limit": MAX_STREAMS})
     await connection.execute(f"SELECT {SET_PLANS}")
     expiry = await _one_row(connection, READ_EXPIRY, {"limit": MAX_EXPIRED, "tenants": MAX_TENANTS})
-    return Backlog(*gaps, *expiry)
+    lag = await _one_row(connection, READ_LAG, {"limit": MAX_SUBSCRIPTIONS})
+    return Backlog(*gaps, *expiry, *lag)
 
 
 # Each destination has counters, so no delivery is read.

@@ -209,6 +209,65 @@ CREATE TABLE identities (
 GRANT SELECT, INSERT ON identities TO {prefix}_ingest;
 
 
+-- Feeds and subscriptions
+
+-- The last position of a project's feed. The first append creates the row. Transactions lock it last, in key order.
+CREATE TABLE feeds (
+    tenant  text COLLATE "C" NOT NULL,
+    project text COLLATE "C" NOT NULL,
+    head    bigint NOT NULL,
+    PRIMARY KEY (tenant, project)
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT, UPDATE (head) ON feeds TO {prefix}_admin, {prefix}_ingest;
+GRANT SELECT ON feeds TO {prefix}_sweep;
+
+-- Sequences that entered a feed together. Each event has a position, and a `closed` range has one in total.
+CREATE TABLE feed_ranges (
+    tenant         text COLLATE "C" NOT NULL,
+    project        text COLLATE "C" NOT NULL,
+    last_position  bigint NOT NULL,
+    stream         bigint NOT NULL,
+    first_sequence bigint NOT NULL,
+    last_sequence  bigint NOT NULL,
+    -- Also the readers' `check`: a position that is assigned again after a restore has another time.
+    appended_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    closed         boolean NOT NULL,
+    PRIMARY KEY (tenant, project, last_position)
+);
+GRANT SELECT, INSERT ON feed_ranges TO {prefix}_admin, {prefix}_ingest;
+GRANT SELECT, DELETE ON feed_ranges TO {prefix}_sweep;
+
+CREATE TABLE subscriptions (
+    tenant       text COLLATE "C" NOT NULL,
+    project      text COLLATE "C" NOT NULL,
+    subscription text COLLATE "C" NOT NULL CHECK (subscription ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    partitions   integer NOT NULL CHECK (partitions BETWEEN 1 AND 64),
+    device       text COLLATE "C",
+    kind         text COLLATE "C",
+    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, project, subscription),
+    FOREIGN KEY (tenant, project) REFERENCES projects
+);
+GRANT SELECT, INSERT, DELETE ON subscriptions TO {prefix}_admin;
+GRANT SELECT, INSERT ON subscriptions TO {prefix}_ingest;
+
+CREATE TABLE subscription_cursors (
+    tenant          text COLLATE "C" NOT NULL,
+    project         text COLLATE "C" NOT NULL,
+    subscription    text COLLATE "C" NOT NULL,
+    partition       integer NOT NULL,
+    position        bigint NOT NULL DEFAULT 0 CHECK (position >= 0),
+    -- The fencing token of the last claim.
+    reader          uuid,
+    acknowledged_at timestamptz,
+    PRIMARY KEY (tenant, project, subscription, partition),
+    FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT, UPDATE (position, reader) ON subscription_cursors TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (position, reader, acknowledged_at) ON subscription_cursors TO {prefix}_ingest;
+GRANT SELECT (tenant, project, position) ON subscription_cursors TO {prefix}_sweep;
+
+
 -- Payloads and retention
 
 -- The signed bytes of events and deliveries. A payload without `expires_at` does not expire.

@@ -1,0 +1,109 @@
+"""`postseal feed tail`: print a project's feed from the database or from a service."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import quote, urlencode
+
+import msgspec
+from typer import BadParameter, Option, Typer
+
+from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
+from postseal.cli.operations import RemoteService
+from postseal.cli.output import echo, print_json, say, text
+from postseal.database.pool import Connection, Database, Part
+from postseal.errors import Unavailable
+from postseal.registry.feed import FeedItem, FeedKey, FeedPage, FeedReader, Selection
+from postseal.registry.operation import from_milliseconds
+from postseal.registry.streams import COLUMNS, stream_of
+from postseal.wire.envelope import MAX_INTEGER
+
+PAGE_ITEMS = 500
+POLL_S = 0.25
+GAPS = COLUMNS + "WHERE tenant = %s AND project = %s AND above <> '' AND NOT retired ORDER BY producer LIMIT 10"
+
+app = Typer()
+
+
+@command(app, "tail")
+def tail(
+    session: Session,
+    tenant: TenantName,
+    project: ProjectName,
+    *,
+    device: Annotated[str | None, Option("--device", metavar="DEVICE", help="Only this device.")] = None,
+    kind: Annotated[str | None, Option("--kind", metavar="KIND", help="Only events of this kind.")] = None,
+    after: Annotated[int, Option(metavar="POSITION", min=0, max=MAX_INTEGER, help="Start after this position.")] = 0,
+    last: Annotated[int | None, Option(metavar="N", min=0, help="Start N positions before the end.")] = None,
+    follow: Annotated[bool, Option("--follow", help="Keep printing new events until interrupted.")] = False,
+    url: Annotated[
+        str | None, Option("--url", "--service-url", metavar="URL", help="Use this service, not the database.")
+    ] = None,
+    credential_file: Annotated[
+        Path | None, Option(metavar="FILE", help="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
+    ] = None,
+) -> None:
+    """Print a project's events: position, time, device, sequence, kind and data."""
+    feed = FeedKey(tenant, project)
+
+    async def print_from(read: Callable[[int, str, int], Awaitable[FeedPage]]) -> None:
+        head = (await read(after, "", 1)).head
+        position, check, is_down = after if last is None else max(after, head - last), "", False
+        while follow or position < head:
+            try:
+                page = await read(position, check, PAGE_ITEMS)
+            except Unavailable as error:
+                if not follow:
+                    raise
+                if not is_down:
+                    say(f"{error}; retrying")
+                is_down = True
+                await asyncio.sleep(POLL_S)
+                continue
+            for item in page.items:
+                _print(item, as_json=session.as_json)
+            position, check, is_down = page.next, page.check, False
+            await asyncio.sleep(POLL_S if follow and position == page.head else 0)
+
+    async def print_locally(database: Database) -> None:
+        await database.transact(lambda connection: _report_gaps(connection, feed), tenant=tenant)
+        await print_from(FeedReader(database, feed, Selection(device, kind)).read)
+
+    async def read_remotely(position: int, check: str, limit: int) -> FeedPage:
+        query = {"after": position, "check": check, "limit": limit, "device": device or "", "kind": kind or ""}
+        return service.send("GET", f"/v1/projects/{quote(project, safe='')}/events?{urlencode(query)}", None, FeedPage)
+
+    if url is not None:
+        service = RemoteService(url, credential_file, tenant, owner="a consumer")
+        asyncio.run(print_from(read_remotely))
+    elif credential_file is not None:
+        raise BadParameter("--credential-file requires --url")
+    else:
+        session.run(Part.INGEST, print_locally)
+
+
+async def _report_gaps(connection: Connection, feed: FeedKey) -> None:
+    """Explain why acknowledged events are not in the feed yet. Raises AdminError if the project does not exist."""
+    await require_project(connection, *feed)
+    for stream in map(stream_of, await (await connection.execute(GAPS, feed)).fetchall()):
+        cursor = stream.cursor
+        say(f"events of {stream.producer} up to {cursor.highest} wait for the missing sequence {cursor.contiguous + 1}")
+
+
+def _print(item: FeedItem, *, as_json: bool) -> None:
+    document = msgspec.json.decode(msgspec.json.encode(item))
+    if as_json:
+        print_json(document)
+        return
+    match item.type:
+        case "event":
+            data = {name: value for name, value in document["data"].items() if name != "kind"}
+            words = [item.device, item.sequence, item.kind, data]
+        case "expired":
+            words = [item.device, item.sequence, "(the payload has expired)"]
+        case "closed":
+            words = [item.device, f"{item.sequence}-{item.last_sequence}", "(closed: these events never arrived)"]
+        case "trimmed":
+            words = ["(all events up to this position have expired)"]
+    echo("  ".join(map(text, [item.position, from_milliseconds(item.accepted_at_ms or None), *words])))

@@ -1,0 +1,257 @@
+"""Endpoints for consumers of a project's feed and its subscriptions."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Annotated, Any, TypeVar
+
+from msgspec import Meta, Struct
+
+from postseal.database.pool import Connection
+from postseal.errors import Reason, Refused
+from postseal.http.responses import NO_STORE, Response, from_content
+from postseal.http.routing import (
+    JSON,
+    ApiRequest,
+    Content,
+    Nothing,
+    Route,
+    Router,
+    WaitSeconds,
+    json_body,
+    json_response,
+)
+from postseal.ingest.read import require_project
+from postseal.registry import subscriptions
+from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
+from postseal.registry.feed import (
+    CLOUDEVENTS,
+    MAX_PARTITIONS,
+    FeedKey,
+    FeedPage,
+    FeedReader,
+    KindFilter,
+    Position,
+    Selection,
+    encode_cloudevents,
+)
+from postseal.registry.operation import DEFAULT_LIMIT, TENANT_HEADER, DeviceFilter, Limit, Request, Result, Uuid, doc
+from postseal.registry.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
+from postseal.service.compose import Service
+
+AUTHENTICATE_EVERY_S = 1.0
+"""Interval at which a long poll checks that its credential is still valid."""
+REREAD_S = 0.02
+"""The least time between two reads of a long poll, which would otherwise query after every commit."""
+
+T = TypeVar("T")
+PartitionName = Annotated[
+    str, Meta(pattern=r"^[1-9][0-9]?/[1-9][0-9]?\Z", max_length=5), doc("Partition i of n, as in 2/8.")
+]
+Check = Annotated[str, Meta(pattern=r"^[0-9a-f]*\Z", max_length=32), doc("The check that came with the position.")]
+Reader = Annotated[Uuid | None, doc("The token of the claim. Required once the partition has been claimed.")]
+
+
+class PageQuery(Struct, frozen=True):
+    """The parameters of every read."""
+
+    after: Position | None = None
+    check: Check = ""
+    limit: Limit = DEFAULT_LIMIT
+    wait: WaitSeconds = 0
+    partition: PartitionName = "1/1"
+    envelope: Annotated[bool, doc("Include the signed envelopes.")] = False
+
+
+class EventsQuery(PageQuery, frozen=True):
+    """Selects a page of a feed."""
+
+    device: DeviceFilter = None
+    kind: KindFilter = None
+
+
+class SubscriptionEventsQuery(PageQuery, frozen=True):
+    """Selects a page of a subscription."""
+
+    reader: Reader = None
+
+
+class ClaimedPartition(Request):
+    """The partition to claim."""
+
+    partition: PartitionName = "1/1"
+
+
+class FeedAck(Request):
+    """The position up to which the reader has handled every item."""
+
+    position: Position
+    check: Check = ""
+    partition: PartitionName = "1/1"
+    reader: Reader = None
+
+
+class AcknowledgedPosition(Result):
+    """The partition's cursor."""
+
+    position: int
+
+
+class FeedEndpoints:
+    """The feed API."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    def routes(self, router: Router) -> list[Route]:
+        """Return the routes."""
+        events, named = "/v1/projects/{project}/events", "/v1/projects/{project}/subscriptions/{subscription}"
+        route = partial(router.route, roles=(Role.CONSUMER,))
+        lost, conflict = (Reason.POSITION_LOST,), (Reason.CONFLICT,)
+        fenced = (*lost, *conflict, Reason.READER_FENCED)
+        reads = [
+            route("GET", events, self.list_events, results={200: FeedPage}, query=EventsQuery, reasons=lost),
+            route(
+                "GET",
+                f"{named}/events",
+                self.list_subscription_events,
+                results={200: FeedPage},
+                query=SubscriptionEventsQuery,
+                reasons=fenced,
+            ),
+        ]
+        formats = {200: (Content(JSON, FeedPage), Content(CLOUDEVENTS, {"type": "array", "items": {"type": "object"}}))}
+        return [
+            *(replace(each, responses=formats) for each in reads),
+            route(
+                "PUT",
+                named,
+                self.put_subscription,
+                results={200: Subscription, 201: Subscription},
+                bodies=[json_body(SubscriptionSettings)],
+                reasons=lost + conflict,
+            ),
+            route("GET", named, self.get_subscription, results={200: Subscription}),
+            route(
+                "POST",
+                f"{named}/claim",
+                self.claim,
+                results={200: PartitionClaim},
+                bodies=[json_body(ClaimedPartition)],
+                reasons=conflict,
+            ),
+            route(
+                "POST",
+                f"{named}/ack",
+                self.acknowledge,
+                results={200: AcknowledgedPosition},
+                bodies=[json_body(FeedAck)],
+                reasons=fenced,
+            ),
+        ]
+
+    async def list_events(self, request: ApiRequest[EventsQuery, Nothing]) -> Response:
+        """List the events of all devices of a project, in order. Set `wait` to long-poll for new ones."""
+        query = request.query
+        selection = Selection(query.device, query.kind, *_parse_partition(query.partition))
+        return self._respond(request, await self._poll(request, selection, query.after or 0))
+
+    async def list_subscription_events(self, request: ApiRequest[SubscriptionEventsQuery, Nothing]) -> Response:
+        """List the events after a subscription's cursor, or after `after`. Reading does not move the cursor."""
+        query = request.query
+        read_cursor = partial(
+            subscriptions.read_cursor, partition=_partition(request, query.partition), reader=query.reader
+        )
+        position, selection = await self._transact(request, read_cursor)
+        page = await self._poll(request, selection, position if query.after is None else query.after)
+        if query.wait:
+            await self._transact(request, read_cursor)  # The reader may have been fenced while it waited.
+        return self._respond(request, page)
+
+    async def put_subscription(self, request: ApiRequest[Nothing, SubscriptionSettings]) -> Response:
+        """Create a subscription, unless it exists with the same settings."""
+        feed, name, account = _feed(request), request.path["subscription"], request.caller.account
+        ensure = partial(subscriptions.ensure, feed=feed, name=name, settings=request.body, account=account)
+        subscription, is_new = await self._transact(request, ensure)
+        return json_response(subscription, 201 if is_new else 200)
+
+    async def get_subscription(self, request: ApiRequest[Nothing, Nothing]) -> Subscription:
+        """Get a subscription with its cursors and its lag."""
+        describe = partial(subscriptions.describe, feed=_feed(request), name=request.path["subscription"])
+        return await self._transact(request, describe)
+
+    async def claim(self, request: ApiRequest[Nothing, ClaimedPartition]) -> PartitionClaim:
+        """Become the only reader of a partition. The previous reader is fenced."""
+        partition = _partition(request, request.body.partition)
+        return await self._transact(request, partial(subscriptions.claim, partition=partition))
+
+    async def acknowledge(self, request: ApiRequest[Nothing, FeedAck]) -> AcknowledgedPosition:
+        """Advance a partition's cursor. A position at or below the cursor changes nothing."""
+        body, partition = request.body, _partition(request, request.body.partition)
+        await FeedReader(self._service.reads, _feed(request)).require_position(body.position, body.check)
+        advance = partial(subscriptions.acknowledge, partition=partition, reader=body.reader, position=body.position)
+        return AcknowledgedPosition(await self._transact(request, advance))
+
+    async def _transact(self, request: ApiRequest[Any, Any], work: Callable[[Connection], Awaitable[T]]) -> T:
+        self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
+        return await self._service.reads.transact(work, tenant=request.caller.tenant)
+
+    async def _poll(self, request: ApiRequest[Any, Nothing], selection: Selection, after: int) -> FeedPage:
+        """Read a page. If it is empty and ends at the head, wait for an item until the request's `wait` is over."""
+        query: PageQuery = request.query
+        feed, waiting, authenticator = _feed(request), self._service.waiting, self._service.authenticator
+        deadline_s = time.monotonic() + query.wait
+
+        async def read(after: int, check: str) -> FeedPage:
+            reader = FeedReader(self._service.reads, feed, selection, with_envelopes=query.envelope)
+            page = await reader.read(after, check, query.limit)
+            authenticator.charge_caller(request.caller, int(reader.permits))
+            return page
+
+        page = await read(after, query.check)
+        if page.items or not query.wait:
+            return page
+        with waiting.register(feed, page.next) as poll:
+            while poll and not page.items and page.next == page.head and time.monotonic() < deadline_s:
+                await asyncio.sleep(REREAD_S)
+                has_advanced = await poll.wait(min(AUTHENTICATE_EVERY_S, deadline_s - time.monotonic()))
+                if waiting.ended:
+                    break
+                caller, _ = await request.authenticate()
+                require_project(caller, feed.project)
+                if has_advanced:
+                    try:
+                        authenticator.take_permits(caller, CALL_PERMITS)
+                    except RateLimited:
+                        break  # The empty page tells the reader how far the search has come.
+                    page = await read(page.next, page.check)
+                    poll.after = page.next
+        return page
+
+    def _respond(self, request: ApiRequest[Any, Nothing], page: FeedPage) -> Response:
+        self._service.metrics.feed_items.inc(len(page.items))
+        if CLOUDEVENTS not in request.headers.get("accept", "").lower():
+            return json_response(page)
+        cursor = (b"postseal-next", b"%d" % page.next), (b"postseal-check", page.check.encode())
+        body = encode_cloudevents(_feed(request), page.items)
+        return from_content(body, CLOUDEVENTS, NO_STORE, *cursor, (b"postseal-head", b"%d" % page.head))
+
+
+def _feed(request: ApiRequest[Any, Any]) -> FeedKey:
+    if request.headers.get(TENANT_HEADER) not in (None, request.caller.tenant):
+        raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
+    require_project(request.caller, request.path["project"])
+    return FeedKey(request.caller.tenant, request.path["project"])
+
+
+def _partition(request: ApiRequest[Any, Any], name: str) -> Partition:
+    return Partition(*_feed(request), request.path["subscription"], *_parse_partition(name))
+
+
+def _parse_partition(name: str) -> tuple[int, int]:
+    partition, partitions = map(int, name.split("/"))
+    if not partition <= partitions <= MAX_PARTITIONS:
+        raise Refused(Reason.REQUEST_INVALID, f"partition: expected i/n with 1 <= i <= n <= {MAX_PARTITIONS}")
+    return partition, partitions

@@ -1,0 +1,324 @@
+"""Subscriptions: named cursors into a project's feed, one for each partition (protocol section 10).
+
+A reader claims a partition and gets a token. The next claim replaces the token, which fences the earlier reader.
+Consumers use the functions here as the ingest role, and operators use the operations. The functions raise Refused.
+"""
+
+from typing import Annotated, Final, Literal, LiteralString
+
+from msgspec import Meta, Struct, field, structs
+
+from postseal.database.pool import Connection
+from postseal.errors import Reason, Refused
+from postseal.registry.feed import MAX_PARTITIONS, FeedKey, KindFilter, Position, Selection, read_heads
+from postseal.registry.operation import (
+    DeviceFilter,
+    Id,
+    Operator,
+    ProjectFilter,
+    ProjectId,
+    Request,
+    Result,
+    decode_rows,
+    doc,
+    operation,
+    record_event,
+)
+
+MAX_SUBSCRIPTIONS = 100  # per project
+ADMIN_PATH: Final = "/v1/admin/projects/{project}/subscriptions"
+
+
+def _parse_target(text: str) -> int | str:
+    if text not in ("start", "now") and not text.isdecimal():
+        raise ValueError("write start, now or a position")
+    return int(text) if text.isdecimal() else text
+
+
+Target = Annotated[
+    Position | Literal["start", "now"],
+    doc("Read what follows: start, now or a position.", option="--from", metavar="POSITION", parse=_parse_target),
+]
+SubscriptionId = Annotated[Id, doc("The name of the subscription.")]
+
+
+class SubscriptionSettings(Request, kw_only=True):
+    """The settings of a subscription, which cannot change. `from` applies only when it is created."""
+
+    start: Target = field(name="from", default="start")
+    partitions: Annotated[int, Meta(ge=1, le=MAX_PARTITIONS), doc("The number of parallel readers.")] = 1
+    device: DeviceFilter = None
+    kind: KindFilter = None
+
+
+class Subscription(Result):
+    """A subscription. `positions` has the acknowledged position of each partition.
+
+    `lag` counts the positions after the lowest of them, and `behindSinceMs` is when the first of those was appended.
+    """
+
+    project: str
+    subscription: str
+    partitions: int
+    device: str | None
+    kind: str | None
+    created_at_ms: int
+    positions: list[int]
+    acknowledged_at_ms: int | None
+    head: int
+    lag: int
+    behind_since_ms: int | None
+
+
+class SubscriptionList(Result):
+    """Subscriptions, ordered by project and name."""
+
+    items: list[Subscription]
+
+
+DESCRIBE: LiteralString = """
+SELECT s.project, s.subscription, s.partitions, s.device, s.kind, s.created_at, c.positions, c.acknowledged_at,
+       coalesce(f.head, 0) AS head, coalesce(f.head, 0) - c.lowest AS lag, (
+           SELECT r.appended_at FROM feed_ranges r
+           WHERE r.tenant = s.tenant AND r.project = s.project AND r.last_position > c.lowest
+           ORDER BY r.last_position LIMIT 1
+       ) AS behind_since
+FROM subscriptions s
+LEFT JOIN feeds f ON f.tenant = s.tenant AND f.project = s.project
+CROSS JOIN LATERAL (
+    SELECT array_agg(position ORDER BY partition) AS positions, min(position) AS lowest,
+           max(acknowledged_at) AS acknowledged_at
+    FROM subscription_cursors c WHERE (c.tenant, c.project, c.subscription) = (s.tenant, s.project, s.subscription)
+) AS c
+"""
+NAMED: LiteralString = " WHERE (s.tenant, s.project, s.subscription) = (%(tenant)s, %(project)s, %(subscription)s)"
+
+
+async def describe(connection: Connection, feed: FeedKey, name: str) -> Subscription:
+    """Return a subscription with its lag."""
+    cursor = await connection.execute(DESCRIBE + NAMED, feed._asdict() | {"subscription": name})
+    found = await decode_rows(cursor, Subscription)
+    if not found:
+        raise _not_found(name)
+    return found[0]
+
+
+INSERT: LiteralString = """
+WITH created AS (
+    INSERT INTO subscriptions (tenant, project, subscription, partitions, device, kind)
+    VALUES (%(tenant)s, %(project)s, %(subscription)s, %(partitions)s, %(device)s, %(kind)s)
+    ON CONFLICT DO NOTHING
+    RETURNING tenant, project, subscription, partitions
+)
+INSERT INTO subscription_cursors (tenant, project, subscription, partition)
+SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
+"""
+# The new token belongs to nobody, so a reader that has not seen the move cannot undo it with an acknowledgement.
+MOVE: LiteralString = """
+UPDATE subscription_cursors s
+SET position = %(position)s, reader = CASE WHEN reader IS NOT NULL THEN gen_random_uuid() END
+"""
+
+
+async def ensure(
+    connection: Connection, feed: FeedKey, name: str, settings: SubscriptionSettings, *, account: str
+) -> tuple[Subscription, bool]:
+    """Create a subscription unless it exists with the same settings. Also returns whether it is new."""
+    parameters = structs.asdict(settings) | feed._asdict() | {"subscription": name}
+    is_new = bool((await connection.execute(INSERT, parameters)).rowcount)
+    if is_new:
+        existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
+        if existing.rowcount > MAX_SUBSCRIPTIONS:
+            raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")
+        detail = {"subscription": name, "position": await _move(connection, feed, name, settings.start)}
+        await record_event(
+            connection,
+            tenant=feed.tenant,
+            project=feed.project,
+            account=account,
+            action="subscription.create",
+            detail=detail,
+        )
+    found = await describe(connection, feed, name)
+    if (found.partitions, found.device, found.kind) != (settings.partitions, settings.device, settings.kind):
+        raise Refused(Reason.CONFLICT, f"subscription {name!r} has other partitions or filters: choose another name")
+    return found, is_new
+
+
+async def _move(connection: Connection, feed: FeedKey, name: str, target: Target) -> int:
+    head = (await read_heads(connection, [feed])).get(feed, 0)
+    position = 0 if target == "start" else head if target == "now" else target
+    if position > head:
+        raise Refused(Reason.POSITION_LOST, f"the feed ends at position {head}: name a position up to that")
+    await connection.execute(MOVE + NAMED, feed._asdict() | {"subscription": name, "position": position})
+    return position
+
+
+class Partition(Struct, frozen=True):
+    """One of a subscription's `partitions` cursors. `partition` counts from 1."""
+
+    tenant: str
+    project: str
+    subscription: str
+    partition: int = 1
+    partitions: int = 1
+
+
+class PartitionClaim(Result):
+    """The token of a partition's new reader, and the acknowledged position."""
+
+    reader: str
+    position: int
+
+
+READ_CURSOR: LiteralString = """
+SELECT s.partitions, s.device, s.kind, c.position, c.reader::text
+FROM subscriptions s
+LEFT JOIN subscription_cursors c
+       ON (c.tenant, c.project, c.subscription, c.partition) = (s.tenant, s.project, s.subscription, %(partition)s)
+"""
+CLAIM: LiteralString = """
+UPDATE subscription_cursors s SET reader = gen_random_uuid()
+{named} AND partition = %(partition)s
+RETURNING reader::text
+""".replace("{named}", NAMED)
+ACKNOWLEDGE: LiteralString = """
+UPDATE subscription_cursors s SET position = %(position)s, acknowledged_at = clock_timestamp()
+{named} AND partition = %(partition)s AND position < %(position)s
+""".replace("{named}", NAMED)
+
+
+async def read_cursor(connection: Connection, partition: Partition, reader: str | None) -> tuple[int, Selection]:
+    """Return the acknowledged position and what to read. `reader` is None for a partition that was never claimed."""
+    row = await (await connection.execute(READ_CURSOR + NAMED, structs.asdict(partition))).fetchone()
+    if row is None:
+        raise _not_found(partition.subscription)
+    partitions, device, kind, position, current_reader = row
+    if partitions != partition.partitions:
+        raise Refused(Reason.CONFLICT, f"the subscription has {partitions} partitions: name one as i/{partitions}")
+    if current_reader != reader:
+        raise Refused(
+            Reason.READER_FENCED,
+            "another reader claimed the partition, or its cursor was moved: stop, or claim it again",
+        )
+    return position, Selection(device, kind, partition.partition, partitions)
+
+
+async def claim(connection: Connection, partition: Partition) -> PartitionClaim:
+    """Become the partition's only reader."""
+    (reader,) = await (await connection.execute(CLAIM, structs.asdict(partition))).fetchone() or ("",)
+    position, _ = await read_cursor(connection, partition, reader)
+    return PartitionClaim(reader, position)
+
+
+async def acknowledge(connection: Connection, partition: Partition, reader: str | None, position: int) -> int:
+    """Advance the cursor to a position that the feed has reached, and return the cursor. It never moves back.
+
+    The reader is checked after the update has locked the row. The caller must roll back if this raises.
+    """
+    await connection.execute(ACKNOWLEDGE, structs.asdict(partition) | {"position": position})
+    return (await read_cursor(connection, partition, reader))[0]
+
+
+def _not_found(name: str) -> Refused:
+    return Refused(Reason.NOT_FOUND, f"the project has no subscription {name!r}: create it first")
+
+
+class NewSubscription(SubscriptionSettings):
+    """A subscription to create."""
+
+    project: ProjectId
+    subscription: SubscriptionId
+
+
+@operation(
+    "POST",
+    ADMIN_PATH,
+    status=201,
+    errors=[Reason.CONFLICT, Reason.POSITION_LOST],
+    may_do_nothing=True,
+    command="subscription create TENANT PROJECT SUBSCRIPTION",
+)
+async def create_subscription(operator: Operator, request: NewSubscription) -> Subscription:
+    """Create a subscription to a project's feed, unless it exists with the same settings."""
+    feed = FeedKey(operator.tenant, request.project)
+    return (await ensure(operator.connection, feed, request.subscription, request, account=operator.account))[0]
+
+
+class SubscriptionQuery(Request):
+    """The subscriptions of a project, or without a project those of the tenant."""
+
+    project: ProjectFilter = None
+
+
+LIST: LiteralString = f"""{DESCRIBE}
+WHERE s.tenant = %(tenant)s AND (%(project)s::text IS NULL OR s.project = %(project)s)
+ORDER BY s.project, s.subscription
+"""
+
+
+@operation(
+    "GET",
+    ADMIN_PATH,
+    "/v1/admin/subscriptions",
+    command="subscription list TENANT [PROJECT]",
+    columns=("project", "subscription", "partitions", "device", "kind", "lag", "createdAtMs"),
+)
+async def list_subscriptions(operator: Operator, request: SubscriptionQuery) -> SubscriptionList:
+    """List subscriptions."""
+    return SubscriptionList(await operator.fetch(Subscription, LIST, request))
+
+
+@operation(
+    "GET",
+    "/v1/admin/projects/{project}/feed/lag",
+    "/v1/admin/feed/lag",
+    command="feed lag TENANT [PROJECT]",
+    columns=("project", "subscription", "head", "positions", "lag", "behindSinceMs", "acknowledgedAtMs"),
+)
+async def show_lag(operator: Operator, request: SubscriptionQuery) -> SubscriptionList:
+    """Show how far each subscription is behind its feed."""
+    return await list_subscriptions.function(operator, request)
+
+
+class SubscriptionName(Request):
+    """One subscription."""
+
+    project: ProjectId
+    subscription: SubscriptionId
+
+
+class Seek(SubscriptionName):
+    """A new position for all partitions of a subscription."""
+
+    position: Target
+
+
+@operation(
+    "POST",
+    ADMIN_PATH + "/{subscription}/seek",
+    errors=[Reason.POSITION_LOST],
+    command="subscription seek TENANT PROJECT SUBSCRIPTION POSITION",
+    confirm="Move subscription {subscription} to {position}? Its readers will skip or repeat events.",
+)
+async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
+    """Move a subscription's cursors to replay or skip events. Its readers must claim their partitions again."""
+    connection, feed, name = operator.connection, FeedKey(operator.tenant, request.project), request.subscription
+    before = await describe(connection, feed, name)
+    position = await _move(connection, feed, name, request.position)
+    await operator.audit("subscription.seek", feed.project, subscription=name, before=before.positions, to=position)
+    return await describe(connection, feed, name)
+
+
+@operation(
+    "POST",
+    ADMIN_PATH + "/{subscription}/delete",
+    command="subscription delete TENANT PROJECT SUBSCRIPTION",
+    confirm="Delete subscription {subscription} with its cursors?",
+    show="subscription {subscription} deleted",
+)
+async def delete_subscription(operator: Operator, request: SubscriptionName) -> None:
+    """Delete a subscription. The feed keeps its events."""
+    if not await operator.execute("DELETE FROM subscriptions s" + NAMED, request):  # noqa: S608 - constants
+        raise _not_found(request.subscription)
+    await operator.audit("subscription.delete", request.project, subscription=request.subscription)

@@ -1,0 +1,55 @@
+"""The work of a feed statement depends on its page, not on the size of the feed or on statistics."""
+
+import re
+
+import pytest
+
+from fleet import as_owner
+from postseal.database.access import Access
+from postseal.database.exchange import Statement
+from postseal.database.transaction import SET_BOUNDS_AND_PLANS
+from postseal.registry import feed
+
+FILL = """
+INSERT INTO streams (tenant, stream, project, producer) SELECT 't', n, 'p', n FROM generate_series(1, 2000) AS n;
+INSERT INTO identities
+    SELECT 't', 1000, n, gen_random_uuid(), gen_random_uuid(), '', '', now() FROM generate_series(1, 4000) AS n;
+INSERT INTO payloads SELECT 't', 1000, n, now(), '', '' FROM generate_series(1000, 4000) AS n;
+INSERT INTO feed_ranges SELECT 't', 'p', n, 1000, n, n, '2020-01-01', false FROM generate_series(1, 4000) AS n;
+INSERT INTO feeds VALUES ('t', 'p', 4000);
+"""
+ARGUMENTS = {
+    feed.READ_RANGES: {
+        "tenant": "t",
+        "project": "p",
+        "after": 2000,
+        "limit": 5,
+        "device": "",
+        "partition": 1,
+        "partitions": 2,
+    },
+    feed.READ_EVENTS: {"tenant": "t", "streams": "{1000,1000}", "sequences": "{2000,2001}", "max_bytes": 1},
+    feed.TRIM: {"tenant": "", "project": "", "feeds": 5, "most": 5, "min_age": "1 day"},
+}
+
+
+@pytest.mark.parametrize("analysed", ["never", "empty", "filled"])
+def test_feed_statements_read_only_their_rows(access: Access, analysed: str):
+    if analysed == "empty":
+        with as_owner(access) as owner:
+            owner.execute("VACUUM ANALYZE streams, identities, payloads, feed_ranges, feeds")
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(SET_BOUNDS_AND_PLANS)
+        owner.execute("SET LOCAL statement_timeout = 0")
+        calls = []
+        for text, arguments in ARGUMENTS.items():
+            statement = Statement(text)
+            owner.execute(b"PREPARE %b AS %b" % (statement.name, statement.sql))
+            values = ", ".join(f"'{arguments[name]}'" for name in statement.parameters)
+            calls.append(f"EXPLAIN (ANALYZE, BUFFERS, COSTS OFF) EXECUTE {statement.name.decode()} ({values})".encode())
+            owner.execute(calls[-1])  # Plans on empty tables.
+        owner.execute(FILL + ("ANALYZE" if analysed == "filled" else ""))
+        for call in calls:
+            plan = "\n".join(line for (line,) in owner.execute(call)).partition("Planning")[0]
+            assert max(map(int, re.findall(r"(?:rows=|loops=|Filter: )(\d+)", plan))) < 20, plan
+            assert max(map(int, re.findall(r"hit=(\d+)", plan))) < 50, plan
