@@ -8,7 +8,7 @@ ARGS ?=
 WORKERS ?= 3
 
 .PHONY: bench-device bench-parts bench-sweep help install setup demo test soak check bench bench-large bench-outbox lock clean
-.PHONY: bench-feed dist dist-files dist-test
+.PHONY: bench-enqueue bench-feed dist dist-files dist-test
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -58,6 +58,9 @@ bench-sweep: $(VENV)/.dev ## measure acknowledgements while a million expired pa
 
 bench-device: $(VENV)/.dev ## measure sending and syncing on the device's side
 	$(BIN)/python -m bench.device $(ARGS)
+
+bench-enqueue: $(VENV)/.dev ## measure enqueueing over HTTP: one by one, in batches, and to 10,000 devices
+	$(BIN)/python -m bench.enqueue
 
 bench-parts: $(VENV)/.dev ## time each step of one envelope alone
 	$(BIN)/python -m bench.parts

@@ -102,10 +102,10 @@ class Site:
         write_requests(file, shares, lines, as_one_list=ahead is not None, connections=connections)
         command = [str(self.load), "127.0.0.1", str(self.server.port), str(seconds), str(rate), str(file)]
         command += [] if ahead is None else [str(len(shares)), str(ahead)]
-        before = self._cpu_seconds()
+        before = self.cpu_seconds()
         with during or contextlib.nullcontext():
             done = subprocess.run(command, capture_output=True, text=True, check=False)
-        after = self._cpu_seconds()
+        after = self.cpu_seconds()
         file.unlink()
         if done.returncode:
             raise RuntimeError(f"the load generator failed: {done.stderr}")
@@ -125,7 +125,7 @@ class Site:
         """The most memory that each process of the server ever had resident."""
         return [peak_rss_mib(pid) for pid in family(self.server.process.pid)]
 
-    def _cpu_seconds(self) -> dict[str, float]:
+    def cpu_seconds(self) -> dict[str, float]:
         """CPU used so far by the server's processes and by PostgreSQL's."""
         postmaster = int((self.home / "data" / "postmaster.pid").read_text().splitlines()[0])
         return {

@@ -35,6 +35,11 @@ def test_local_and_remote_commands_agree(
             assert "--delivery" in run(*enqueue).why
             file.write_text(on_database(*seal, "--delivery").text)
             assert [run(*enqueue).document["new"] for _ in range(2)] == [True, False]
+            send = ("broadcast", "send", "acme", "apollo", "--data", json.dumps(decision()), "--json")
+            assert "either" in run(*send).err
+            assert run(*send, "--all").document["devices"] == 0
+            sent = run(*send, "--device", "nobody").document["broadcast"]
+            assert "destination_unknown" in run("broadcast", "show", "acme", "apollo", sent).text
         for line in ("delivery list acme apollo", f"delivery show acme {insert_intent(access)}", "intent list"):
             assert remote(*line.split()).text == on_database(*line.split()).text
         assert remote("intent", "cancel", "acme", "--yes").text == "1 cancelled\n"

@@ -51,6 +51,7 @@ def outbox(database: Database, folder: Path) -> Outbox:
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow machine from ending a batch early."""
     for name in (
+        "delivery.enqueue.GROUP_BUDGET_S",
         "delivery.relay.SEARCH_TIMEOUT_S",
         "delivery.relay.SIGNING_BUDGET_S",
         "registry.signing_keys.SIGN_TIMEOUT_S",

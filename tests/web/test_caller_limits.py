@@ -62,6 +62,12 @@ def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
     assert statuses == [200] * 10 + [429]
 
 
+def test_only_new_deliveries_are_refunded(mailer: Mailer) -> None:
+    assert {mailer.send().status for _ in range(12)} == {201}
+    repeated = delivery()
+    assert {mailer.send(repeated, key="order:0001").status for _ in range(11)} == {201, 200, 429}
+
+
 def test_a_large_request_costs_more(mailer: Mailer) -> None:
     """The request is refused before its body is read, and leaves the permits for a small request."""
     large = {"deliveries": [delivery() | {"idempotencyKey": "order:0001"}] * 1200}

@@ -509,3 +509,23 @@ def test_reported_sequence_is_usable_after_a_restore(mailer: Mailer, source: str
 def test_openapi_has_both_media_types(mailer: Mailer):
     operation = mailer.read("/openapi.json").document["paths"]["/v1/projects/{project}/deliveries"]["post"]
     assert list(operation["requestBody"]["content"]) == ["application/json", ENVELOPE_MEDIA_TYPE]
+
+
+def test_a_broadcast_is_validated_idempotent_and_private(mailer: Mailer) -> None:
+    path, body = "/v1/projects/apollo/broadcasts", {"devices": "all", "kind": DATA["kind"], "data": DATA}
+    mailer.also("agent", mode="pull")
+
+    def send(**changes: Any) -> Answer:
+        return mailer.post(path, body | changes, idempotency_key="update:0001")
+
+    assert refusal(mailer.post(path, body)) == (400, "idempotency_key_missing")
+    assert send(data={}).reason == "payload_invalid"
+    assert send(devices=[]).reason == send(expiresAtMs=NOW_MS).reason == "request_invalid"
+    first, again = send(), send()
+    assert (first.status, again.status, again.document) == (202, 200, first.document | {"new": False})
+    assert send(devices=["agent"]).reason == "idempotency_conflict"
+    assert mailer.send(delivery("agent")).status == 201  # This also signs the broadcast.
+    path += f"/{first.document['broadcast']}"
+    assert mailer.read(path).document["states"]["pending"] == 1
+    assert new_mailer(mailer.site, mailer.folder).read(path).status == 404
+    assert mailer.read(path.replace("apollo", "zeus"), credential=mailer.credential("sender", "zeus")).status == 404

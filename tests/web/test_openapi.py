@@ -219,6 +219,24 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     yield "POST /v1/admin/holds/{hold}/release", "operator", released
     yield from good_deliveries(world)
     yield from good_destinations(world)
+    yield from good_broadcasts(world)
+
+
+def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Valid requests for broadcasts."""
+    apollo, key = {"path_parameters": {"project": "apollo"}}, str(uuid4())
+    command = {"devices": ["nobody"], "data": decision()}
+    body = command | {"kind": "proposal-decision"}
+    sent = world.mailer.post("/v1/projects/apollo/broadcasts", body, idempotency_key=key).document["broadcast"]
+    one = {"path_parameters": {"project": "apollo", "broadcast": sent}}
+    yield (
+        "POST /v1/projects/{project}/broadcasts",
+        "sender",
+        apollo | {"body": body, "headers": {"Idempotency-Key": key}},
+    )
+    yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": command}
+    yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
+    yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
 
 
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
@@ -473,6 +491,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
     there = {
         "project": "apollo",
         "producer": spare.name,
+        "broadcast": str(uuid4()),
         "device": spare.name,
         "keyid": spare.keyid,
         "credential": str(token.credential_id),

@@ -51,6 +51,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/deliveries": [{"destination": "orders", "data": decision()}],
     "/projects/{project}/subscriptions": [{"subscription": "mine"}],
     "/projects/{project}/subscriptions/{subscription}/seek": [{"position": "now"}],
+    "/projects/{project}/broadcasts": [{"allDevices": True, "data": decision()}],
     "/intents/cancel": [{}],
     "/projects/{project}/intents/cancel": [{}],
     **{
@@ -90,6 +91,10 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
     fields = {"content_type": JSON, "idempotency_key": str(uuid4())}
     assert (
         site.ask(request("POST", f"/v1/projects/{project}/deliveries", body, credential=sender, **fields)).status == 201
+    )
+    body = json.dumps({"devices": [mark], "kind": "proposal-decision", "data": decision()}).encode()
+    assert (
+        site.ask(request("POST", f"/v1/projects/{project}/broadcasts", body, credential=sender, **fields)).status == 202
     )
     orders.end(1, "dead", "status_4xx")
     insert_intent(site.access, tenant=tenant, project=project, destination=mark)
@@ -160,6 +165,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
         "hold": {"case-17"},
         "subscription": {"billing"},
         "device": set(DEVICES),
+        "broadcast": before.ids("broadcasts", "broadcast"),
         "producer": set(DEVICES),
         "destination": {"orders", "elsewhere"},
         "keyid": before.ids("keys", "keyid") | before.ids("signing_keys", "keyid"),

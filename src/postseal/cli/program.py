@@ -43,6 +43,7 @@ NOUNS = {
     "subscription": "Manage the cursors of a feed's readers.",
     "destination": "Manage delivery destinations.",
     "delivery": "Enqueue, inspect and cancel deliveries.",
+    "broadcast": "Send one command to many devices.",
     "intent": "Inspect and cancel unsigned intents.",
     "dead-letter": "Inspect, redrive and dismiss dead letters.",
     "login": "Manage the database logins that may enqueue.",

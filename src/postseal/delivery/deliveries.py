@@ -82,7 +82,8 @@ class DestinationName(Request):
     destination: Annotated[Id, doc("The destination.")]
 
 
-def _parse_data(text: str) -> dict[str, Any]:
+def parse_data(text: str) -> dict[str, Any]:
+    """Parse a JSON object from the command line. Raises ValueError."""
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
     except (ValueError, RecursionError):
@@ -100,7 +101,7 @@ def _read_envelope(name: str) -> str:
 class DataToEnqueue(DestinationName):
     """Data for the service to sign and send."""
 
-    data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=_parse_data)]
+    data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=parse_data)]
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
     attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
 
@@ -139,7 +140,8 @@ class NextSequence(Result):
     next_sequence: int
 
 
-def _outbox(operator: Operator) -> Outbox:
+def operator_outbox(operator: Operator) -> Outbox:
+    """Return the service's outbox, or build one for a command."""
     if operator.delivery_database is None:
         raise RuntimeError("enqueueing needs the delivery role")
     return operator.outbox or outbox_of(operator.settings, operator.delivery_database)
@@ -161,7 +163,7 @@ async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
     item = DeliveryRequest(
         destination=request.destination, data=request.data, idempotency_key=key, attempt_limit=request.attempt_limit
     )
-    [result] = await _outbox(operator).enqueue(operator.tenant, request.project, [item], operator.account)
+    [result] = await operator_outbox(operator).enqueue(operator.tenant, request.project, [item], operator.account)
     if isinstance(result, NotEnqueued):
         raise AdminError(result.reason, f"{result.code}: {result.detail}")
     return _stored(result)
@@ -171,7 +173,7 @@ async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
 async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> StoredDelivery:
     """Enqueue an envelope that you signed. See `postseal envelope seal --delivery`."""
     body, limit = request.envelope.encode(), request.attempt_limit
-    result = await _outbox(operator).enqueue_signed(
+    result = await operator_outbox(operator).enqueue_signed(
         operator.tenant, request.project, body, operator.account, attempt_limit=limit
     )
     return _stored(result)
@@ -187,7 +189,7 @@ async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> Stor
 )
 async def next_sequence(operator: Operator, request: DestinationName) -> NextSequence:
     """Get the sequence for a destination's next envelope."""
-    sequence = await _outbox(operator).next_sequence(operator.tenant, request.project, request.destination)
+    sequence = await operator_outbox(operator).next_sequence(operator.tenant, request.project, request.destination)
     return NextSequence(request.destination, sequence)
 
 

@@ -11,17 +11,24 @@ import hashlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import groupby
 from typing import Any, Final, Literal, LiteralString
 from uuid import UUID
+from weakref import WeakValueDictionary
 
+import msgspec
 import structlog
 from msgspec import Struct, field
+from psycopg.errors import LockNotAvailable
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
+from postseal.delivery.groups import Groups
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import TimeSlice
 from postseal.registry import signing_keys
@@ -31,7 +38,7 @@ from postseal.registry.signing_keys import PemFolder, SigningFailed, SigningKey,
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import ed25519
-from postseal.wire.envelope import PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
+from postseal.wire.envelope import MAX_INTEGER, PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
 from postseal.wire.payload import (
     ID,
     IDEMPOTENCY_KEY,
@@ -48,12 +55,19 @@ from postseal.wire.payload import (
 
 PRODUCER: Final = "controlplane"
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
-MAX_ENQUEUED: Final = 100  # per transaction
+MAX_ENQUEUED: Final = 100  # per call
 SIGNING_BUDGET_S: Final = 3.0
 """A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
+MAX_SIGNED_BYTES: Final = 8 * 1024 * 1024
+"""A transaction starts no signature after this many bytes of payloads."""
+GROUP_BUDGET_S: Final = 1.0
+"""The signing budget of a transaction that other callers wait for."""
+SET_GROUP_LOCK_TIMEOUT: LiteralString = "SET LOCAL lock_timeout = '500ms'"
 
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
 _RETIRED = "the destination's device is retired"
+_NO_KEY = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
+_BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
 _EXPIRED = "the expiry has passed"
 _REASONS = {
     EnqueueCode.DESTINATION_UNKNOWN: Reason.NOT_FOUND,
@@ -138,6 +152,9 @@ class Locked(Struct, frozen=True):
     destinations: dict[tuple[str, str], LockedDestination]
     now_ms: int
     signing_key: SigningKey | None
+    has_broadcasts: bool
+    names: dict[int, tuple[str, str]]
+    """The project and name of each locked stream, including deleted destinations."""
 
 
 class DeliveryRow(Struct, frozen=True, gc=False):
@@ -190,6 +207,14 @@ class Found(Struct, frozen=True):
     by_delivery: dict[UUID, Existing]
 
 
+Item = tuple[str, str, DeliveryRequest]
+"""A request with its project and account."""
+
+
+class _GroupBlocked(Exception):
+    """A group timed out on a lock. The pool would report psycopg's error as an outage."""
+
+
 @dataclass(frozen=True, eq=False, repr=False)
 class Outbox:
     """Enqueues deliveries. The caller has authenticated the tenant, project and account that it passes.
@@ -208,49 +233,100 @@ class Outbox:
         self, tenant: str, project: str, requests: Sequence[DeliveryRequest], account: str
     ) -> list[Enqueued | NotEnqueued]:
         """Sign and commit 1 to 100 requests. Returns one result each, in order; a rejection affects no other."""
-        self._require_space()
+        if not 1 <= len(requests) <= MAX_ENQUEUED:
+            raise ValueError(f"a batch must have 1 to {MAX_ENQUEUED} requests")
+        self.require_space()
         items = [(project, account, request) for request in requests]
-        results = await self.database.transact(
-            lambda connection: self.enqueue_in(connection, tenant, items), tenant=tenant
+        groups = self._groups.get(tenant) or self._groups.setdefault(
+            tenant, Groups(partial(self._commit_group, tenant))
         )
+        results = await groups.submit(items)
+        retried: list[Enqueued | NotEnqueued] = []
+        if rest := [item for item, result in zip(items, results, strict=True) if result is None]:
+            retried = await self.database.transact(partial(self.enqueue_in, tenant=tenant, items=rest), tenant=tenant)
+            self._report(tenant, retried)
+        return [result or retried.pop(0) for result in results]
+
+    @cached_property
+    def _groups(self) -> WeakValueDictionary[str, Groups[Item, Enqueued | NotEnqueued | None]]:
+        return WeakValueDictionary()
+
+    async def _commit_group(self, tenant: str, items: Sequence[Item]) -> Sequence[Enqueued | NotEnqueued | None]:
+        """Commit the requests of many callers. None tells a caller to continue in a transaction of its own."""
+
+        async def enqueue(connection: Connection) -> list[Enqueued | NotEnqueued]:
+            await connection.execute(SET_GROUP_LOCK_TIMEOUT)
+            try:
+                return await self.enqueue_in(connection, tenant, items, budget_s=GROUP_BUDGET_S)
+            except LockNotAvailable:
+                raise _GroupBlocked from None
+
+        try:
+            results = await self.database.transact(enqueue, tenant=tenant)
+            self._report(tenant, results)
+        except Unavailable:
+            raise
+        except Exception:  # noqa: BLE001 - the caller that caused the error gets it from its own transaction
+            return [None] * len(items)
+        return [result if isinstance(result, Enqueued) or result.tried else None for result in results]
+
+    def _report(self, tenant: str, results: Sequence[Enqueued | NotEnqueued]) -> None:
         self.on_commit(tenant, [result for result in results if isinstance(result, Enqueued) and result.new])
-        return results
 
     async def enqueue_in(
-        self,
-        connection: Connection,
-        tenant: str,
-        items: Sequence[tuple[str, str, DeliveryRequest]],
-        *,
-        budget_s: float = SIGNING_BUDGET_S,
+        self, connection: Connection, tenant: str, items: Sequence[Item], *, budget_s: float = SIGNING_BUDGET_S
     ) -> list[Enqueued | NotEnqueued]:
-        """Enqueue (project, account, request) items in the caller's transaction. Does not call `on_commit`."""
-        if not 1 <= len(items) <= MAX_ENQUEUED:
-            raise ValueError(f"a batch must have 1 to {MAX_ENQUEUED} requests")
+        """Enqueue items in the caller's transaction. Does not call `on_commit`."""
         names = {(project, request.destination) for project, _, request in items if ID.fullmatch(request.destination)}
+        batch = await self._begin(connection, tenant, names, budget_s)
+        return await batch.enqueue(connection, items)
+
+    async def _begin(
+        self, connection: Connection, tenant: str, names: Collection[tuple[str, str]], budget_s: float
+    ) -> "_Batch":
+        """Lock destinations and enqueue the broadcasts that wait for them."""
         locked = await lock_destinations(connection, tenant, names)
-        deadline_s = time.monotonic() + budget_s
-        lookups = [
-            Lookup(destination.stream, request.idempotency_key, request.delivery)
-            for project, _, request in items
-            if (destination := locked.destinations.get((project, request.destination)))
-            and IDEMPOTENCY_KEY.fullmatch(request.idempotency_key)
-        ]
-        batch = _Batch(self, tenant, locked, await find_existing(connection, tenant, lookups), deadline_s, rows=[])
-        results: list[Enqueued | NotEnqueued] = []
-        time_slice = TimeSlice(tenant)
-        for item in items:
-            results.append(await batch.add(*item))
-            await time_slice.yield_if_used()
-        if batch.rows:
-            await insert_deliveries(connection, tenant, batch.rows)
-        return results
+        batch = _Batch(self, tenant, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
+        if locked.has_broadcasts:
+            await batch.enqueue_broadcasts(connection)
+        return batch
+
+    async def _lock_one(self, connection: Connection, tenant: str, project: str, destination: str) -> Locked:
+        batch = await self._begin(connection, tenant, [(project, destination)], SIGNING_BUDGET_S)
+        if batch.is_behind:
+            raise Unavailable(_BEHIND)
+        return batch.locked
+
+    async def relay_broadcasts(self, tenant: str) -> int:
+        """Enqueue a part of the tenant's broadcasts. Returns the number of destinations. Raises SigningFailed."""
+
+        async def relay(connection: Connection) -> _Batch:
+            names = await broadcast_queue.lock_waiting(connection, tenant)
+            batch = await self._begin(connection, tenant, names, GROUP_BUDGET_S)
+            if len(names) < broadcast_queue.MAX_DESTINATIONS:
+                await broadcast_queue.finish(connection, tenant)
+            return batch
+
+        batch = await self.database.transact(relay, tenant=tenant)
+        if batch.signing_failure:
+            raise SigningFailed(batch.signing_failure, _NO_KEY)
+        return len(batch.locked.names)
+
+    async def check_broadcast(
+        self, connection: Connection, tenant: str, project: str, request: DeliveryRequest
+    ) -> None:
+        """Raise Refused unless `request` is valid for any destination and the tenant can sign. Stores nothing."""
+        batch, longest = await self._begin(connection, tenant, [], SIGNING_BUDGET_S), "x" * 63
+        batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
+        result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
+        if isinstance(result, NotEnqueued):
+            raise Refused(result.reason, result.detail)
 
     async def next_sequence(self, tenant: str, project: str, destination: str) -> int:
         """Return the sequence that `enqueue_signed` accepts next, without reserving it. Raises Refused."""
         # A plain read would be wrong after a restore, because locking makes the destination skip ahead.
         locked = await self.database.transact(
-            lambda connection: lock_destinations(connection, tenant, [(project, destination)]), tenant=tenant
+            lambda connection: self._lock_one(connection, tenant, project, destination), tenant=tenant
         )
         found = locked.destinations.get((project, destination))
         if found is None or found.is_retired:
@@ -273,12 +349,12 @@ class Outbox:
         """
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
-        self._require_space()
+        self.require_space()
         envelope = unwrap(body)
         name, ids = _read_address(envelope, tenant, project)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
-            locked = await lock_destinations(connection, tenant, [(project, name)])
+            locked = await self._lock_one(connection, tenant, project, name)
             destination = locked.destinations.get((project, name))
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
@@ -322,7 +398,8 @@ class Outbox:
             self.on_commit(tenant, [result])
         return result
 
-    def _require_space(self) -> None:
+    def require_space(self) -> None:
+        """Raise Unavailable if the database's disk is almost full."""
         if not self.has_space():
             raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
@@ -338,6 +415,49 @@ class _Batch:
     deadline_s: float
     rows: list[DeliveryRow]
     signing_failure: EnqueueCode | None = None
+    signed_bytes: int = 0
+    is_behind: bool = False
+    """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
+
+    async def enqueue(self, connection: Connection, items: Sequence[Item]) -> list[Enqueued | NotEnqueued]:
+        lookups = [
+            Lookup(destination.stream, request.idempotency_key, request.delivery)
+            for project, _, request in items
+            if (destination := self.locked.destinations.get((project, request.destination)))
+            and IDEMPOTENCY_KEY.fullmatch(request.idempotency_key)
+        ]
+        self.found, self.rows = await find_existing(connection, self.tenant, lookups), []
+        results: list[Enqueued | NotEnqueued] = []
+        time_slice = TimeSlice(self.tenant)
+        for item in items:
+            results.append(await self.add(*item))
+            await time_slice.yield_if_used()
+        if self.rows:
+            await insert_deliveries(connection, self.tenant, self.rows)
+        return results
+
+    async def enqueue_broadcasts(self, connection: Connection) -> None:
+        """A refusal is final for its device, except that a target stays queued while it cannot be signed."""
+        waiting = await broadcast_queue.read_targets(connection, self.tenant, self.locked.names)
+        for number, group in groupby(waiting, key=lambda target: target.number):
+            targets = list(group)
+            account, encoded = await broadcast_queue.read_request(connection, self.tenant, number)
+            request = msgspec.json.decode(encoded, type=DeliveryRequest)
+            items = [
+                (project, account, msgspec.structs.replace(request, destination=name, delivery=new_id()))
+                for project, name in (self.locked.names[target.stream] for target in targets)
+            ]
+            for target, result in zip(targets, await self.enqueue(connection, items), strict=True):
+                if isinstance(result, Enqueued):
+                    target.sequence = result.sequence
+                elif result.reason is not Reason.SIGNING_UNAVAILABLE:
+                    target.code = result.code
+            done = [target for target in targets if target.sequence or target.code]
+            await broadcast_queue.record_results(connection, self.tenant, done)
+            if len(done) < len(targets):
+                self.is_behind = True
+                return
+        self.is_behind = len(waiting) == broadcast_queue.MAX_TARGETS
 
     async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
         delivery, key = request.delivery, request.idempotency_key
@@ -345,7 +465,7 @@ class _Batch:
         if destination is None:
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _NO_DESTINATION)
         try:
-            content_hash = _check_and_hash(request)
+            content_hash = check_and_hash(request)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if existing := self.found.by_key.get((destination.stream, key)):
@@ -357,6 +477,8 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
         if destination.is_retired:
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _RETIRED)
+        if deferred := self._defer(delivery):
+            return deferred
 
         event = CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
             protocol=PROTOCOL,
@@ -405,25 +527,32 @@ class _Batch:
         self.found.by_key[row.stream, key] = self.found.by_delivery[delivery] = added
         return _result(row, request.destination, key)
 
+    def _defer(self, delivery: UUID) -> NotEnqueued | None:
+        """Leave a request for another transaction once the budget is used. The first signature ignores the budget."""
+        is_spent = self.signed_bytes and (self.signed_bytes >= MAX_SIGNED_BYTES or time.monotonic() >= self.deadline_s)
+        if self.signing_failure or not (is_spent or self.is_behind):
+            return None
+        slow = "the tenant's signing key is too slow for this batch; send the delivery again"
+        return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, _BEHIND if self.is_behind else slow, tried=False)
+
     async def _sign(self, delivery: UUID, payload: bytes) -> Envelope | NotEnqueued:
-        """Sign with the active key. The first signature ignores the deadline; after a failure none is attempted."""
+        """Sign with the active key. After a failure no further signature is attempted."""
         if self.signing_failure is None:
-            if self.rows and time.monotonic() >= self.deadline_s:
-                detail = "the tenant's signing key is too slow for this batch; send the delivery again"
-                return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, detail, tried=False)
             code, why = EnqueueCode.SIGNING_KEY_MISSING, "the tenant has no active signing key"
             if key := self.locked.signing_key:
-                message = pae(PAYLOAD_TYPE, payload)
+                message, store = pae(PAYLOAD_TYPE, payload), self.outbox.keys
                 try:
-                    signature = await sign(self.outbox.keys, self.tenant, key.keyid, key.public_key, message)
+                    signature = await sign(
+                        store, self.tenant, key.keyid, key.public_key, message, is_proven=self.signed_bytes > 0
+                    )
                 except SigningFailed as error:
                     code, why = error.code, str(error)
                 else:
+                    self.signed_bytes += len(payload)
                     return Envelope(payload, key.keyid, signature, message, hashlib.sha256(message).digest())
             self.signing_failure = code
             _log.warning("not_signed", tenant=self.tenant, code=code.value, why=why)
-        problem = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
-        return NotEnqueued(delivery, self.signing_failure, problem)
+        return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
@@ -440,7 +569,7 @@ def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str 
     return None
 
 
-def _check_and_hash(request: DeliveryRequest) -> bytes:
+def check_and_hash(request: DeliveryRequest) -> bytes:
     """Return the hash that tells a repeated request from a reused key. Raises ValueError for an invalid request."""
     if not IDEMPOTENCY_KEY.fullmatch(request.idempotency_key):
         raise ValueError(f"an idempotency key has {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
@@ -500,13 +629,12 @@ NAMED: LiteralString = """
 LOCK_DESTINATIONS: LiteralString = """
 WITH named AS MATERIALIZED ({named})
 SELECT d.project, d.destination, d.stream, d.mode, d.highest, d.max_pending,
-       d.disabled_reason IS NOT DISTINCT FROM 'retired', d.timeline
+       d.disabled_reason, d.timeline
 FROM named n
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = n.tenant AND d.stream BETWEEN n.stream AND n.stream
     ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
 ) AS d
-WHERE d.disabled_reason IS DISTINCT FROM 'deleted'
 """.replace("{named}", NAMED)
 
 # A separate statement gets a snapshot from after the locks were granted. It takes no lock: at worst a destination
@@ -538,6 +666,7 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
         read = await connection.execute(READ_SETTLED, parameters, binary=True)
         clock = await connection.execute(READ_CLOCK, binary=True)
         active = await connection.execute(signing_keys.FIND_ACTIVE, {"tenant": tenant}, binary=True)
+        unfinished = await connection.execute(broadcast_queue.HAS_UNFINISHED, {"tenant": tenant})
         newest = await connection.execute(READ_TIMELINE, binary=True)
     settled = dict(await read.fetchall())
     [(now_ms,)] = await clock.fetchall()
@@ -547,12 +676,14 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
     skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
     destinations = {
         (project, name): LockedDestination(
-            stream, mode, skipped.get(stream) or highest, highest - settled[stream], max_pending, is_retired
+            stream, mode, skipped.get(stream) or highest, highest - settled[stream], max_pending, reason == "retired"
         )
-        for project, name, stream, mode, highest, max_pending, is_retired, _ in rows
+        for project, name, stream, mode, highest, max_pending, reason, _ in rows
+        if reason != "deleted"
     }
     key = await active.fetchone()
-    return Locked(destinations, now_ms, SigningKey(*key) if key else None)
+    by_stream = {stream: (project, name) for project, name, stream, *_ in rows}
+    return Locked(destinations, now_ms, SigningKey(*key) if key else None, unfinished.rowcount > 0, by_stream)
 
 
 STATE: LiteralString = """

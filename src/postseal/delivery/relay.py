@@ -2,6 +2,8 @@
 
 In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.
+
+The relay also signs broadcasts, in rounds of their own.
 """
 
 import asyncio
@@ -22,7 +24,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database import arrays
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery import pending
+from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.pending import (
     CodeName,
@@ -33,6 +35,7 @@ from postseal.delivery.pending import (
     check_code,
     project_table,
 )
+from postseal.limits import Cache
 from postseal.logs import where
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
@@ -43,6 +46,7 @@ SIGNING_BUDGET_S: Final = 1.0
 """Per transaction. A concurrent enqueue waits at most 2 seconds for a destination's lock."""
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
+BROADCAST_RETRY_S: Final = 5.0
 MAX_DETAIL_CHARACTERS: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
@@ -86,6 +90,7 @@ class Relay:
         self._poll_s = poll_s
         self._on_commit = on_commit
         self._slow_tenants: set[str] = set()  # Their search times out, so a separate loop serves them.
+        self._failed_tenants = Cache[str, bool](entries=10_000, ttl_s=BROADCAST_RETRY_S, clock=time.monotonic)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set, polling at least every `poll_s` when idle. Errors are logged and retried."""
@@ -99,7 +104,20 @@ class Relay:
                     _log.warning("intents_not_read", error=type(error).__name__, at=where(error))
                 await _sleep(self._poll_s * random.uniform(0.5, 1), stop)  # noqa: S311 - jitter
 
-        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants))
+        await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts))
+
+    async def serve_broadcasts(self, stop: asyncio.Event | None = None) -> int:
+        """Give each tenant with broadcasts one transaction. Returns the number of destinations. Raises Unavailable."""
+        count = 0
+        for tenant in await self._database.transact(broadcast_queue.list_tenants, tenant=None):
+            if self._failed_tenants.peek(tenant) or (stop and stop.is_set()):
+                continue
+            try:
+                count += await self._outbox.relay_broadcasts(tenant)
+            except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
+                self._failed_tenants.put(tenant, value=True)
+                _log.warning("broadcast_not_enqueued", tenant=tenant, error=type(error).__name__, at=where(error))
+        return count
 
     async def once(self, stop: asyncio.Event | None = None) -> int:
         """Run one round and return the number of intents enqueued or refused. Raises Unavailable."""

@@ -4,7 +4,7 @@ A delivery is signed and committed before the response, so a 200 or 201 survives
 """
 
 import re
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -12,7 +12,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
-from postseal.delivery import deliveries
+from postseal.delivery import broadcasts, deliveries
+from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceList
 from postseal.delivery.deliveries import (
     AttemptLimit,
     DeliveriesQuery,
@@ -21,7 +22,7 @@ from postseal.delivery.deliveries import (
     IdempotencyKey,
     NextSequence,
 )
-from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued
+from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
@@ -45,7 +46,7 @@ from postseal.http.routing import (
     read_headers,
 )
 from postseal.limits import TimeSlice
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
@@ -57,6 +58,7 @@ MAX_DELIVERY_BYTES = 2 * MAX_DATA_BYTES
 MAX_BATCH_BYTES = 1024 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
+DEVICES_PER_PERMIT = 10
 
 _BATCH_START = re.compile(rb'\s*\{\s*"deliveries"')
 
@@ -64,14 +66,25 @@ Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
 TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 
 
-class NewDelivery(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
-    """A delivery to enqueue. `data` has the members that its kind defines."""
+class DeliveryContent(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, rename="camel"):
+    """The data and options of a delivery. `data` has the members that its kind defines."""
 
-    destination: Id
     kind: Annotated[str, Meta(min_length=1, max_length=63)]
     data: Annotated[msgspec.Raw, Meta(extra_json_schema={"type": "object"})]
     attempt_limit: AttemptLimit | UnsetType = UNSET
     expires_at_ms: TimeMs | UnsetType = UNSET
+
+
+class NewDelivery(DeliveryContent, frozen=True, kw_only=True):
+    """A delivery to enqueue. `data` has the members that its kind defines."""
+
+    destination: Id
+
+
+class NewBroadcast(DeliveryContent, frozen=True, kw_only=True):
+    """A command for up to 10,000 listed devices, or for all devices of the project."""
+
+    devices: DeviceList | Literal["all"]
 
 
 class KeyedDelivery(NewDelivery, frozen=True, kw_only=True, rename="camel"):
@@ -87,7 +100,7 @@ class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EnqueueHeaders(Struct, frozen=True):
-    """A single JSON delivery requires an idempotency key."""
+    """A single JSON delivery and a broadcast require an idempotency key."""
 
     idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
 
@@ -133,6 +146,7 @@ class SenderEndpoints:
         """Return the routes."""
         path, senders = "/v1/projects/{project}/deliveries", (Role.SENDER,)
         next_sequence = "/v1/projects/{project}/destinations/{destination}/next-sequence"
+        broadcast = "/v1/projects/{project}/broadcasts"
         bodies: list[Body[Any]] = [
             Body(Content(JSON, (NewDelivery, NewDeliveries)), _decode_deliveries, MAX_BATCH_BYTES),
             Body(Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA), bytes, MAX_ENVELOPE_BYTES),
@@ -149,6 +163,17 @@ class SenderEndpoints:
                 bodies=bodies,
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *deliveries.ENQUEUE_REASONS),
             ),
+            router.route(
+                "POST",
+                broadcast,
+                self.broadcast,
+                senders,
+                {200: AcceptedBroadcast, 202: AcceptedBroadcast},
+                headers=EnqueueHeaders,
+                bodies=[json_body(NewBroadcast, MAX_BATCH_BYTES)],
+                reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *broadcasts.REASONS),
+            ),
+            router.route("GET", broadcast + "/{broadcast}", self.show_broadcast, senders, {200: Broadcast}),
             router.route("GET", next_sequence, self.next_sequence, senders, {200: NextSequence}),
             router.route("GET", path, self.list_page, senders, {200: DeliveryList}, query=DeliveriesQuery),
             router.route("GET", path + "/{delivery}", self.show, senders, {200: Delivery}),
@@ -173,6 +198,25 @@ class SenderEndpoints:
         else:
             result = await self._enqueue_single(request, project, body)
         return json_response(_describe_enqueued(result), 201 if result.new else 200)
+
+    async def broadcast(self, request: ApiRequest[Nothing, NewBroadcast]) -> Response:
+        """Send one command to many devices."""
+        caller, project, body = request.caller, _require_project(request), request.body
+        devices = None if body.devices == "all" else body.devices
+        async with self._batches.place(caller.tenant):
+            parsed = self._parse(caller, body, _require_key(request))
+            result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)
+        self._service.authenticator.charge_caller(caller, result.devices // DEVICES_PER_PERMIT)
+        return json_response(result, 202 if result.new else 200)
+
+    async def show_broadcast(self, request: ApiRequest[Nothing, Nothing]) -> Broadcast:
+        """Get the progress of a broadcast."""
+        tenant, project, broadcast = request.caller.tenant, _require_project(request), request.path["broadcast"]
+        result = await self._service.admin.transact(
+            lambda connection: broadcasts.describe(connection, tenant, project, broadcast), tenant=tenant
+        )
+        self._service.authenticator.charge_caller(request.caller, result.devices // DEVICES_PER_PERMIT)
+        return result
 
     async def next_sequence(self, request: ApiRequest[Nothing, Nothing]) -> NextSequence:
         """Get the sequence for the next envelope that the sender signs itself."""
@@ -202,11 +246,9 @@ class SenderEndpoints:
         )
 
     async def _enqueue_single(self, request: EnqueueRequest, project: str, item: NewDelivery) -> Enqueued:
-        caller, key = request.caller, read_headers(request.headers, EnqueueHeaders).idempotency_key
-        if key is UNSET:
-            raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "a single delivery requires the Idempotency-Key header")
-        parsed = self._parse(caller, item, key)
-        [result] = await self._outbox.enqueue(caller.tenant, project, [parsed], caller.account)
+        [result] = await self._enqueue(
+            request.caller, project, [self._parse(request.caller, item, _require_key(request))]
+        )
         if isinstance(result, Enqueued):
             return result
         if result.max_pending is not None:
@@ -229,7 +271,7 @@ class SenderEndpoints:
                     refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
                 await time_slice.yield_if_used()
             parsed = list(valid.values())
-            results = await self._outbox.enqueue(caller.tenant, project, parsed, caller.account) if parsed else []
+            results = await self._enqueue(caller, project, parsed) if parsed else []
         documents: dict[int, Struct] = {}
         for index, result in zip(valid, results, strict=True):
             if isinstance(result, Enqueued):
@@ -241,7 +283,16 @@ class SenderEndpoints:
             documents[index] = responses.problem(refusal)
         return DeliveryResults([documents[index] for index in range(len(items))])
 
-    def _parse(self, caller: VerifiedIdentity, item: NewDelivery, idempotency_key: str) -> DeliveryRequest:
+    async def _enqueue(
+        self, caller: VerifiedIdentity, project: str, requests: list[DeliveryRequest]
+    ) -> list[Enqueued | NotEnqueued]:
+        """A new delivery is charged only for its size. `max_pending` and the group commit limit the number."""
+        results = await self._outbox.enqueue(caller.tenant, project, requests, caller.account)
+        if new := sum(isinstance(result, Enqueued) and result.new for result in results):
+            self._service.authenticator.refund_caller(caller, CALL_PERMITS + new)
+        return results
+
+    def _parse(self, caller: VerifiedIdentity, item: DeliveryContent, idempotency_key: str) -> DeliveryRequest:
         """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
         raw = bytes(item.data)
         values = sum(raw.count(character, 0, MAX_DATA_BYTES) for character in b",[{")
@@ -256,7 +307,7 @@ class SenderEndpoints:
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
         return DeliveryRequest(
-            destination=item.destination,
+            destination=item.destination if isinstance(item, NewDelivery) else "",
             data=data,
             idempotency_key=idempotency_key,
             attempt_limit=_or_none(item.attempt_limit),
@@ -278,6 +329,13 @@ def _require_project(request: ApiRequest[Any, Any]) -> str:
     if project not in request.caller.projects:
         raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
     return project
+
+
+def _require_key(request: ApiRequest[Any, Any]) -> str:
+    key = read_headers(request.headers, EnqueueHeaders).idempotency_key
+    if key is UNSET:
+        raise Refused(Reason.IDEMPOTENCY_KEY_MISSING, "this request requires the Idempotency-Key header")
+    return key
 
 
 def _or_none(value: int | UnsetType) -> int | None:

@@ -43,6 +43,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
     "keyid": Keyid,
     "credential": Uuid,
     "delivery": Uuid,
+    "broadcast": Uuid,
     "hold": Id,
     "subscription": Id,
 }

@@ -12,6 +12,7 @@ OPERATION_MODULES = {
     "postseal.registry.retention": ("retention", "hold"),
     "postseal.registry.audit": ("audit",),
     "postseal.delivery.deliveries": ("delivery",),
+    "postseal.delivery.broadcasts": ("broadcast",),
     "postseal.delivery.relay": ("intent",),
     "postseal.delivery.pending": ("delivery",),
     "postseal.delivery.dead_letters": ("dead-letter",),

@@ -156,6 +156,10 @@ class Authenticator:
         """Charge further cost after a call. A negative balance refuses the next calls."""
         self.calls.charge(caller_key(caller), permits)
 
+    def refund_caller(self, caller: VerifiedIdentity, permits: int) -> None:
+        """Return a part of the cost of a call."""
+        self.calls.refund(caller_key(caller), permits)
+
     def refund(self, charged: str | None) -> None:
         """Refund the permit that `charge` took, if any."""
         if charged is not None:

@@ -68,8 +68,16 @@ class SigningKeys(Protocol):
         ...
 
 
-async def sign(store: SigningKeys, tenant: str, keyid: str, public_key: bytes, message: bytes) -> bytes:
-    """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed."""
+async def sign(
+    store: SigningKeys, tenant: str, keyid: str, public_key: bytes, message: bytes, *, is_proven: bool = False
+) -> bytes:
+    """Sign within SIGN_TIMEOUT_S and verify the signature. Raises only SigningFailed.
+
+    `is_proven` says that the key has just made a valid signature. A key in this process's memory is then trusted,
+    because verifying takes twice as long as signing.
+    """
+    if is_proven and type(store) is PemFolder and (key := store.peek(tenant, keyid)):
+        return ed25519.sign_with(key, message)
     try:
         async with asyncio.timeout(SIGN_TIMEOUT_S):
             signature = await store.sign(tenant, keyid, message)
@@ -103,12 +111,16 @@ class PemFolder:
 
     async def sign(self, tenant: str, keyid: str, message: bytes) -> bytes:
         """See `SigningKeys`."""
-        key = self._keys.peek((tenant, keyid))
+        key = self.peek(tenant, keyid)
         if key is None:
             # The folder may be on a network disk, which must not block the event loop.
             key = await asyncio.to_thread(self._read, tenant, keyid)
             self._keys.put((tenant, keyid), key)
         return ed25519.sign_with(key, message)
+
+    def peek(self, tenant: str, keyid: str) -> bytes | None:
+        """Return the expanded private key if it is cached."""
+        return self._keys.peek((tenant, keyid))
 
     def is_usable(self, keyids: Iterable[tuple[str, str]]) -> bool:
         """Whether the folder works for at least one (tenant, key id).

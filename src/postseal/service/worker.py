@@ -41,6 +41,7 @@ class Delivery:
         Raises Unavailable, or TimeoutError if the batch times out.
         """
         await self.relay.once()
+        await self.relay.serve_broadcasts()
         return await self.worker.run_once()
 
 

@@ -447,6 +447,54 @@ CREATE POLICY intents_to_see ON intents FOR SELECT TO {prefix}_admin USING (true
 CREATE POLICY intents_to_cancel ON intents FOR DELETE TO {prefix}_admin USING (true);
 
 
+-- Broadcasts
+
+CREATE TABLE broadcasts (
+    tenant          text COLLATE "C" NOT NULL,
+    project         text COLLATE "C" NOT NULL,
+    broadcast       uuid NOT NULL,
+    -- A device gets its broadcasts in this order.
+    number          bigint GENERATED ALWAYS AS IDENTITY,
+    idempotency_key text COLLATE "C" NOT NULL,
+    content_hash    bytea NOT NULL,
+    account         text COLLATE "C" NOT NULL,
+    -- The delivery request as JSON. It is erased once the broadcast has no rows in `broadcast_queue`.
+    request         bytea,
+    devices         integer NOT NULL DEFAULT 0,
+    -- Listed names that are not devices of the project.
+    unknown         text[] NOT NULL DEFAULT ARRAY[]::text[],
+    created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, project, broadcast),
+    UNIQUE (tenant, project, idempotency_key),
+    FOREIGN KEY (tenant, project) REFERENCES projects
+);
+CREATE INDEX broadcasts_unfinished ON broadcasts (tenant, number) WHERE request IS NOT NULL;
+GRANT SELECT (tenant, project, broadcast, number, idempotency_key, devices, unknown, created_at)
+    ON broadcasts TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (request, devices, unknown) ON broadcasts TO {prefix}_delivery;
+
+-- Each device of a broadcast has a row here until its command is signed or refused, and then in `broadcast_results`.
+CREATE TABLE broadcast_queue (
+    tenant text COLLATE "C" NOT NULL,
+    stream bigint NOT NULL,
+    number bigint NOT NULL,
+    PRIMARY KEY (tenant, stream, number)
+);
+GRANT SELECT, INSERT, DELETE ON broadcast_queue TO {prefix}_delivery;
+
+CREATE TABLE broadcast_results (
+    tenant   text COLLATE "C" NOT NULL,
+    number   bigint NOT NULL,
+    stream   bigint NOT NULL,
+    sequence bigint NOT NULL,
+    code     text,
+    PRIMARY KEY (tenant, number, stream),
+    CHECK ((sequence = 0) = (code IS NOT NULL))
+);
+GRANT SELECT ON broadcast_results TO {prefix}_admin;
+GRANT SELECT, INSERT ON broadcast_results TO {prefix}_delivery;
+
+
 -- Deliveries
 
 -- A signed delivery never changes. It has a row in `queue` until it is settled, and then a row in `settlements`.

@@ -1,0 +1,115 @@
+"""The commands that `broadcasts` has accepted and `enqueue` has not signed yet.
+
+The lock of a destination also protects its rows in this queue. Every transaction that assigns sequences first signs
+the rows of its destinations, so a later command cannot overtake a broadcast.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final, LiteralString
+
+from msgspec import Struct
+
+from postseal.database import arrays
+from postseal.database.transaction import SET_PLANS, Connection
+
+MAX_TARGETS: Final = 1_000  # per transaction
+MAX_DESTINATIONS: Final = 200  # per transaction of the relay
+
+HAS_UNFINISHED: LiteralString = "SELECT FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL LIMIT 1"
+
+
+class Target(Struct, gc=False):
+    """One device of a broadcast. Signing sets `sequence`, or `code` if the command is refused."""
+
+    stream: int
+    number: int
+    sequence: int = 0
+    code: str | None = None
+
+
+LOCK_WAITING: LiteralString = """
+SELECT d.project, d.destination
+FROM (SELECT DISTINCT tenant, stream FROM broadcast_queue WHERE tenant = %(tenant)s ORDER BY tenant, stream) AS q
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = q.tenant AND d.stream BETWEEN q.stream AND q.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+) AS d
+LIMIT %(limit)s
+"""
+
+
+async def lock_waiting(connection: Connection, tenant: str) -> list[tuple[str, str]]:
+    """Lock some destinations that have targets, skipping locked ones. Returns their projects and names."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    return await (await connection.execute(LOCK_WAITING, {"tenant": tenant, "limit": MAX_DESTINATIONS})).fetchall()
+
+
+READ_TARGETS: LiteralString = """
+SELECT q.stream, q.number
+FROM unnest(%(streams)s::bigint[]) AS w (stream)
+CROSS JOIN LATERAL (
+    SELECT * FROM broadcast_queue q WHERE q.tenant = %(tenant)s AND q.stream = w.stream ORDER BY q.number
+) AS q
+ORDER BY q.number, q.stream LIMIT %(limit)s
+"""
+
+
+async def read_targets(connection: Connection, tenant: str, streams: Collection[int]) -> list[Target]:
+    """Return up to MAX_TARGETS targets of locked destinations, oldest broadcast first."""
+    parameters = {"tenant": tenant, "streams": arrays.int8s(list(streams)), "limit": MAX_TARGETS}
+    return [Target(*row) for row in await (await connection.execute(READ_TARGETS, parameters)).fetchall()]
+
+
+async def read_request(connection: Connection, tenant: str, number: int) -> tuple[str, bytes]:
+    """Return the account and the encoded delivery request of an unfinished broadcast."""
+    query = "SELECT account, request FROM broadcasts WHERE tenant = %s AND number = %s AND request IS NOT NULL"
+    [row] = await (await connection.execute(query, [tenant, number], binary=True)).fetchall()
+    return row
+
+
+RECORD_RESULTS: LiteralString = """
+WITH recorded AS (
+    INSERT INTO broadcast_results (tenant, number, stream, sequence, code)
+    SELECT %(tenant)s, number, stream, sequence, code
+    FROM unnest(%(numbers)s::bigint[], %(streams)s::bigint[], %(sequences)s::bigint[], %(codes)s::text[])
+         AS n (number, stream, sequence, code)
+    RETURNING tenant, stream, number
+)
+DELETE FROM broadcast_queue WHERE ctid = ANY (ARRAY(
+    SELECT (SELECT q.ctid FROM broadcast_queue q WHERE (q.tenant, q.stream, q.number) = (r.tenant, r.stream, r.number))
+    FROM recorded r
+))
+"""
+
+
+async def record_results(connection: Connection, tenant: str, targets: Sequence[Target]) -> None:
+    """Move signed or refused targets from the queue to their broadcasts' results."""
+    parameters = {
+        "tenant": tenant,
+        "numbers": arrays.int8s([target.number for target in targets]),
+        "streams": arrays.int8s([target.stream for target in targets]),
+        "sequences": arrays.int8s([target.sequence for target in targets]),
+        "codes": arrays.texts([target.code for target in targets]),
+    }
+    await connection.execute(RECORD_RESULTS, parameters)
+
+
+FINISH: LiteralString = """
+UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM broadcasts
+    WHERE tenant = %(tenant)s AND request IS NOT NULL
+      AND number <> ALL (ARRAY(SELECT DISTINCT number FROM broadcast_queue WHERE tenant = %(tenant)s))
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
+
+
+async def finish(connection: Connection, tenant: str) -> None:
+    """Erase the data of broadcasts without targets. It then remains only in payloads, where retention applies."""
+    await connection.execute(FINISH, {"tenant": tenant})
+
+
+async def list_tenants(connection: Connection) -> list[str]:
+    """Return the tenants that have unfinished broadcasts."""
+    cursor = await connection.execute("SELECT DISTINCT tenant FROM broadcasts WHERE request IS NOT NULL")
+    return [tenant for (tenant,) in await cursor.fetchall()]

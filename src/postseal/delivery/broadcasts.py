@@ -1,0 +1,253 @@
+"""Broadcasts: one command for a list of devices, or for all devices of a project.
+
+One transaction stores the command and its devices, and signs nothing. The outbox relay then turns `broadcast_queue`
+into ordinary deliveries, which all have the broadcast's idempotency key.
+"""
+
+import hashlib
+from collections.abc import Collection
+from typing import Annotated, Any, Final, LiteralString
+from uuid import uuid4
+
+import msgspec
+from msgspec import Meta
+
+from postseal.database import arrays
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
+from postseal.delivery.enqueue import STATE, DeliveryRequest, Outbox, check_and_hash, new_id
+from postseal.errors import Reason, Refused, Unavailable
+from postseal.registry.operation import (
+    Document,
+    Id,
+    Operator,
+    ProjectId,
+    Request,
+    Result,
+    Table,
+    Time,
+    Uuid,
+    View,
+    doc,
+    milliseconds,
+    operation,
+    record_event,
+)
+from postseal.rules.delivery import EnqueueCode, State
+from postseal.wire.envelope import canonical_json
+
+MAX_LISTED: Final = 10_000
+MAX_DEVICES: Final = 100_000
+MAX_UNFINISHED: Final = 100  # per tenant
+MAX_REFUSALS_SHOWN: Final = 1_000
+PATH: Final = "/v1/admin/projects/{project}/broadcasts"
+REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SIGNING_UNAVAILABLE)
+
+DeviceList = Annotated[list[Id], Meta(min_length=1, max_length=MAX_LISTED)]
+
+
+class AcceptedBroadcast(Result):
+    """A stored broadcast and its number of devices. `new` is false if an earlier request created it."""
+
+    broadcast: str
+    idempotency_key: str
+    devices: int
+    new: bool
+
+
+# A concurrent request with the same key waits here until the first request has committed.
+INSERT: LiteralString = """
+INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, account, request)
+VALUES (%(tenant)s, %(project)s, %(broadcast)s, %(key)s, %(content_hash)s, %(account)s, %(request)s)
+ON CONFLICT (tenant, project, idempotency_key) DO NOTHING
+RETURNING number, (SELECT count(*) FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL)
+"""
+FIND_BY_KEY: LiteralString = """
+SELECT broadcast::text, content_hash, devices FROM broadcasts
+WHERE tenant = %(tenant)s AND project = %(project)s AND idempotency_key = %(key)s
+"""
+INSERT_TARGETS: LiteralString = """
+WITH listed AS MATERIALIZED (
+    SELECT w.name, d.stream
+    FROM unnest(%(names)s::text[]) AS w (name)
+    LEFT JOIN LATERAL (
+        SELECT d.stream, d.mode FROM destinations d
+        WHERE d.tenant = %(tenant)s AND d.project = %(project)s AND d.destination BETWEEN w.name AND w.name
+        ORDER BY d.destination LIMIT 1
+    ) AS d ON d.mode = 'pull'
+    UNION ALL
+    SELECT destination, stream FROM destinations
+    WHERE %(is_for_all)s AND tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'
+      AND coalesce(disabled_reason, '') NOT IN ('retired', 'deleted')
+    LIMIT %(limit)s
+), queued AS (
+    INSERT INTO broadcast_queue (tenant, stream, number)
+    SELECT %(tenant)s, stream, %(number)s FROM listed WHERE stream IS NOT NULL
+)
+UPDATE broadcasts
+SET devices = (SELECT count(*) FROM listed), unknown = ARRAY(SELECT name FROM listed WHERE stream IS NULL)
+WHERE tenant = %(tenant)s AND number = %(number)s AND request IS NOT NULL
+RETURNING devices
+"""
+
+
+async def accept(
+    outbox: Outbox, tenant: str, project: str, devices: Collection[str] | None, request: DeliveryRequest, account: str
+) -> AcceptedBroadcast:
+    """Store `request`, whose destination is empty, for `devices` or else for all devices that the project has now.
+
+    Raises Refused and Unavailable. Repeating a call returns the original broadcast.
+    """
+    outbox.require_space()
+    names, key, broadcast = sorted(set(devices or ())), request.idempotency_key, str(new_id())
+    try:
+        content_hash = hashlib.sha256(check_and_hash(request) + " ".join(names).encode()).digest()
+    except ValueError as error:
+        raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
+    values = {
+        "tenant": tenant,
+        "project": project,
+        "broadcast": broadcast,
+        "key": key,
+        "content_hash": content_hash,
+        "account": account,
+        "request": msgspec.json.encode(request),
+        "names": arrays.texts(names),
+        "is_for_all": devices is None,
+        "limit": MAX_DEVICES + 1,
+    }
+
+    async def insert(connection: Connection) -> AcceptedBroadcast:
+        inserted = await (await connection.execute(INSERT, values)).fetchone()
+        if inserted is None:
+            [(original, original_hash, count)] = await (await connection.execute(FIND_BY_KEY, values)).fetchall()
+            if original_hash != content_hash:
+                raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for other data or devices")
+            return AcceptedBroadcast(original, key, count, new=False)
+        number, unfinished = inserted
+        if unfinished >= MAX_UNFINISHED:
+            raise Unavailable(f"{unfinished} broadcasts are still being signed: retry later, and check the worker")
+        await outbox.check_broadcast(connection, tenant, project, request)
+        [(count,)] = await (await connection.execute(INSERT_TARGETS, values | {"number": number})).fetchall()
+        if count > MAX_DEVICES:
+            raise Refused(Reason.REQUEST_INVALID, f"the project has more than {MAX_DEVICES} devices: send to lists")
+        detail = {"broadcast": broadcast, "devices": count}
+        await record_event(
+            connection, tenant=tenant, project=project, account=account, action="broadcast.send", detail=detail
+        )
+        return AcceptedBroadcast(broadcast, key, count, new=True)
+
+    return await outbox.database.transact(insert, tenant=tenant)
+
+
+class RefusedDevice(Result):
+    """A device for which the command was not enqueued."""
+
+    device: str
+    code: EnqueueCode
+
+
+class Broadcast(Result):
+    """The progress of a broadcast, with up to 1,000 refused devices.
+
+    `states` counts the devices by the state of their delivery, or as `waiting` for a signature, or as `refused`.
+    """
+
+    broadcast: str
+    idempotency_key: str
+    created_at_ms: int
+    devices: int
+    states: dict[str, int]
+    refused: list[RefusedDevice]
+
+
+FIND: LiteralString = """
+SELECT number, idempotency_key, created_at, devices, unknown FROM broadcasts
+WHERE tenant = %s AND project = %s AND broadcast = %s
+"""
+COUNT_STATES: LiteralString = """
+SELECT CASE WHEN r.code IS NULL THEN {state} ELSE 'refused' END, count(*)
+FROM broadcast_results r
+LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                     BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
+                           BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+WHERE r.tenant = %(tenant)s AND r.number = %(number)s
+GROUP BY 1
+""".replace("{state}", STATE)
+LIST_REFUSED: LiteralString = """
+SELECT d.destination, r.code
+FROM broadcast_results r
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = r.tenant AND d.stream BETWEEN r.stream AND r.stream
+    ORDER BY d.stream LIMIT 1
+) AS d
+WHERE r.tenant = %(tenant)s AND r.number = %(number)s AND r.code IS NOT NULL
+ORDER BY r.stream LIMIT %(limit)s
+"""
+
+
+async def describe(connection: Connection, tenant: str, project: str, broadcast: str) -> Broadcast:
+    """Return the progress of a broadcast. Raises Refused (`not_found`)."""
+    row = await (await connection.execute(FIND, [tenant, project, broadcast])).fetchone()
+    if row is None:
+        raise Refused(Reason.NOT_FOUND, "the project has no such broadcast")
+    number, key, created_at, devices, unknown = row
+    values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
+    await connection.execute(f"SELECT {SET_PLANS}")
+    states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
+    states.update(await (await connection.execute(COUNT_STATES, values)).fetchall())
+    states["refused"] += len(unknown)
+    states["waiting"] = devices - sum(states.values())
+    refused = [RefusedDevice(*row) for row in await (await connection.execute(LIST_REFUSED, values)).fetchall()]
+    refused += [RefusedDevice(name, EnqueueCode.DESTINATION_UNKNOWN) for name in unknown]
+    return Broadcast(broadcast, key, milliseconds(created_at), devices, states, refused[:MAX_REFUSALS_SHOWN])
+
+
+class BroadcastToSend(Request):
+    """A command for the listed devices, or for all devices of the project."""
+
+    project: ProjectId
+    data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=parse_data)]
+    devices: Annotated[DeviceList | None, doc("The devices.", option="--device", metavar="DEVICE")] = None
+    all_devices: Annotated[bool, doc("Send to all devices of the project.", option="--all")] = False
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
+    attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
+    expires_at_ms: Annotated[Time | None, doc("The command is not delivered after this time.")] = None
+
+    def __post_init__(self) -> None:
+        if self.all_devices == (self.devices is not None):
+            raise ValueError("choose either a list of devices or all devices")
+        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
+
+
+@operation("POST", PATH, status=202, atomic=False, sends=True, errors=REASONS, command="broadcast send TENANT PROJECT")
+async def send_broadcast(operator: Operator, request: BroadcastToSend) -> AcceptedBroadcast:
+    """Send one command to many devices."""
+    item = DeliveryRequest(
+        destination="",
+        data=request.data,
+        idempotency_key=request.idempotency_key or str(uuid4()),
+        attempt_limit=request.attempt_limit,
+        expires_at_ms=request.expires_at_ms,
+    )
+    outbox = operator_outbox(operator)
+    return await accept(outbox, operator.tenant, request.project, request.devices, item, operator.account)
+
+
+class OneBroadcast(Request):
+    """A broadcast of a project."""
+
+    project: ProjectId
+    broadcast: Annotated[Uuid, doc("The broadcast's id.")]
+
+
+def _view(broadcast: Document) -> View:
+    record = {name: broadcast[name] for name in ("idempotencyKey", "createdAtMs", "devices")} | broadcast["states"]
+    return [record, "", Table(broadcast["refused"], ("device", "code"))] if broadcast["refused"] else record
+
+
+@operation("GET", PATH + "/{broadcast}", command="broadcast show TENANT PROJECT BROADCAST", show=_view)
+async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
+    """Show the progress of a broadcast."""
+    return await describe(operator.connection, operator.tenant, request.project, request.broadcast)

@@ -1,0 +1,79 @@
+"""Group commit for delivery requests: concurrent callers of one tenant share a transaction.
+
+A group forms while the previous group commits, so a caller on an idle service does not wait. Unlike ingest, a group
+never mixes tenants, because its transaction waits for the tenant's signing key.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from postseal.database.pool import POOL_WAIT_S
+from postseal.errors import Unavailable
+
+GROUP_ITEMS: Final = 200
+"""A group of this size takes no further submission. This bounds how long its destinations are locked."""
+MAX_GROUPS: Final = 2
+"""Concurrent groups per tenant. The process signs one group while the database inserts the other."""
+
+Item = TypeVar("Item")
+Outcome = TypeVar("Outcome")
+
+
+@dataclass(slots=True)
+class _Submission(Generic[Item, Outcome]):
+    items: Sequence[Item]
+    outcomes: asyncio.Future[Sequence[Outcome]]
+    submitted_s: float = field(default_factory=time.monotonic)
+
+
+class Groups(Generic[Item, Outcome]):
+    """Forms the groups of one tenant. `commit` returns one outcome for each item, or raises Unavailable."""
+
+    def __init__(self, commit: Callable[[Sequence[Item]], Awaitable[Sequence[Outcome]]]) -> None:
+        self._commit = commit
+        self._queue: deque[_Submission[Item, Outcome]] = deque()
+        self._queued_items = 0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def submit(self, items: Sequence[Item]) -> Sequence[Outcome]:
+        """Commit `items` in order, within one group. Raises Unavailable. Cancellation does not affect the group."""
+        submission: _Submission[Item, Outcome] = _Submission(items, asyncio.get_running_loop().create_future())
+        self._queue.append(submission)
+        self._queued_items += len(items)
+        self._tasks = [task for task in self._tasks if not task.done()]
+        if not self._tasks or (len(self._tasks) < MAX_GROUPS and self._queued_items >= GROUP_ITEMS):
+            self._tasks.append(asyncio.create_task(self._drain()))
+        return await submission.outcomes
+
+    async def _drain(self) -> None:
+        while group := self._take():
+            try:
+                outcomes = iter(await self._commit([item for each in group for item in each.items]))
+            except Unavailable as error:
+                for submission in group:
+                    if not submission.outcomes.cancelled():
+                        submission.outcomes.set_exception(Unavailable(str(error)))
+                continue
+            for submission in group:
+                own = [next(outcomes) for _ in submission.items]
+                if not submission.outcomes.cancelled():
+                    submission.outcomes.set_result(own)
+
+    def _take(self) -> list[_Submission[Item, Outcome]]:
+        group: list[_Submission[Item, Outcome]] = []
+        size = 0
+        while self._queue and size < GROUP_ITEMS:
+            submission = self._queue.popleft()
+            self._queued_items -= len(submission.items)
+            if submission.outcomes.cancelled():
+                continue
+            if time.monotonic() - submission.submitted_s > POOL_WAIT_S:
+                submission.outcomes.set_exception(Unavailable("the request waited too long in the commit queue"))
+                continue
+            group.append(submission)
+            size += len(submission.items)
+        return group

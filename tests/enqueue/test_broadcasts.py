@@ -1,0 +1,115 @@
+"""A broadcast reaches each device once, and before any later command."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from test_enqueue import FailingKeys, enqueue_one, enqueued, refuse
+
+from fleet import as_owner
+from outgoing import PROJECT, TENANT, Destination, delivery_request, new_destination, require_whole
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery import broadcasts
+from postseal.delivery.enqueue import NotEnqueued, Outbox
+from postseal.delivery.relay import Relay
+from postseal.errors import Unavailable
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def devices(access: Access, public_key: bytes) -> list[Destination]:
+    return [new_destination(access, name, mode="pull") for name in "abc"]
+
+
+async def send(outbox: Outbox, key: str, names: list[str] | None = None) -> broadcasts.AcceptedBroadcast:
+    return await broadcasts.accept(outbox, TENANT, PROJECT, names, delivery_request("", idempotency_key=key), "owner-1")
+
+
+async def drain(outbox: Outbox) -> None:
+    relay = Relay(outbox, outbox.database, poll_s=1)
+    while await relay.serve_broadcasts():
+        pass
+
+
+def keys(device: Destination) -> list[str]:
+    return [row.idempotency_key for row in device.rows()]
+
+
+async def test_concurrent_callers_and_relays_send_once(
+    outbox: Outbox, devices: list[Destination], access: Access, public_key: bytes, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)
+    others = [new_destination(access, "a", mode="pull", **place) for place in ({"tenant": "beta"}, {"project": "zeus"})]
+    new_destination(access, "retired", mode="pull").disable("retired")
+    request = delivery_request("")
+    calls = [broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1") for _ in range(2)]
+    assert sorted((each.new, each.devices) for each in await asyncio.gather(*calls)) == [(False, 3), (True, 3)]
+    others.append(new_destination(access, "later", mode="pull"))
+    await asyncio.gather(drain(outbox), drain(outbox))
+    for device in devices:
+        assert [row.event["data"] for row in require_whole(device, public_key)] == [request.data]
+    assert not any(map(keys, others))
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT request FROM broadcasts").fetchall() == [(None,)]
+
+
+async def test_a_later_command_does_not_overtake(outbox: Outbox, devices: list[Destination]):
+    await send(outbox, "command-1")
+    await send(outbox, "command-2")
+    await enqueued(outbox, delivery_request("a", idempotency_key="command-3"))
+    assert await outbox.next_sequence(TENANT, PROJECT, "b") == 3
+    await drain(outbox)
+    both = ["command-1", "command-2"]
+    assert [keys(device) for device in devices] == [[*both, "command-3"], both, both]
+
+
+async def test_a_command_is_deferred_while_broadcasts_remain(
+    outbox: Outbox, devices: list[Destination], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 1)
+    monkeypatch.setattr(broadcasts, "MAX_UNFINISHED", 3)
+    for number in range(3):
+        await send(outbox, f"command-{number}")
+    with pytest.raises(Unavailable, match="still being signed"):
+        await send(outbox, "one-too-many")
+    request = delivery_request("a", idempotency_key="command-3")
+    assert isinstance(await enqueue_one(outbox, request), NotEnqueued)
+    await enqueued(outbox, request)
+    assert keys(devices[0]) == [f"command-{number}" for number in range(4)]
+
+
+async def test_a_broadcast_survives_failed_transactions_signatures_and_locks(
+    outbox: Outbox, devices: list[Destination], access: Access, folder: Path
+):
+    await send(outbox, "command-1")
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE broadcast_results ADD CONSTRAINT crash CHECK (false)")
+        await drain(outbox)
+        owner.execute("ALTER TABLE broadcast_results DROP CONSTRAINT crash")
+        assert [device.highest() for device in devices] == [0, 0, 0]
+        await drain(replace(outbox, keys=FailingKeys(folder, refuse, call=2)))
+        assert [device.highest() for device in devices] == [1, 0, 0]
+        with owner.transaction():
+            owner.execute("SELECT FROM destinations WHERE destination = 'b' FOR UPDATE")
+            await drain(outbox)
+            assert [device.highest() for device in devices] == [1, 0, 1]
+    await drain(outbox)
+    assert [keys(device) for device in devices] == [["command-1"]] * 3
+
+
+async def test_refused_devices_do_not_stop_the_rest(outbox: Outbox, devices: list[Destination], access: Access):
+    new_destination(access, "full", mode="pull", max_pending=1)
+    await enqueued(outbox, delivery_request("full"))
+    sent = await send(outbox, "command-1", ["a", "a", "b", "c", "full", "orders"])
+    devices[0].disable("deleted")
+    devices[1].disable()
+    await drain(outbox)
+    devices[2].end(1, "delivered")
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        shown = await admin.transact(lambda c: broadcasts.describe(c, TENANT, PROJECT, sent.broadcast), tenant=TENANT)
+    assert {state: n for state, n in shown.states.items() if n} == {"refused": 3, "pending": 1, "delivered": 1}
+    codes = {each.device: each.code for each in shown.refused}
+    assert codes == {"a": "destination_unknown", "full": "destination_full", "orders": "destination_unknown"}
