@@ -6,15 +6,15 @@ import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
-from uuid import uuid4
 
 import pytest
+from feed_project import TASK, Project, summarise
 from served import Site, running_site
-from wire import Answer, get, post_batch, request
+from wire import get, post_batch
 
-from fleet import Device, as_owner, enrol, issue, payload_of
+from fleet import as_owner, enrol, payload_of
 from postseal.database import arrays
 from postseal.delivery.sweep import composed_sweep
 from postseal.ingest import read, store
@@ -23,79 +23,6 @@ from postseal.registry import feed, subscriptions
 from postseal.registry.authentication import Authenticator
 from postseal.settings import Settings
 from until import until, waits_for_lock
-
-TASK = {"kind": "task-status", "taskId": str(uuid4()), "attempt": 1, "status": "running", "progress": 1}
-
-
-@dataclass
-class Project:
-    """Project apollo of a new tenant, with devices a and b."""
-
-    site: Site
-    a: Device
-    b: Device
-    consumer: str
-    operator: str
-
-    @classmethod
-    def create(cls, site: Site) -> "Project":
-        """Enrol the devices and issue the credentials."""
-        tenant = uuid4().hex
-        devices = [enrol(site.access, name, tenant=tenant) for name in "ab"]
-        return cls(
-            site,
-            *devices,
-            *(issue(site.access, tenant, None, ["apollo"], role).reveal() for role in ("consumer", "operator")),
-        )
-
-    def send(self, device: Device, *sequences: int, **changes: Any) -> list[bytes]:
-        """Send a batch and return its envelopes."""
-        bodies = [device.envelope(sequence, **changes) for sequence in sequences]
-        assert all(
-            "outcome" in line for line in self.site.ask(post_batch(device.token.reveal(), b"\n".join(bodies))).lines
-        )
-        return bodies
-
-    def get(self, path: str, **headers: str) -> Answer:
-        """Read as the consumer."""
-        return self.site.ask(get(f"/v1/projects/apollo/{path}", self.consumer, **headers))
-
-    def call(self, action: str = "", name: str = "billing", **body: Any) -> Answer:
-        """Create a subscription, or post an action to it."""
-        method, path = "POST" if action else "PUT", f"/v1/projects/apollo/subscriptions/{name}{action}"
-        return self.site.ask(
-            request(method, path, json.dumps(body).encode(), credential=self.consumer, content_type="application/json")
-        )
-
-    def operate(self, path: str, **body: Any) -> None:
-        """Run an operation, which must succeed."""
-        raw = json.dumps(body).encode() if body else None
-        answer = self.site.ask(
-            request("POST", f"/v1/admin/{path}", raw, credential=self.operator, content_type="application/json")
-        )
-        assert answer.status < 300, answer.body
-
-    def read(self, query: str = "") -> list[str]:
-        """Follow the pages to the head."""
-        page, items = {"next": 0, "check": "", "head": None}, []
-        while page["next"] != page["head"]:
-            page = self.get(f"events?after={page['next']}&check={page['check']}&{query}").document
-            items += summarise(page)
-        return items
-
-    def sql(self, statement: str) -> None:
-        """Run a statement whose parameter is the tenant."""
-        with as_owner(self.site.access) as owner:
-            owner.execute(statement.encode(), [self.a.tenant])
-
-
-def summarise(page: dict[str, Any]) -> list[str]:
-    """Write each item as `position:device sequence`, with its type unless it is an event."""
-    return [
-        f"{item['position']}:{item.get('device', '')}{item.get('sequence', '')}"
-        + ("" if item["type"] == "event" else f" {item['type']} {item.get('lastSequence', '')}".rstrip())
-        for item in page["items"]
-    ]
 
 
 @pytest.fixture

@@ -143,7 +143,7 @@ class _Reader:
         """Take buffered events up to the next missing item. An empty list means that an exchange comes first."""
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
-        if self._is_ack_due():
+        if self._buffer and self._is_ack_due():
             return []
         events: list[Event] = []
         while self._buffer and len(events) < limit:

@@ -85,6 +85,9 @@ class Transport:
                     raise Unavailable(f"{error.problem}. Check the URL and the service, then retry.") from None
                 log.warning("postseal: %s. Retrying in %.1f s.", error.problem, pause_s)
                 self.closed.wait(pause_s)
+            finally:
+                if self.closed.is_set():
+                    self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable("The client is closed. Create a new one.")
 
 

@@ -1,0 +1,237 @@
+"""`postseal.consumer` reads a real service."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+import pytest
+from feed_project import TASK, Project
+from served import Site
+
+from fleet import add_key, payload_of
+from ports import free_port
+from postseal.consumer import AsyncFeed, Closed, Event, Expired, Feed, Missing, Refused, Trimmed, Unavailable
+from postseal.consumer import feed as feed_module
+from postseal.device import http
+from postseal.device.http import HttpClient, Response
+from postseal.errors import RequestLost
+from postseal.registry.feed import FeedReader
+from postseal.wire import ed25519
+from until import until
+
+
+@pytest.fixture
+def project(site: Site) -> Project:
+    return Project.create(site)
+
+
+def feed_of(project: Project, reader: Any = Feed, *, follow: bool = False, **options: Any) -> Any:
+    url = f"http://127.0.0.1:{project.site.port}"
+    return reader(url, project.consumer, project="apollo", follow=follow, **options)
+
+
+def names(events: Iterable[Event]) -> str:
+    return " ".join(f"{event.device}{event.sequence}" for event in events)
+
+
+def read(project: Project, **options: Any) -> str:
+    with feed_of(project, **options) as feed:
+        return names(feed)
+
+
+def cursors(project: Project) -> list[int]:
+    return project.get("subscriptions/billing").document["positions"]
+
+
+def intercept(monkeypatch: pytest.MonkeyPatch, change: Callable[[str, Response], Response]) -> None:
+    """Pass each response through `change`, with the path of its request."""
+    request = HttpClient.request
+    monkeypatch.setattr(HttpClient, "request", lambda *arguments: change(arguments[2], request(*arguments)))
+
+
+def test_a_reader_resumes_after_its_stored_position(project: Project, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(feed_module, "PAGE_ITEMS", 3)
+    first, *_ = project.send(project.a, 1, 2, 3, 4, 5, data=TASK)
+    with feed_of(project) as feed:
+        event = next(feed)
+        assert list(map(names, feed.batches(2))) == ["a2 a3", "a4 a5"]
+    assert (event.kind, event.data, event.event_id) == ("task-status", TASK, payload_of(first)["eventId"])
+    assert read(project, after=event.position, check=event.check) == "a2 a3 a4 a5"
+
+
+def test_a_changed_history_stops_running_and_restarted_readers(project: Project):
+    project.send(project.a, 1)
+    with feed_of(project, follow=True) as feed:
+        event = next(feed)
+        project.send(project.a, 2)
+        project.sql("UPDATE feed_ranges SET appended_at = now() WHERE tenant = %s")
+        with pytest.raises(Refused, match="position_lost"):
+            next(feed)
+    with pytest.raises(Refused, match="position_lost"):
+        read(project, after=event.position, check=event.check)
+
+
+@pytest.mark.parametrize("subscribes", [False, True])
+def test_filters_partitions_and_now_select_events(project: Project, subscribes: bool):
+    def name() -> str | None:
+        return uuid4().hex if subscribes else None
+
+    project.send(project.a, 1, 2)
+    with feed_of(project, subscription=name(), after="now") as feed:
+        project.send(project.b, 1, data=TASK)
+        assert names(feed) == "b1"
+    assert read(project, subscription=name(), device="a") == "a1 a2"
+    assert read(project, subscription=name(), kind="task-status") == "b1"
+    shared = name()
+    parts = [read(project, subscription=shared, partition=(number, 5)) for number in range(1, 6)]
+    assert sorted(parts) == ["", "", "", "a1 a2", "b1"]
+
+
+def test_only_acknowledged_events_move_the_cursor(project: Project):
+    project.send(project.a, 1, 2, 3)
+    project.send(project.b, 1)
+    options = {"subscription": "billing", "device": "a"}
+    assert read(project, **options) == "a1 a2 a3"
+    with feed_of(project, **options) as feed:
+        first, second, _ = feed
+        feed.ack(second)
+        feed.ack(first)
+    assert cursors(project) == [2]
+    with feed_of(project, **options) as feed:
+        for event in feed:
+            feed.ack(event)
+    assert cursors(project) == [4]
+
+
+def test_a_waiting_reader_saves_its_cursor_and_ends_when_closed(project: Project):
+    project.send(project.a, 1, 2)
+    with ThreadPoolExecutor(1) as pool, feed_of(project, subscription="billing", follow=True) as feed:
+        reading = pool.submit(list, map(feed.ack, feed))
+        until(lambda: cursors(project) == [2])
+    assert len(reading.result()) == 2
+
+
+def test_a_second_reader_fences_the_first(project: Project, caplog: pytest.LogCaptureFixture):
+    project.send(project.a, 1, 2)
+    with feed_of(project, subscription="billing") as first:
+        first.ack(next(first))
+        assert read(project, subscription="billing") == "a1 a2"
+        with pytest.raises(Refused, match="reader_fenced"):
+            next(first)
+    assert cursors(project) == [0]
+    assert "the cursor was not saved" in caplog.text
+
+
+def test_missing_events_are_reported_in_order(project: Project, caplog: pytest.LogCaptureFixture):
+    project.send(project.a, 1)
+    project.send(project.a, 2, 3, 6)
+    project.operate("projects/apollo/streams/a/raise-floor", floor=5, reason="lost")
+    project.sql("UPDATE payloads SET expires_at = now() WHERE tenant = %s AND sequence = 3")
+    project.sql("DELETE FROM feed_ranges WHERE tenant = %s AND last_position = 1")
+    seen: list[Event | Missing] = []
+    with feed_of(project, on_missing=seen.append, verify=True) as feed:
+        for batch in feed.batches():
+            seen += batch
+    assert list(map(type, seen)) == [Trimmed, Event, Expired, Closed, Event]
+    assert read(project) == "a2 a6"
+    assert caplog.text.count("the feed has no data") == 3
+
+    with feed_of(project, subscription="billing", on_missing=lambda _: 1 / 0) as feed:
+        for _ in range(2):
+            with pytest.raises(ZeroDivisionError):
+                next(feed)
+    assert cursors(project) == [0]
+
+
+def test_verification_follows_a_new_key_and_stops_at_a_bad_signature(project: Project):
+    project.send(project.a, 1)
+    with feed_of(project, verify=True, follow=True) as feed:
+        assert next(feed).keyid == project.a.keyid
+        keyid = add_key(project.site.access, project.a, seed := ed25519.generate())
+        project.send(project.a, 2, 3, 4, seed=seed)
+        project.sql("UPDATE payloads SET signature = sha512(signature) WHERE tenant = %s AND sequence = 3")
+        assert next(feed).keyid == keyid
+        for _ in range(2):
+            with pytest.raises(Refused, match="signature_invalid: The event at position 3"):
+                next(feed)
+
+
+@pytest.mark.parametrize(
+    "member", ["device", "sequence", "kind", "data", "eventId", "eventIdentity", "issuedAtMs", "envelope"]
+)
+def test_verification_covers_each_signed_member(project: Project, monkeypatch: pytest.MonkeyPatch, member: str):
+    def forge(path: str, response: Response) -> Response:
+        page = msgspec.json.decode(response.body)
+        if "/events" in path:
+            page["items"][0][member] = page["items"][-1][member]
+        return replace(response, body=msgspec.json.encode(page))
+
+    project.send(project.a, 1)
+    project.send(project.b, 1, 2, data=TASK, issuedAtMs=1)
+    intercept(monkeypatch, forge)
+    with pytest.raises(Refused, match="signature_invalid"):
+        read(project, verify=True)
+
+
+def test_lost_responses_and_outages_are_retried(project: Project, monkeypatch: pytest.MonkeyPatch):
+    requested: set[str] = set()
+    read_page = FeedReader.read
+
+    def lose_once(path: str, response: Response) -> Response:
+        if response.problem or path in requested:
+            return response
+        requested.add(path)
+        raise RequestLost("lost")
+
+    def fail_once(*_: object) -> None:
+        monkeypatch.setattr(FeedReader, "read", read_page)
+        raise Unavailable
+
+    project.send(project.a, 1, 2)
+    monkeypatch.setattr(http.Backoff, "pause_s", lambda *_: 0.001)
+    monkeypatch.setattr(FeedReader, "read", fail_once)
+    intercept(monkeypatch, lose_once)
+    with feed_of(project, subscription="billing", verify=True) as feed:
+        feed.ack(next(feed))
+        assert names(feed) == "a2"
+    assert cursors(project) == [1]
+
+
+def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplog: pytest.LogCaptureFixture):
+    caplog.set_level(logging.DEBUG)
+    with pytest.raises(Unavailable, match="Connection refused"):
+        read(replace(project, site=replace(project.site, port=free_port())), retry_for_s=0.05)
+    for credential, reason in (("wrong", "unauthenticated"), (project.operator + "\n", "role_forbidden")):
+        with pytest.raises(Refused, match=reason):
+            read(replace(project, consumer=credential), subscription="billing")
+    with pytest.raises(ValueError, match="allow_http"):
+        Feed("http://example.com", project.consumer, project="apollo")
+    with pytest.raises(ValueError, match="count from 1"):
+        read(project, partition=(0, 2))
+    project.send(project.a, 1)
+    with feed_of(project) as feed, pytest.raises(ValueError, match="Only a subscription"):
+        feed.ack(next(feed))
+    assert project.consumer not in caplog.text
+
+
+@pytest.mark.anyio
+async def test_a_cancelled_wait_loses_no_event(project: Project):
+    async with feed_of(project, AsyncFeed, subscription="billing", follow=True, verify=True) as feed:
+        for _ in range(2):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(feed), 0.02)
+        project.send(project.a, 1, 2)
+        events = [await anext(feed), await anext(feed)]
+        project.send(project.a, 3, 4)
+        assert names([*events, await anext(feed), await anext(feed)]) == "a1 a2 a3 a4"
+        waiting = asyncio.ensure_future(anext(feed, None))
+        await asyncio.sleep(0)
+        feed.ack(events[-1])
+    assert await waiting is None
+    async with feed_of(project, AsyncFeed, subscription="billing") as feed:
+        assert [names(batch) async for batch in feed.batches()] == ["a3 a4"]
