@@ -37,6 +37,7 @@ class Reason(StrEnum):
     SIGNATURE_INVALID = "signature_invalid"
     SCHEMA_VERSION_UNSUPPORTED = "schema_version_unsupported"
     PAYLOAD_INVALID = "payload_invalid"
+    KIND_UNKNOWN = "kind_unknown"
     STREAM_RETIRED = "stream_retired"
     KEY_REVOKED = "key_revoked"
     KEY_RETIRED = "key_retired"
@@ -72,6 +73,7 @@ _RETRYABLE = frozenset(
         Reason.REQUEST_TIMEOUT,
         Reason.PEER_RATE_LIMITED,
         Reason.SYNC_RATE_LIMITED,
+        Reason.KIND_UNKNOWN,
         Reason.SEQUENCE_BEYOND_WINDOW,
         Reason.UNAVAILABLE,
         Reason.DESTINATION_FULL,
@@ -228,7 +230,7 @@ class Busy(Unreachable):
 # msgspec reports Python types and regular expressions. Callers get JSON types and descriptions instead.
 PATTERNS: Final = {
     "[a-z0-9][a-z0-9._-]{0,62}": "1 to 63 characters of a-z, 0-9 and . _ - that begin with a letter or a digit",
-    "[A-Za-z0-9._:-]{8,128}": "8 to 128 characters of A-Z, a-z, 0-9 and . _ : -",
+    "[A-Za-z0-9._:-]{1,128}": "1 to 128 characters of A-Z, a-z, 0-9 and . _ : -",
     "[A-Za-z0-9_-]{43}": "43 characters of A-Z, a-z, 0-9 and _ -",
     "sha256:[0-9a-f]{64}": "sha256: and 64 characters of 0-9 and a-f",
     "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "a UUID in lower case",

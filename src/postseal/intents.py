@@ -69,7 +69,7 @@ class Intent:
 
 
 def _json(data: Mapping[str, Any]) -> str:
-    # Escaping would triple the size of non-ASCII text, and the column is limited to 8,192 bytes.
+    # Escaping would triple the size of non-ASCII text, and the column is limited to 512 KiB.
     text = json.dumps(data, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
     try:
         text.encode()

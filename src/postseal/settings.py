@@ -54,8 +54,10 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     port: Annotated[int, _meta("Port to listen on; 0 picks a free port", ge=0, le=MAX_PORT)] = 8080
     trusted_proxies: Annotated[tuple[str, ...], _meta("CIDRs of proxies whose X-Forwarded-For is trusted")] = ()
     window: Annotated[int, _meta("Maximum distance of a sequence from the contiguous cursor", ge=1, le=8192)] = 1024
-    max_envelope_bytes: Annotated[int, _meta("Maximum envelope size", ge=1024, le=8192)] = 8192
-    kinds_dir: Annotated[str | None, _meta("Directory of JSON Schemas for custom payload kinds")] = None
+    max_payload_bytes: Annotated[int, _meta("Maximum payload of an event or a delivery", ge=4096, le=262_144)] = 65_536
+    kinds_dir: Annotated[str | None, _meta("Directory of JSON Schemas for the custom kinds that all tenants share")] = (
+        None
+    )
     sync_permits_per_s: Annotated[float, _meta("Envelopes per device, including refusals", gt=0, le=1e6)] = 500.0
     sync_burst: Annotated[int, _meta("Burst size for `sync_permits_per_s`", ge=100)] = 5000
     peer_permits_per_s: Annotated[float, _meta("Failed authentications per network peer", gt=0, le=1e6)] = 20.0
@@ -124,6 +126,11 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     # Logging
     log_level: Annotated[str, _meta("Minimum level to log", pattern=r"^(debug|info|warning|error)\Z")] = "info"
+
+    @property
+    def max_envelope_bytes(self) -> int:
+        """The maximum size of an envelope, with room for base64 and white space."""
+        return 2 * self.max_payload_bytes
 
     @property
     def payload_retention_s(self) -> int:

@@ -46,7 +46,7 @@ def test_local_and_remote_commands_agree(
         assert "new.example" in remote("destination", "change", *orders, "--webhook-url", "https://new.example/").text
         monkeypatch.setenv("ECHO_SECRET", "whsec_" + "A" * 32)
         assert "ECHO_AUTHORIZATION" in on_database("echo", "--keys", f"{url}/v1/keys").why
-    file.write_text(" " * 8193)
+    file.write_text(" " * 524_289)
     assert "larger than" in on_database(*enqueue).why
     assert len(require_whole(destination, ed25519.public_key(seed))) == 4
 

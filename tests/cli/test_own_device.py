@@ -177,7 +177,7 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert synced.err.removeprefix("postseal: ") in device("status").text
     [_, line] = device("outbox", "list").text.splitlines()
     assert re.split(" {2,}", line) == [
-        *("1", "apollo", "payload_invalid", "$.data.kind is not a known kind"),
+        *("1", "apollo", "kind_unknown", "acme.reading"),
         '{"celsius":21,"kind":"acme.reading"}',
     ]
     assert device("outbox", "retry", 1, "--json").document["sequence"] == 3

@@ -133,7 +133,7 @@ OUTER_FORM = [
     Fault("envelope_malformed", "42 characters of keyid", signed_with(keyid="a" * 42)),
     Fault("envelope_malformed", "further member of the signature", signed_with(more=1)),
     Fault("envelope_malformed", "empty payload", raw(b"")),
-    Fault("envelope_malformed", "4,097 bytes of payload", raw(b'{"a":"' + b"a" * 4089 + b'"}')),
+    Fault("body_too_large", "65,537 bytes of payload", raw(b'{"a":"' + b"a" * 65_529 + b'"}')),
 ]
 """The outer form breaks in a point of section 2: audit names the body."""
 
@@ -158,7 +158,7 @@ BEHIND_THE_ROUTE = [
     Fault("identity_out_of_bounds", "upper-case event id", inner(eventId=str(uuid4()).upper())),
     Fault("identity_out_of_bounds", "event id without hyphens", inner(eventId=uuid4().hex)),
     Fault("identity_out_of_bounds", "no event id", without("eventId")),
-    Fault("identity_out_of_bounds", "short idempotency key", inner(idempotencyKey="a" * 7)),
+    Fault("identity_out_of_bounds", "empty idempotency key", inner(idempotencyKey="")),
     Fault("identity_out_of_bounds", "long idempotency key", inner(idempotencyKey="a" * 129)),
     Fault("identity_out_of_bounds", "sequence 0", inner(sequence=0)),
     Fault("identity_out_of_bounds", "sequence 2^53", inner(sequence=2**53)),
@@ -182,7 +182,7 @@ BEHIND_THE_ROUTE = [
     Fault("payload_invalid", "further member of the route", routed(more="x")),
     Fault("payload_invalid", "no issuedAtMs", without("issuedAtMs")),
     Fault("payload_invalid", "issuedAtMs too great", inner(issuedAtMs=4102444800001)),
-    Fault("payload_invalid", "unknown kind", inner(data={"kind": "gossip"})),
+    Fault("kind_unknown", "unknown kind", inner(data={"kind": "gossip"})),
     Fault("payload_invalid", "no data", without("data")),
     Fault("payload_invalid", "white space", spelled(b'"schemaVersion":1', b'"schemaVersion": 1')),
     Fault("payload_invalid", "member twice", spelled(b'"issuedAtMs":0', b'"issuedAtMs":0,"issuedAtMs":0')),

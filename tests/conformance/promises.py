@@ -23,6 +23,7 @@ REFUSED = {
     "signature_invalid": (403, False),
     "schema_version_unsupported": (422, False),
     "payload_invalid": (422, False),
+    "kind_unknown": (422, True),
     "stream_retired": (403, False),
     "key_revoked": (403, False),
     "key_retired": (403, False),

@@ -128,7 +128,7 @@ def test_a_batch_is_answered_line_by_line(world: World):
     ]
     for answer, reason in whole:
         assert_refused(answer, reason)
-    overlong = b" " * (8193 - len(device.seal(101))) + device.seal(101)
+    overlong = b" " * (131073 - len(device.seal(101))) + device.seal(101)
     lines = [device.seal(101), overlong, b"", sealed(device.key, payloads[0]), device.seal(101), device.seal(104)]
     lines += [device.seal(103) + b"\r", device.seal(5000)]
     mixed = device.send_batch(b"\n".join(lines))

@@ -46,9 +46,9 @@ def test_the_adapter_refuses_size_media_type_and_encoding(world: World):
     body, path = device.seal(9), "/v1/envelopes"
     encoded = {"Content-Type": ENVELOPE, "Content-Encoding": "identity"}
     answers = [
-        ("body_too_large", device.send(body + b" " * (8193 - len(body)))),
-        ("body_too_large", device.call("POST", path, None, {"Content-Type": ENVELOPE, "Content-Length": "8193"})),
-        ("body_too_large", chunked(device, b" " * 8193)),
+        ("body_too_large", device.send(body + b" " * (131073 - len(body)))),
+        ("body_too_large", device.call("POST", path, None, {"Content-Type": ENVELOPE, "Content-Length": "131073"})),
+        ("body_too_large", chunked(device, b" " * 131073)),
         ("unsupported_media_type", device.send(body, "application/json")),
         ("unsupported_media_type", device.send(body, f"{ENVELOPE}; charset=utf-8")),
         ("unsupported_media_type", device.call("POST", path, body)),

@@ -100,7 +100,7 @@ class Fault:
 
 
 IN_ORDER = [
-    Fault("body_too_large", "size", attributes(padding_bytes=8192)),
+    Fault("body_too_large", "size", attributes(padding_bytes=131072)),
     Fault("unsupported_media_type", "media type", attributes(media_type="application/json")),
     Fault("unauthenticated", "credential", attributes(credential="ps_nobody")),
     Fault("role_forbidden", "credential", sent_by_a_consumer),
@@ -111,7 +111,7 @@ IN_ORDER = [
     Fault("key_unknown", "key", signed_by_a_stranger),
     Fault("signature_invalid", "signature", attributes(signature=bytes(64))),
     Fault("schema_version_unsupported", "version", members(schemaVersion=2)),
-    Fault("payload_invalid", "data", members(data={"kind": "gossip"})),
+    Fault("payload_invalid", "data", members(data={"kind": "heartbeat"})),
     Fault("key_revoked", "key", signed_by_the_revoked),
     Fault("event_conflict", "issued and names", kept("eventId", 1)),
     Fault("idempotency_conflict", "idempotency key", kept("idempotencyKey", 2)),

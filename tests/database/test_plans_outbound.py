@@ -276,6 +276,7 @@ def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
         "stage": "'{fresh,retry}'",
         "max_rows": "'{100,100}'",
         "from_ms": "'{0,0}'",
+        "max_bytes": "8000000",
         "total": "100",
         "lease": "interval '1 minute'",
         "token": "gen_random_uuid()",

@@ -94,7 +94,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
     """The event is reported with a remedy, and is sent once it can get through."""
     for number in range(1, 30):
         send(device, number, idempotency_key=LONG_KEY if number == 3 else None)
-    small, large = (len(device.outbox.pending("apollo", 3)[index].envelope) for index in (0, 2))
+    small, large = (device.outbox.pending_sizes("apollo", 3)[number] for number in (1, 3))
     with through(device, plane, refusing((small + large) // 2, answer("413 X", PAGE))):
         with pytest.raises(Unreachable, match="event 3 of apollo: a proxy refuses"):
             device.sync(retry_for_s=0)

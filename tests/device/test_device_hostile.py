@@ -149,7 +149,12 @@ def test_logs_errors_and_reprs_contain_no_secrets(plane: Plane, tmp_path: Path, 
         me = device.status().identity
         secrets = [code, me.credential, *(file.read_text().splitlines()[1] for file in (home / "keys").iterdir())]
         sent = device.send("heartbeat", beat(1_234_567_891))
-        output += [repr(sent), repr(device), repr(device.status()), repr(device.outbox.pending("apollo", 1))]
+        output += [
+            repr(sent),
+            repr(device),
+            repr(device.status()),
+            repr(device.outbox.load([*device.outbox.pending_sizes("apollo", 1)])),
+        ]
         device._store.write("UPDATE device SET credential = credential || 'x', url = 'http://127.0.0.1:1'")
         for fail in (lambda: device.sync(retry_for_s=0), device.rotate_key, lambda: device.receive(print)):
             with pytest.raises(Unreachable) as caught:

@@ -12,6 +12,8 @@ from postseal.device import Device, Event, EventConflict, EventInvalid, OutboxFu
 from postseal.device.http import HttpClient, Response
 from postseal.device.sync import BATCH_EVENTS
 from postseal.errors import Reason, Refused
+from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kinds import NewKind, put_kind
 from postseal.rules.sending import RefusalAction
 from until import until
 
@@ -77,13 +79,13 @@ INVALID: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("heartbeat", beat(1) | {"uptimeMs": 1.5}, {}),
     ("heartbeat", beat(1) | {"uptimeMs": dt.timedelta(1)}, {}),
     ("heartbeat", beat(1) | {"uptimeMs": 2**70}, {}),
-    ("heartbeat", beat(1), {"idempotency_key": "short"}),
+    ("heartbeat", beat(1), {"idempotency_key": ""}),
     ("heartbeat", beat(1), {"idempotency_key": "order-\udcff01"}),
     ("heartbeat", beat(1), {"idempotency_key": 5**99}),
     ("heartbeat", beat(1), {"project": "zeus"}),
     ("acknowledgement", {"ackEventId": BOOT_ID, "verdict": "\ud800"}, {}),
     ("unheard-of", {}, {}),
-    (OWN_KIND, {"text": "x" * 4096}, {}),
+    (OWN_KIND, {"text": "x" * 262_144}, {}),
     (OWN_KIND, {"deep": nested(100_000)}, {}),
 ]
 
@@ -99,6 +101,7 @@ def test_invalid_event_is_refused_locally_and_uses_no_sequence(device: Device):
 
 def test_a_bad_event_blocks_no_other(plane: Plane, device: Device):
     """A permanently refused event is listed as rejected, and a heartbeat fills its sequence."""
+    plane.operate(put_kind, NewKind(infer_schema([{"kind": OWN_KIND, "x": "text"}])))
     sent = send(device, 1)
     bad = device.send(OWN_KIND, {"x": 1}, idempotency_key="order-0001")
     sent |= send(device, 2) | {bad.event_id: 0}
@@ -106,7 +109,7 @@ def test_a_bad_event_blocks_no_other(plane: Plane, device: Device):
     assert (report.acknowledged, report.rejected, report.pending) == (3, 1, 0)
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.sequence, rejected.data) == ("payload_invalid", None, {"kind": OWN_KIND, "x": 1})
-    assert rejected.detail == "$.data.kind is not a known kind"
+    assert rejected.detail == "$.data.x is invalid"
     assert device.status().rejected == 1
     require_once(plane, device, "sensor", sent)
     with pytest.raises(EventConflict, match="payload_invalid"):
@@ -127,7 +130,7 @@ def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, d
     with device._store.reading() as database:
         database.set_progress_handler(lambda: steps.append(None), 1)
     [rejected] = device.outbox.entries("rejected")
-    assert rejected.reason == "payload_invalid"
+    assert rejected.reason == "kind_unknown"
     assert 0 < len(steps) < 100
 
 
@@ -215,7 +218,7 @@ def test_device_resumes_above_a_floor_beyond_its_last_sequence(plane: Plane, dev
 
 def test_event_is_settled_only_once(device: Device):
     send(device, 1)
-    [event] = device.outbox.pending("apollo", 1)
+    [event] = device.outbox.load([*device.outbox.pending_sizes("apollo", 1)])
     assert device.outbox.settle([(event, None)], 0) == [None]
     assert device.outbox.settle([(event, Refused(Reason.PAYLOAD_INVALID))], 0) == [RefusalAction.WAIT]
     assert [(stream.pending, stream.rejected) for stream in device.outbox.streams()] == [(0, 0)]

@@ -146,7 +146,7 @@ def test_demo(home: Path):
         demo.send_signal(signal.SIGINT)
         assert demo.wait(STARTED_S) == 0, output
     results = " ".join(re.findall(r"-> (.*)", output))
-    assert "verified accepted duplicate gap reordered signature_invalid route_mismatch payload_invalid" in results
+    assert "verified accepted duplicate gap reordered signature_invalid route_mismatch kind_unknown" in results
     assert results.endswith("delivered status_5xx delivered dead delivered")
     assert not list(home.iterdir())
 

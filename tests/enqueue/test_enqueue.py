@@ -117,11 +117,11 @@ async def test_delivery_id_is_unique(outbox: Outbox, destination: Destination, p
 BAD = {
     "no kind": {"data": {"proposalId": "x"}},
     "a kind that is none": {"data": decision(kind="nothing")},
-    "a float": {"data": decision(revision=1.0)},
+    "a float": {"data": decision(revision=1.5)},
     "a member too many": {"data": decision(note="free text")},
     "beyond ASCII": {"data": decision(nöte=1)},
     "an upper-case id": {"data": decision(proposalId=str(uuid4()).upper())},
-    "a short key": {"idempotency_key": "short"},
+    "an empty key": {"idempotency_key": ""},
     "a key with a newline": {"idempotency_key": "long enough\n"},
     "no attempt": {"attempt_limit": 0},
     "too many attempts": {"attempt_limit": 101},

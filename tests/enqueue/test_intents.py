@@ -157,8 +157,8 @@ INVALID = {
     "an expiry behind all times": {"expires_at": "2100-01-02Z"},
     "too many attempts": {"attempt_limit": 101},
     "no attempt": {"attempt_limit": 0},
-    "a short key": {"idempotency_key": "short"},
-    "too much data": {"data": {"kind": "x" * 8192}},
+    "an empty key": {"idempotency_key": ""},
+    "too much data": {"data": {"kind": "x" * 524_288}},
     "a destination that is no name": {"destination": "No Such\n"},
     "a destination without end": {"destination": "x" * 64},
 }

@@ -23,6 +23,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery.enqueue import Outbox
 from postseal.delivery.failover import detect_rollback
 from postseal.delivery.relay import Relay, drop_intents, take_intents
+from postseal.registry.kind_schemas import infer_schema
 from postseal.rules.delivery import MAX_TRIES, EnqueueCode
 from postseal.wire import ed25519
 from until import until_async
@@ -338,3 +339,18 @@ async def test_concurrent_relays_enqueue_each_intent_once(
 
 async def until_enqueued(destination: Destination, count: int) -> None:
     await until_async(lambda: destination.highest() >= count)
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_large_intents_are_relayed_in_batches_of_bounded_size(
+    access: Access, destination: Destination, relay: Relay
+):
+    data = {"kind": "acme.config", "gain": 0.25, "text": "x" * 250_000}
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO kinds VALUES ('acme', 'acme.config', %s, 'x')", [json.dumps(infer_schema([data]))])
+    for key in "1234567":
+        insert_intent(access, data=json.dumps(data), idempotency_key=key)
+    assert [await relay._relay("acme") for _ in range(3)] == [5, 2, 0]
+    with as_owner(access) as owner:
+        rows = owner.execute("SELECT payload FROM payloads WHERE stream = %s", [destination.stream]).fetchall()
+    assert [json.loads(payload)["data"] for (payload,) in rows] == [data] * 7

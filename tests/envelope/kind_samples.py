@@ -7,7 +7,7 @@ import pytest
 from wire_samples import sample
 
 from postseal.errors import Reason, Refused, StartupError
-from postseal.registry.kinds import read_kinds
+from postseal.registry.kind_schemas import read_kinds
 from postseal.wire.payload import CustomPayload, Kinds, encode_payload, open_payload
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"

@@ -20,7 +20,7 @@ from kind_samples import (
 )
 from wire_samples import UUID_TEXT, canonical
 
-from postseal.registry.kinds import MAX_SCHEMA_BYTES
+from postseal.registry.kind_schemas import MAX_SCHEMA_BYTES
 
 # -- open subschemas, the reported location (under member x) and a word from the error
 
@@ -31,8 +31,7 @@ OPEN: list[tuple[object, str, str]] = [
     ([], "", "must be an object"),
     ({}, "", "with type"),
     ({"description": "anything"}, "", "with type"),
-    ({"type": "number"}, "/type", "float"),
-    ({"type": "number", "minimum": 0, "maximum": 1}, "/type", "float"),
+    ({"type": "number", "maximum": "1"}, "/maximum", "finite"),
     ({"type": "null"}, "/type", "null"),
     ({"type": ["string", "null"], "maxLength": 8}, "/type", "must be one of"),
     ({"type": "text"}, "/type", "must be one of"),

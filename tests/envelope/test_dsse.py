@@ -62,13 +62,13 @@ def test_identity_is_unchanged_by_key_rotation():
 
 @pytest.mark.parametrize("length", [0, MAX_PAYLOAD_BYTES + 1])
 def test_signing_enforces_the_payload_size_limit(length: int):
-    with pytest.raises(ValueError, match="1 to 4096 bytes"):
+    with pytest.raises(ValueError, match="1 to 262144 bytes"):
         sign_payload(bytes(length), SEED)
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, MAX_PAYLOAD_BYTES])
 def test_payload_bounds_are_inclusive(length: int):
-    """1 to 4,096 bytes go through, and the largest fits the body limit."""
+    """1 byte to 256 KiB go through, and the largest fits the body limit."""
     signed = sign_payload(bytes(length), SEED)
     body = wrap(signed.payload, signed.keyid, signed.signature)
     assert unwrap(body) == signed
@@ -175,7 +175,6 @@ MALFORMED = {
     "payload a number": BODY.replace(b'"%b"' % B64, b"1"),
     "payload null": BODY.replace(b'"%b"' % B64, b"null"),
     "payload empty": body(payload=b""),
-    "payload 4,097 bytes": body(payload=base64.b64encode(bytes(4097))),
     "payload unpadded": body(payload=b"e30"),
     "payload padded too much": body(payload=b"e30=="),
     "payload padded by a whole group": body(payload=b"e30====="),

@@ -29,7 +29,7 @@ def signed(**changes: Any) -> dict[str, Any]:
 
 VALID = [
     GOOD,
-    *(GOOD | {"payload": text(size)} for size in (1, 2, 3, 4094, 4095, 4096)),
+    *(GOOD | {"payload": text(size)} for size in (1, 2, 3, 262_144)),
     signed(keyid="A" * 43),
     signed(sig=text(64)),
 ]
@@ -41,7 +41,7 @@ REFUSED = [
     GOOD | {"payload": ""},
     GOOD | {"payload": 1},
     GOOD | {"payload": None},
-    GOOD | {"payload": text(4099)},
+    GOOD | {"payload": text(262_147)},
     GOOD | {"payload": text(1).rstrip("=")},
     GOOD | {"payload": text(3) + " "},
     GOOD | {"payload": "e-_9"},

@@ -14,7 +14,7 @@ from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_accepted, read, refusal
 from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, sample
 
 from postseal.errors import Reason, Refused, StartupError
-from postseal.registry.kinds import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
+from postseal.registry.kind_schemas import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
 from postseal.wire.payload import CustomPayload, Payload, encode_payload, open_delivery, open_payload, payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
@@ -176,8 +176,8 @@ def test_the_canonical_form_opens():
         (b'"note":"a"', b'"note":"\\u001F"'),
         (b'"note":"a"', b'"note":"\\u000a"'),
         (b'"kind":"acme.task"', b'"kind":"acme.task","kind":"acme.task"'),
-        (b'"kind":"acme.task"', b'"kind":"acme.other"'),
-        (b'"kind":"acme.task"', b'"kind":"task"'),
+        (b'"kind":"acme.task"', b'"kind":"Acme.task"'),
+        (b'"kind":"acme.task"', b'"kind":""'),
         (b'"kind":"acme.task"', b'"kind":["acme.task"]'),
         (b'"kind":"acme.task"', b'"kind":{}'),
         (b'"kind":"acme.task"', b'"kind":null'),
@@ -190,12 +190,12 @@ def test_the_canonical_form_opens():
         (b'"tenant":"acme"', b'"tenant":"acme","x":1'),
         (b'"producer"', b'"audience":"a","producer"'),
         (b'"eventId":"0190d3a4', b'"eventId":"0190D3A4'),
-        (b'"idempotencyKey":"heartbeat:1"', b'"idempotencyKey":"short"'),
+        (b'"idempotencyKey":"heartbeat:1"', b'"idempotencyKey":""'),
         (b'"issuedAtMs":1767225600000', b'"issuedAtMs":-1'),
     ],
 )  # fmt: skip
 def test_every_other_spelling_is_payload_invalid(old: bytes, new: bytes):
-    """Floats, other spellings, unknown kinds, and faults around the data: all `payload_invalid`."""
+    """Floats, other spellings, malformed kinds, and faults around the data: all `payload_invalid`."""
     raw = CANONICAL.replace(old, new)
     assert raw != CANONICAL
     assert not is_accepted(raw, KINDS)
@@ -222,8 +222,9 @@ def test_an_unsupported_version_is_reported_before_data_errors(old: bytes):
         open_payload(raw, KINDS)
 
 
-def test_an_unregistered_kind_is_payload_invalid():
-    assert not is_accepted(CANONICAL, {})
+def test_an_unregistered_kind_is_kind_unknown():
+    with pytest.raises(Refused, match="kind_unknown"):
+        open_payload(CANONICAL, {})
 
 
 @pytest.mark.parametrize(
@@ -253,7 +254,7 @@ def test_custom_kinds_work_in_both_directions():
         open_payload(canonical(payload), KINDS)
 
 
-@pytest.mark.parametrize("value", [5.0, 101, None, "5"])
+@pytest.mark.parametrize("value", [5.5, 101, None, "5"])
 def test_encode_payload_enforces_the_schema(value: object):
     opened = open_payload(CANONICAL, KINDS)
     assert isinstance(opened, CustomPayload)

@@ -102,8 +102,7 @@ BAD_IDENTITIES: list[tuple[str, object]] = [
     ("eventId", "urn:uuid:" + UUID_TEXT),
     ("eventId", UUID_TEXT + "\n"),
     ("eventId", UUID_TEXT[:-1]),
-    *(("idempotencyKey", value) for value in TYPE_CONFUSIONS),
-    ("idempotencyKey", "a" * 7),
+    *(("idempotencyKey", value) for value in TYPE_CONFUSIONS if value != "1"),
     ("idempotencyKey", "a" * 129),
     ("idempotencyKey", "a" * 8 + "\n"),
     ("idempotencyKey", "a" * 8 + " "),
@@ -202,7 +201,11 @@ def test_the_code_and_the_published_schema_agree_on_every_member(kind: str, path
         if VALIDATOR.is_valid(payload):
             assert encode_payload(read()) == raw
         else:
-            assert reason_of(read) in {Reason.PAYLOAD_INVALID, Reason.SCHEMA_VERSION_UNSUPPORTED}, value
+            assert reason_of(read) in {
+                Reason.PAYLOAD_INVALID,
+                Reason.KIND_UNKNOWN,
+                Reason.SCHEMA_VERSION_UNSUPPORTED,
+            }, value
 
 
 WORDS: list[tuple[str, str, str]] = [
@@ -311,7 +314,7 @@ def test_an_error_names_the_invalid_member():
 @pytest.mark.parametrize(
     "changes",
     [
-        {"idempotency_key": "short"},
+        {"idempotency_key": ""},
         {"sequence": 0},
         {"sequence": 2**53},
         {"issued_at_ms": 1.0},
@@ -329,6 +332,6 @@ def test_encode_payload_rejects_invalid_payloads(changes: dict[str, Any]):
 
 
 def test_encode_payload_enforces_the_size_limit():
-    payload = msgspec.structs.replace(open_payload(CANONICAL), idempotency_key="a" * 4096)
-    with pytest.raises(ValueError, match="more than 4096"):
+    payload = msgspec.structs.replace(open_payload(CANONICAL), idempotency_key="a" * 262_144)
+    with pytest.raises(ValueError, match="more than 262144"):
         encode_payload(payload)

@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from postseal.registry.kinds import read_kinds
+from postseal.registry.kind_schemas import read_kinds
 
 UUID_TEXT = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 DIGEST = "sha256:" + "0f" * 32

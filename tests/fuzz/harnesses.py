@@ -25,7 +25,7 @@ from postseal.http.routing import decode_body
 from postseal.ingest.receive import MAX_BATCH_LINES, split_lines
 from postseal.limits import peer_key
 from postseal.registry.devices import code_hash
-from postseal.registry.kinds import read_kinds
+from postseal.registry.kind_schemas import read_kinds
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES, unwrap, wrap
 from postseal.wire.payload import (
@@ -79,7 +79,8 @@ def payload(raw: bytes) -> None:
         step_4 = Reason.ENVELOPE_MALFORMED
     else:
         step_4 = Reason.PAYLOAD_INVALID if is_version_1(raw) else Reason.SCHEMA_VERSION_UNSUPPORTED
-    received = attempt(lambda: open_payload(raw, KINDS), step_4)
+    is_unknown = claims and claims.custom_kind not in (None, *KINDS) and route and not route.audience
+    received = attempt(lambda: open_payload(raw, KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
     sent = attempt(lambda: open_delivery(raw, KINDS), step_4)
     assert received is None or sent is None
     opened = received or sent

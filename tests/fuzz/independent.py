@@ -1,6 +1,8 @@
 """Independent implementations of JSON parsing, RFC 8785 and event validation."""
 
 import json
+import math
+from decimal import Decimal
 from typing import Any, cast
 
 import jsonschema_rs
@@ -24,6 +26,10 @@ def _text(value: object) -> str:
         return {None: "null", True: "true", False: "false"}[value]
     if isinstance(value, int) and -MAX_INTEGER <= value <= MAX_INTEGER:
         return str(value)
+    if isinstance(value, int) and abs(value) < 10**21 and _number(float(value)) == str(value):
+        return str(value)
+    if isinstance(value, float) and math.isfinite(value):
+        return _number(value)
     if isinstance(value, str):
         return '"' + "".join(map(_character, value)) + '"'
     if isinstance(value, list):
@@ -34,6 +40,18 @@ def _text(value: object) -> str:
             names = sorted(members, key=lambda name: name.encode("utf-16-be"))
             return "{" + ",".join(f"{_text(name)}:{_text(members[name])}" for name in names) + "}"
     raise ValueError("not of the subset")
+
+
+def _number(value: float) -> str:
+    if value <= 0:
+        return "-" + _number(-value) if value else "0"
+    exact = Decimal(repr(value)).normalize()
+    digits, point = "".join(map(str, exact.as_tuple().digits)), exact.adjusted() + 1
+    if 0 < point <= 21:
+        return f"{digits[:point].ljust(point, '0')}.{digits[point:]}".rstrip(".")
+    if -6 < point <= 0:
+        return "0." + "0" * -point + digits
+    return f"{digits[0]}.{digits[1:]}".rstrip(".") + f"e{point - 1:+}"
 
 
 def _character(character: str) -> str:

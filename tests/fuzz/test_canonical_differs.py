@@ -48,3 +48,8 @@ def test_the_encoders_agree_on_every_unicode_character():
     for start in range(0, 0x110000, 256):
         text = struct.pack("<256I", *range(start, start + 256)).decode("utf-32-le", "surrogatepass")
         assert form(canonical_json, text) == form(rfc8785, text), hex(start)
+
+
+def test_the_encoders_agree_on_doubles_of_every_size():
+    doubles = [digits * 10.0**exponent for digits in (1, -1.5, 1 / 3, 9.999) for exponent in range(-323, 308)]
+    assert canonical_json(doubles) == rfc8785(doubles)

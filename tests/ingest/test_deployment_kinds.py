@@ -1,14 +1,18 @@
 """Custom event kinds, from the schema file to the database."""
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from fleet import Device, stored
+from fleet import Device, as_owner, enrol, local_operator, stored
 from postseal.database.access import Access
 from postseal.errors import Outcome, Reason, Receipt, Refusal, StartupError
+from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kinds import KindName, NewKind, TenantKinds, put_kind, remove_kind
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 
@@ -52,3 +56,39 @@ async def test_open_schema_prevents_startup_and_its_location_is_reported(access:
     with pytest.raises(StartupError, match=r"^kind schema acme\.note\.json, at #/additionalProperties: "):
         async with running_service(settings, access):
             pass
+
+
+async def test_a_running_service_follows_changes_of_a_tenants_kind(access: Access, device: Device):
+    now_s = 0.0
+    stranger = enrol(access, tenant="other")
+    async with running_service(Settings(), access) as service:
+        service.inbox._tenant_kinds = TenantKinds(lambda: now_s)
+        operator = local_operator(service.admin, device.tenant)
+
+        async def send(sender: Device, sequence: int) -> str:
+            verdict = await service.inbox.receive(sender.inbound(sender.envelope(sequence, data=GOOD)))
+            return verdict.outcome if isinstance(verdict, Receipt) else verdict.reason
+
+        assert await send(device, 1) == "kind_unknown"
+        await put_kind(operator, NewKind(SCHEMA))
+        assert [await send(device, 1), await send(stranger, 1)] == ["accepted", "kind_unknown"]
+        await put_kind(operator, NewKind(infer_schema([GOOD | {"note": 1}])))
+        now_s += 4
+        assert await send(device, 2) == "payload_invalid"
+        await remove_kind(operator, KindName("acme.note"))
+        now_s += 4
+        assert await send(device, 2) == "kind_unknown"
+
+
+async def test_groups_of_large_payloads_are_bounded_in_bytes(access: Access, device: Device, tmp_path: Path):
+    data = GOOD | {"note": "x" * 261_000}
+    settings = replace(kinds_dir(tmp_path, infer_schema([data])), max_payload_bytes=262_144)
+    async with running_service(settings, access) as service:
+        entries = [
+            await service.inbox._check(device.inbound(b"").caller, device.envelope(n, data=data), set())
+            for n in range(1, 18)
+        ]
+        await asyncio.gather(*(service.committer.commit([entry]) for entry in entries))
+    with as_owner(access) as owner:
+        groups = owner.execute("SELECT count(*) FROM payloads GROUP BY xmin::text ORDER BY 1").fetchall()
+    assert groups == [(1,), (8,), (8,)]

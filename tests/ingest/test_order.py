@@ -89,7 +89,7 @@ FAULTS = [
     _fault(Reason.ENVELOPE_MALFORMED, "payload", _sets("no_object", value=True)),
     _fault(Reason.IDENTITY_OUT_OF_BOUNDS, "route", _member(route={"tenant": "acme", "project": 1})),
     _fault(Reason.ROUTE_MISMATCH, "route", _member(route=FOREIGN_ROUTE)),
-    _fault(Reason.IDENTITY_OUT_OF_BOUNDS, "idempotency", _member(idempotencyKey="short")),
+    _fault(Reason.IDENTITY_OUT_OF_BOUNDS, "idempotency", _member(idempotencyKey="")),
     _fault(Reason.IDENTITY_OUT_OF_BOUNDS, "sequence", _member(sequence=0)),
     # step 3
     _fault(Reason.KEY_UNKNOWN, "key", _sets("unknown_key", value=True)),
@@ -97,6 +97,7 @@ FAULTS = [
     # step 4
     _fault(Reason.SCHEMA_VERSION_UNSUPPORTED, "version", _member(schemaVersion=2)),
     _fault(Reason.PAYLOAD_INVALID, "data", _member(data={"kind": "heartbeat", "free": "text"})),
+    _fault(Reason.KIND_UNKNOWN, "data", _member(data={"kind": "acme.unknown"})),
     # step 5
     _fault(Outcome.DUPLICATE, "payload", _sets("sent_before", value=True)),
     _fault(Reason.STREAM_RETIRED, "retired", _sets("retired", value=True)),
@@ -129,6 +130,7 @@ RAN: dict[Outcome | Reason, set[str]] = {
     Reason.SIGNATURE_INVALID: {CREDENTIAL, KEY, VERIFY, AUDIT},
     Reason.SCHEMA_VERSION_UNSUPPORTED: {CREDENTIAL, KEY, VERIFY, OPEN, AUDIT},
     Reason.PAYLOAD_INVALID: {CREDENTIAL, KEY, VERIFY, OPEN, AUDIT},
+    Reason.KIND_UNKNOWN: {CREDENTIAL, KEY, VERIFY, OPEN, AUDIT},
 }
 EVERYTHING = {CREDENTIAL, KEY, VERIFY, OPEN, LOCK, AUDIT}
 

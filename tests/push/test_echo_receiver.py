@@ -16,7 +16,7 @@ from receivers import PAIR, SHARED, close_after, receiving, response
 
 from postseal.delivery.push.secrets import PROBE, Verifier, for_receiver, sign
 from postseal.receiver import Echo, EnvelopeKeys, KeysUnreadable, Result, fetch_key_set, listen, parse_key_set
-from postseal.registry.kinds import load_kinds
+from postseal.registry.kind_schemas import load_kinds
 from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, to_base64url, wrap
 
@@ -110,7 +110,7 @@ def test_fail_first_counts_per_delivery_and_spares_destination_tests():
     ("request_bytes", "status"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", b"501"),
-        (b"POST / HTTP/1.1\r\nContent-Length: 8193\r\n\r\n", b"413"),
+        (b"POST / HTTP/1.1\r\nContent-Length: 524289\r\n\r\n", b"413"),
         (b"POST / HTTP/1.1\r\nContent-Length: -1\r\n\r\n", b"411"),
         (b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n", b"411"),
         (b"POST / HTTP/1.1\r\nContent-Length: 10\r\n\r\nhalf", b""),

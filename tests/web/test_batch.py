@@ -32,7 +32,7 @@ def send(site: Site, device: Device, body: bytes) -> Answer:
 def test_one_result_per_line_in_order(site: Site) -> None:
     device = enrol(site.access, "mixed")
     good = [device.envelope(sequence) for sequence in (1, 2, 3)]
-    overlong = b'{"payload":"' + b"a" * 8192
+    overlong = b'{"payload":"' + b"a" * 131072
     lines = [good[0], b"{}", good[0], overlong, b"", device.envelope(9000), good[2], good[1]]
     answer = send(site, device, b"\n".join(lines))
     assert (answer.status, answer.headers["content-type"]) == (200, "application/x-ndjson")

@@ -60,7 +60,7 @@ def open_post(site: Site, **headers: str) -> bytes:
 
 
 def test_oversized_content_length_is_refused_before_the_body(site: Site) -> None:
-    head = open_post(site, content_length="8193", expect="100-continue")
+    head = open_post(site, content_length="131073", expect="100-continue")
     with site.client() as client:
         answer = client.ask(head)
         assert (answer.status, answer.headers["connection"]) == (413, "close")
@@ -76,15 +76,15 @@ def test_413_reaches_a_client_that_sends_the_whole_body(site: Site, monkeypatch:
 
 def test_chunked_body_is_refused_at_the_first_excess_byte(site: Site) -> None:
     with site.client() as client:
-        client.send(open_post(site, transfer_encoding="chunked") + chunked(b"a" * 8192))
+        client.send(open_post(site, transfer_encoding="chunked") + chunked(b"a" * 131072))
         client.send(chunked(b"b"))
         answer = client.answer()
         assert (answer.status, answer.headers["connection"]) == (413, "close")
-        require_audited(site, answer, "body_too_large", b"a" * 8192)
+        require_audited(site, answer, "body_too_large", b"a" * 131072)
 
 
 def test_body_at_the_limit_is_read(site: Site) -> None:
-    answer = site.ask(post(site.device.token.reveal(), b"x" * 8192))
+    answer = site.ask(post(site.device.token.reveal(), b"x" * 131072))
     assert answer.reason == "envelope_malformed"
 
 

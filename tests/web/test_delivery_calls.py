@@ -80,11 +80,11 @@ def test_repeated_request_returns_the_original_delivery(mailer: Mailer) -> None:
 
 def test_single_delivery_requires_one_valid_idempotency_key(mailer: Mailer) -> None:
     assert refusal(mailer.post(DELIVERIES, delivery())) == (400, "idempotency_key_missing")
-    for key in ("short", "with space", "x" * 129, "ünïcödé-ünïcödé".encode().decode("latin-1")):
+    for key in ("", "with space", "x" * 129, "ünïcödé-ünïcödé".encode().decode("latin-1")):
         assert refusal(mailer.post(DELIVERIES, delivery(), idempotency_key=key)) == (400, "request_invalid")
     for key, rule in (
-        ("short", "a string of length >= 8"),
-        ("with space", "8 to 128 characters of A-Z, a-z, 0-9 and . _"),
+        ("", "a string of length >= 1"),
+        ("with space", "1 to 128 characters of A-Z, a-z, 0-9 and . _"),
     ):
         detail = mailer.post(DELIVERIES, delivery(), idempotency_key=key).document["detail"]
         assert f": expected {rule}" in detail
@@ -125,7 +125,7 @@ BAD: dict[str, tuple[object, tuple[int, str]]] = {
     ),
     "a megabyte of small members": (
         b'{"destination":"orders","kind":"x","data":{"a":[' + b"{}," * 340_000 + b"{}]}}",
-        (413, "body_too_large"),
+        (422, "payload_invalid"),
     ),
     "nowhere": (delivery("nowhere"), (404, "not_found")),
 }
@@ -228,13 +228,13 @@ def test_large_data_is_refused_before_it_is_parsed(mailer: Mailer) -> None:
     """Only the length is checked. The other deliveries in the batch are accepted."""
     wanted = [delivery() | {"idempotencyKey": f"order:{number}"} for number in range(1000, 1004)]
     wanted[1]["data"] = {"a": [{}] * 100_000}
-    wanted[2]["data"] = {"a": [{}] * 1400}
+    wanted[2]["data"] = {"a": [{}] * 22_000}
     answer = mailer.post(DELIVERIES, {"deliveries": wanted})
     items = answer.document["items"]
     assert [item["status"] for item in items] == [201, 422, 422, 201]
     assert [item["detail"] for item in items[1:3]] == [
-        "data has more than 16384 bytes",
-        "data has more than 4096 bytes without white space and escapes",
+        "data has more than 262144 bytes",
+        "data has more than 65536 bytes without white space and escapes",
     ]
 
 
@@ -289,7 +289,7 @@ def test_deliveries_are_found_by_key_state_and_destination(mailer: Mailer, site:
     assert refusal(mailer.read("/v1/projects/zeus/deliveries")) == (404, "not_found")
     assert refusal(mailer.read(f"{DELIVERIES}?destination=elsewhere")) == (404, "not_found")
     assert refusal(mailer.read(DELIVERIES, credential=mailer.credential("consumer"))) == (403, "role_forbidden")
-    for wrong in ("state=lost", "after=2", "limit=101", "idempotencyKey=short"):
+    for wrong in ("state=lost", "after=2", "limit=101", "idempotencyKey=a!"):
         assert refusal(mailer.read(f"{DELIVERIES}?{wrong}")) == (400, "request_invalid")
 
 

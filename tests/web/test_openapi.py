@@ -44,6 +44,7 @@ from postseal.database.access import Access
 from postseal.errors import Reason
 from postseal.limits import Rate
 from postseal.registry import authentication
+from postseal.registry.kind_schemas import infer_schema
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import wrap
 from postseal.wire.identity import generate_credential
@@ -217,6 +218,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     yield "GET /v1/admin/holds", "operator", {}
     released = {"path_parameters": {"hold": "case-17"}, "body": {"reason": "settled"}}
     yield "POST /v1/admin/holds/{hold}/release", "operator", released
+    yield from good_kinds()
     yield from good_deliveries(world)
     yield from good_destinations(world)
     yield from good_broadcasts(world)
@@ -237,6 +239,15 @@ def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, A
     yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": command}
     yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
     yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
+
+
+def good_kinds() -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Valid requests for a tenant's kinds."""
+    yield "POST /v1/admin/kinds", "operator", {"body": {"schema": infer_schema([{"kind": "acme.note"}])}}
+    yield "GET /v1/admin/kinds", "operator", {}
+    yield "GET /v1/device/kinds", "device", {}
+    yield "GET /v1/admin/kinds/{kind}", "operator", {"path_parameters": {"kind": "acme.note"}}
+    yield "POST /v1/admin/kinds/{kind}/remove", "operator", {"path_parameters": {"kind": "acme.note"}}
 
 
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
@@ -499,6 +510,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
         "delivery": world.mailer.send().document["delivery"],
         "hold": "case-17",
         "subscription": "billing",
+        "kind": "acme.note",
     }
     statuses: set[int] = set()
     for name, operation in world.operations.items():

@@ -23,6 +23,7 @@ from wire import get, post, request
 from fleet import as_owner, enrol, issue
 from outgoing import decision, insert_intent, new_destination, signing_key
 from postseal.database.access import Access
+from postseal.registry.kind_schemas import infer_schema
 from postseal.wire import ed25519
 from until import until, waits_for_lock
 
@@ -38,6 +39,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     ],
     "/credentials": [{"role": role, "projects": ["apollo", "zeus"]} for role in ("consumer", "sender")],
     "/keys": [{"device": device, "publicKey": ..., "overlapS": 0} for device in DEVICES],
+    "/kinds": [{"schema": infer_schema([{"kind": "acme.note"}])}],
     "/retention": [{"days": 1}],
     "/holds": [{"hold": "mine", **WHY}],
     "/holds/{hold}/release": [WHY],
@@ -61,7 +63,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
         for act in acts
     },
 }
-OF_TENANT = ("tenants", "holds", "signing_keys", "keysets")
+OF_TENANT = ("tenants", "kinds", "holds", "signing_keys", "keysets")
 """What no operator of one project alone may change."""
 TABLES = "SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r'"
 
@@ -152,6 +154,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
         for each in (tenant, other):
             owner.execute("INSERT INTO tenants VALUES (%s)", [each])
             owner.execute("INSERT INTO holds VALUES (%s, 'case-17', %s, 'x')", [each, MARK])
+            owner.execute("INSERT INTO kinds VALUES (%s, 'acme.note', '{}', %s)", [each, MARK])
             signing_key(site.access, folder / "signing", each)
         fill(site, tenant, "apollo", "own", "device-01", "shared")
         fill(site, tenant, "zeus", MARK, "elsewhere")
@@ -162,6 +165,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
     credential = issue(site.access, tenant, None, ["apollo"], "operator").reveal()
     ids = {
         "project": {"apollo", "zeus"},
+        "kind": {"acme.note"},
         "hold": {"case-17"},
         "subscription": {"billing"},
         "device": set(DEVICES),

@@ -159,7 +159,7 @@ def send_bad_envelopes(url: str, folder: Path) -> None:
         ("sequence 2, late", sign(2), "reordered"),
         ("changed after signing", sign(4, tamper=True), "signature_invalid"),
         ("addressed to another tenant", sign(4, tenant="other"), "route_mismatch"),
-        ("an undefined kind", sign(4, kind="demo.undefined"), "payload_invalid"),
+        ("an undefined kind", sign(4, kind="demo.undefined"), "kind_unknown"),
     ):
         response = client.call("/v1/envelopes", envelope)
         show(step, response.get("outcome") or response["reason"], expected)

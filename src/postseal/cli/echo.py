@@ -10,7 +10,7 @@ from typer import BadParameter, Option, Typer
 from postseal.cli.output import echo, fail, one_line_errors, print_json
 from postseal.delivery.push.secrets import Verifier
 from postseal.receiver import Echo, EnvelopeKeys, Result, fetch_key_set, listen
-from postseal.registry.kinds import load_kinds
+from postseal.registry.kind_schemas import load_kinds
 from postseal.wire.payload import NO_KINDS
 
 STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}

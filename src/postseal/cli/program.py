@@ -35,6 +35,7 @@ NOUNS = {
     "device": "Manage devices, or act as a device.",
     "credential": "Manage consumer, sender and operator credentials.",
     "key": "Manage device keys and signing keys.",
+    "kind": "Manage a tenant's payload kinds.",
     "retention": "Set how long payloads are kept.",
     "hold": "Manage legal holds.",
     "stream": "Inspect device streams and raise replay floors.",

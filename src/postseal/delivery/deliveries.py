@@ -64,7 +64,7 @@ ENQUEUE_REASONS = (
 
 R = TypeVar("R", bound=Result)
 DeliveryId = Annotated[Uuid, doc("The delivery's id.")]
-IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=8, max_length=128)]
+IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z", min_length=1, max_length=128)]
 AttemptLimit = Annotated[int, Meta(ge=1, le=MAX_ATTEMPTS)]
 PageLimit = Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS), doc("Maximum number of items.")]
 StateName = Literal["pending", "delivering", "delivered", "dead", "expired", "cancelled"]
@@ -153,7 +153,12 @@ def _stored(enqueued: Enqueued) -> StoredDelivery:
     return StoredDelivery(**fields)
 
 
-_ENQUEUES: dict[str, Any] = {"atomic": False, "sends": True, "errors": ENQUEUE_REASONS}
+_ENQUEUES: dict[str, Any] = {
+    "atomic": False,
+    "sends": True,
+    "errors": ENQUEUE_REASONS,
+    "max_body_bytes": MAX_ENVELOPE_BYTES,
+}
 
 
 @operation("POST", PATH, command="delivery enqueue TENANT PROJECT DESTINATION", **_ENQUEUES)

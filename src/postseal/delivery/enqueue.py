@@ -7,9 +7,10 @@ Destinations are locked first and in stream order. The inserted rows cannot conf
 so the transaction waits for no further lock.
 """
 
+import dataclasses
 import hashlib
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
@@ -32,18 +33,20 @@ from postseal.delivery.groups import Groups
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import TimeSlice
 from postseal.registry import signing_keys
-from postseal.registry.kinds import kinds_of
+from postseal.registry.kind_schemas import kinds_of
+from postseal.registry.kinds import TenantKinds
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.signing_keys import PemFolder, SigningFailed, SigningKey, SigningKeys, folder_of, sign
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.settings import MAX_ATTEMPTS, Settings
 from postseal.wire import ed25519
-from postseal.wire.envelope import MAX_INTEGER, PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, PAYLOAD_TYPE, Envelope, canonical_json, pae, unwrap
 from postseal.wire.payload import (
     ID,
     IDEMPOTENCY_KEY,
     PROTOCOL,
     SCHEMA_VERSION,
+    Claims,
     CustomPayload,
     Identities,
     Kinds,
@@ -228,6 +231,13 @@ class Outbox:
     attempt_limit: int
     on_commit: Callable[[str, Sequence[Enqueued]], None] = lambda _tenant, _new: None
     has_space: Callable[[], bool] = lambda: True
+    max_payload_bytes: int = MAX_PAYLOAD_BYTES
+    tenant_kinds: TenantKinds = dataclasses.field(default_factory=TenantKinds)
+
+    async def find_kinds(self, connection: Connection, tenant: str, names: Iterable[object]) -> Kinds:
+        """Return the deployment's kinds, and the tenant's kinds among `names`."""
+        own = {name for name in names if isinstance(name, str)} - self.kinds.keys()
+        return {**await self.tenant_kinds.find(connection, tenant, own), **self.kinds}
 
     async def enqueue(
         self, tenant: str, project: str, requests: Sequence[DeliveryRequest], account: str
@@ -286,7 +296,7 @@ class Outbox:
     ) -> "_Batch":
         """Lock destinations and enqueue the broadcasts that wait for them."""
         locked = await lock_destinations(connection, tenant, names)
-        batch = _Batch(self, tenant, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
+        batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
             await batch.enqueue_broadcasts(connection)
         return batch
@@ -318,6 +328,7 @@ class Outbox:
         """Raise Refused unless `request` is valid for any destination and the tenant can sign. Stores nothing."""
         batch, longest = await self._begin(connection, tenant, [], SIGNING_BUDGET_S), "x" * 63
         batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
+        batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind")])
         result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
         if isinstance(result, NotEnqueued):
             raise Refused(result.reason, result.detail)
@@ -350,17 +361,19 @@ class Outbox:
         if problem := _check_options(attempt_limit, expires_at_ms):
             raise Refused(Reason.REQUEST_INVALID, problem)
         self.require_space()
-        envelope = unwrap(body)
-        name, ids = _read_address(envelope, tenant, project)
+        envelope = unwrap(body, self.max_payload_bytes)
+        claims = read_claims(envelope.payload)
+        name, ids = _read_address(claims, tenant, project)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
+            kinds = await self.find_kinds(connection, tenant, [claims.custom_kind])
             locked = await self._lock_one(connection, tenant, project, name)
             destination = locked.destinations.get((project, name))
             if destination is None:
                 raise Refused(Reason.NOT_FOUND, _NO_DESTINATION)
             lookup = Lookup(destination.stream, ids.idempotency_key, new_id())
             found = await find_existing(connection, tenant, [lookup], ids.event_id)
-            if existing := await _check_envelope(connection, tenant, envelope, found, self.kinds):
+            if existing := await _check_envelope(connection, tenant, envelope, found, kinds):
                 return _result(existing, name, ids.idempotency_key)
             if destination.is_retired:
                 raise Refused(Reason.NOT_FOUND, _RETIRED)
@@ -410,6 +423,7 @@ class _Batch:
 
     outbox: Outbox
     tenant: str
+    kinds: Kinds
     locked: Locked
     found: Found
     deadline_s: float
@@ -420,6 +434,8 @@ class _Batch:
     """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
 
     async def enqueue(self, connection: Connection, items: Sequence[Item]) -> list[Enqueued | NotEnqueued]:
+        names = [request.data.get("kind") for _, _, request in items]
+        self.kinds = await self.outbox.find_kinds(connection, self.tenant, names)
         lookups = [
             Lookup(destination.stream, request.idempotency_key, request.delivery)
             for project, _, request in items
@@ -491,7 +507,7 @@ class _Batch:
             data=request.data,
         )
         try:
-            payload = encode_payload(event, self.outbox.kinds)
+            payload = encode_payload(event, self.kinds, self.outbox.max_payload_bytes)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
@@ -579,9 +595,8 @@ def check_and_hash(request: DeliveryRequest) -> bytes:
     return hashlib.sha256(canonical_json(content)).digest()
 
 
-def _read_address(envelope: Envelope, tenant: str, project: str) -> tuple[str, Identities]:
+def _read_address(claims: Claims, tenant: str, project: str) -> tuple[str, Identities]:
     """Check that the route is the caller's. Returns the destination and the identifiers, still unverified."""
-    claims = read_claims(envelope.payload)
     route = claims.route()
     if (route.tenant, route.project) != (tenant, project):
         raise Refused(Reason.ROUTE_MISMATCH, f"the route must have tenant {tenant} and project {project}")
@@ -827,4 +842,10 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
 
 def outbox_of(settings: Settings, database: Database, keys: SigningKeys | None = None) -> Outbox:
     """Build the outbox. Signing keys default to the PEM directory. Raises StartupError."""
-    return Outbox(database, keys or PemFolder(folder_of(settings)), kinds_of(settings), settings.attempt_limit)
+    return Outbox(
+        database,
+        keys or PemFolder(folder_of(settings)),
+        kinds_of(settings),
+        settings.attempt_limit,
+        max_payload_bytes=settings.max_payload_bytes,
+    )

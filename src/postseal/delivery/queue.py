@@ -35,6 +35,8 @@ from postseal.rules.delivery import Code, Verdict
 from postseal.wire.envelope import identity_of
 
 MAX_CLAIMED = 100
+CLAIM_BYTES = {"push": 8 * 1024 * 1024, "pull": 512 * 1024}
+"""A claim with this much payload takes no further delivery."""
 MAX_BROUGHT_FORWARD = 1_000
 
 Mode = Literal["push", "pull"]
@@ -167,18 +169,29 @@ WITH limits AS MATERIALIZED (
            CASE WHEN NOT e.expired THEN 'attempts_exhausted' END,
            CASE WHEN NOT e.expired THEN e.project END, e.attempt, e.attempt_limit
     FROM ended e
+), sized AS MATERIALIZED (
+    SELECT p.*, b.*,
+           sum(octet_length(b.payload)) OVER (ROWS UNBOUNDED PRECEDING) - octet_length(b.payload) AS bytes_before
+    FROM picked p
+    LEFT JOIN LATERAL (
+        SELECT b.delivery, b.keyid, b.payload, b.signature FROM payloads b
+        WHERE b.tenant = p.tenant AND b.stream = p.stream AND b.sequence BETWEEN p.sequence AND p.sequence
+        ORDER BY b.sequence LIMIT 1
+    ) AS b ON true
+    WHERE NOT p.ends
 ), claimed AS (
     UPDATE queue q
     SET stage = 'leased', due_at = statement_timestamp() + %(lease)s::interval, attempt = q.attempt + 1,
         attempt_limit = p.attempt_limit, schedule_attempt = p.schedule_attempt, token = %(token)s::uuid,
         code = CASE WHEN p.stage = 'leased' THEN 'lease_expired' ELSE q.code END
-    FROM picked p
-    WHERE NOT p.ends AND q.ctid = p.row_id
+    FROM sized p
+    WHERE coalesce(p.bytes_before, 0) < %(max_bytes)s::bigint AND q.ctid = p.row_id
     RETURNING p.*
 ), tried AS (
     INSERT INTO attempts (tenant, stream, sequence, attempt, code)
-    SELECT tenant, stream, sequence, attempt, 'lease_expired'
-    FROM (TABLE claimed UNION ALL TABLE ended) AS p WHERE p.stage = 'leased'
+    SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM claimed WHERE stage = 'leased'
+    UNION ALL
+    SELECT tenant, stream, sequence, attempt, 'lease_expired' FROM ended WHERE stage = 'leased'
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, e.number
     FROM (SELECT tenant, stream, count(*) AS number FROM ended GROUP BY tenant, stream) AS e
@@ -190,11 +203,9 @@ WITH limits AS MATERIALIZED (
 )
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
-       c.stream, c.sequence, b.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
-       c.project, c.destination, b.keyid, b.payload, b.signature, c.failing_long
-FROM claimed c
-JOIN payloads b ON (b.tenant, b.stream, b.sequence)
-                   BETWEEN (c.tenant, c.stream, c.sequence) AND (c.tenant, c.stream, c.sequence)
+       c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
+       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long
+FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
        NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
@@ -235,6 +246,7 @@ async def claim(
         "max_rows": arrays.int8s([count for _, _, count, _ in ranges]),
         "from_ms": arrays.int8s([from_ms for _, _, _, from_ms in ranges]),
         "total": arrays.int8(total),
+        "max_bytes": arrays.int8(CLAIM_BYTES[mode]),
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }

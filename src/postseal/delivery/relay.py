@@ -47,6 +47,8 @@ SIGNING_BUDGET_S: Final = 1.0
 SEARCH_TIMEOUT_S: Final = 0.2
 """Searching a thousand tenants for due intents normally takes a few milliseconds."""
 BROADCAST_RETRY_S: Final = 5.0
+BATCH_BYTES: Final = 1024 * 1024
+"""A batch with this much data takes no further intent."""
 MAX_DETAIL_CHARACTERS: Final = 500
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.relay")
@@ -54,7 +56,7 @@ _DATA = msgspec.json.Decoder(dict[str, Any])
 
 
 class WaitingIntent(Struct, frozen=True, gc=False):
-    """A due intent that this transaction has locked. `data` is unvalidated JSON text of at most 8,192 bytes."""
+    """A due intent that this transaction has locked. `data` is unvalidated JSON text of at most 512 KiB."""
 
     delivery: UUID
     project: str
@@ -292,7 +294,12 @@ WITH again AS MATERIALIZED (
     ORDER BY tenant, due_at LIMIT %(limit)s - (SELECT count(*) FROM again) FOR UPDATE SKIP LOCKED
 )
 {columns}
-FROM (SELECT * FROM again UNION ALL SELECT * FROM fresh) AS taken
+FROM (
+    SELECT *, sum(octet_length(data::text)) OVER before AS bytes_before
+    FROM (SELECT * FROM again UNION ALL SELECT * FROM fresh) AS taken
+    WINDOW before AS (ORDER BY due_at ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+) AS sized
+WHERE coalesce(bytes_before, 0) < %(max_bytes)s
 ORDER BY due_at
 """.replace("{columns}", COLUMNS)
 
@@ -311,7 +318,7 @@ async def take_intents(
 
     Retries fill at most half of the batch, so that they cannot starve new intents.
     """
-    parameters = {"tenant": tenant, "limit": limit, "again": limit // 2, "delivery": only}
+    parameters = {"tenant": tenant, "limit": limit, "again": limit // 2, "max_bytes": BATCH_BYTES, "delivery": only}
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
         cursor = await connection.execute(TAKE_INTENTS if only is None else TAKE_INTENT, parameters)

@@ -512,6 +512,9 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
     """List the destinations that got no permits, then those that reached a limit."""
     if claimed.ended:
         return dues  # Ended deliveries used up part of the limits.
+    if sum(len(lease.payload) for lease in claimed.leases) >= queue.CLAIM_BYTES["push"]:
+        streams = {lease.stream for lease in claimed.leases}
+        return sorted(dues, key=lambda due: due.stream in streams)  # The claim was cut short, so all may have more.
     fresh = Counter(lease.stream for lease in claimed.leases if lease.attempt == 1)
     retries = Counter(lease.stream for lease in claimed.leases if lease.attempt > 1)
     unserved = {due.stream: due for due in dues}

@@ -31,7 +31,7 @@ from postseal.wire.envelope import MAX_INTEGER
 CONNECT_TIMEOUT_S: Final = 10.0
 RESPONSE_TIMEOUT_S: Final = 30.0  # In addition to the duration of a long poll.
 CLOSE_TIMEOUT_S: Final = 0.2
-MAX_RESPONSE_BYTES: Final = 4 << 20  # A hundred deliveries take 1 MiB.
+MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
 LONGEST_PAUSE_S: Final = 30.0
@@ -122,7 +122,7 @@ class Response:
 
     def _decode(self, documents: list[bytes], schema: type[T]) -> list[T]:
         if self.reason in (Reason.BODY_TOO_LARGE, Reason.REQUEST_TIMEOUT):
-            setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_envelope_bytes"
+            setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
             raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
         if self.problem:

@@ -3,6 +3,7 @@
 An event gets its sequence and signature in the transaction that stores it, and is always sent as the same bytes. Only
 a refusal changes it (`rules/sending.py`): it is signed with a newer key, renumbered, or rejected. A filler heartbeat
 takes the sequence of a rejected event, so that the stream has no gap. The event id and idempotency key never change.
+An event that was rejected as `kind_unknown` has its kind in `detail`, and is queued again once the service knows it.
 
 Acknowledged events are retained for a while, so that they can be resent to a service that was restored from a backup.
 """
@@ -23,15 +24,28 @@ from postseal.correlation import new_correlation_id
 from postseal.device.identity import NO_DEVICE, KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import Damaged, Store, retry_repaired
-from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Refused
+from postseal.errors import (
+    PATTERNS,
+    DeviceError,
+    EventConflict,
+    EventInvalid,
+    HomeUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    Refused,
+)
 from postseal.rules.sending import RefusalAction, choose_action
-from postseal.wire.envelope import canonical_json, wrap
-from postseal.wire.payload import IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, encode_payload
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, is_canonical, wrap
+from postseal.wire.payload import CUSTOM_KIND, IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, encode_payload
 
-MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project, about 900 MB.
+MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
 RETENTION_S: Final = 7 * 86_400
 RETAINED_EVENTS: Final = 100_000  # Acknowledged events per project.
+RETAINED_BYTES: Final = 1 << 30  # Acknowledged events are deleted early while the database is larger.
+PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory or in one transaction.
 CHUNK_ROWS: Final = 1_000
+FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
 MAX_ISSUED_AT_MS: Final = 4_102_444_800_000  # Timestamps are clamped, so that a wrong clock cannot prevent sending.
 
@@ -102,7 +116,7 @@ class _AnyKind(Mapping[str, Kind]):
     """Accepts every custom kind (a name with a dot). Only the service has their schemas."""
 
     def __getitem__(self, name: str) -> Kind:
-        if "." not in name:
+        if not CUSTOM_KIND.fullmatch(name):
             raise KeyError(name)
         return Kind(name, {}, lambda _data: None)
 
@@ -110,10 +124,15 @@ class _AnyKind(Mapping[str, Kind]):
         return iter(())
 
     def __len__(self) -> int:
-        return 1  # An empty mapping would mean that there are no custom kinds.
+        return 0
 
 
 ANY_KIND: Final[Kinds] = _AnyKind()
+
+# Delete few rows at a time, because a deletion needs room in the WAL.
+_EVICT: Final = """
+    DELETE FROM events
+    WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)"""
 
 
 class Outbox:
@@ -161,28 +180,47 @@ class Outbox:
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:
         """Store all events durably, or none. See `Device.send` for the errors."""
-        self._make_room(len(events))
+        self._make_room(sum(map(_estimate_pages, events)))
         with self._store.growing() as database:
             writer = _Writer(database, self._keys)
             return [writer.add(event, self._max_pending) for event in events]
 
     def _make_room(self, count: int) -> None:
-        """If the disk has no room for `count` events, delete acknowledged ones until the database has free pages."""
+        """If the disk has no room for `count` pages, delete acknowledged events until the database has them free."""
         pages = count + INDEX_PAGES
-        # Delete few rows at a time, because a deletion needs room in the WAL.
-        evict = """
-            DELETE FROM events
-            WHERE id IN (SELECT id FROM events WHERE state = 'acknowledged' ORDER BY project, sequence LIMIT 50)"""
         while self._store.spare_bytes() < 2 * pages * PAGE:
             with self._store.transaction(durable=False) as database:
                 [free_pages] = database.execute("PRAGMA freelist_count").fetchone()
-                if free_pages >= pages or not database.execute(evict).rowcount:
+                if free_pages >= pages or not database.execute(_EVICT).rowcount:
                     return
 
-    def pending(self, project: str, limit: int, after: int = 0) -> list[PendingEvent]:
-        """Return the first pending events above sequence `after`. A blocked stream returns only one, as a probe."""
+    def unknown_kinds(self) -> set[str]:
+        """Return the kinds that rejected events are waiting for."""
+        select = "SELECT DISTINCT detail FROM events WHERE state = 'rejected' AND reason = 'kind_unknown'"
+        return {kind for [kind] in self._store.query(select)}
+
+    def retry_kind(self, kind: str) -> None:
+        """Queue the events that were waiting for `kind`, oldest first."""
         select = """
-            SELECT id, sequence, keyid, payload, signature FROM events
+            SELECT id, project, payload FROM events
+            WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ? AND id > ? ORDER BY id LIMIT ?"""
+        after = 0
+        while True:
+            with self._store.transaction() as database:
+                writer = _Writer(database, self._keys)
+                if not (rows := database.execute(select, [kind, after, PAYLOAD_ROWS]).fetchall()):
+                    return
+                for number, project, payload in rows:
+                    writer.renumber_if_intact(number, project, payload)
+            after = rows[-1][0]
+
+    def pending_sizes(self, project: str, limit: int, after: int = 0) -> dict[int, int]:
+        """Return the envelope sizes of the first pending events above sequence `after`, by event number.
+
+        A blocked stream returns only one event, as a probe.
+        """
+        select = """
+            SELECT id, length(payload) FROM events
             WHERE project = ?1 AND state = 'pending' AND sequence > ?2
             ORDER BY sequence LIMIT (SELECT iif(blocked IS NULL, ?3, 1) FROM streams WHERE project = ?1)"""
         has_pending = "SELECT 1 FROM streams WHERE project = ? AND pending"
@@ -190,10 +228,19 @@ class Outbox:
             rows = database.execute(select, [project, after, limit]).fetchall()
             if not (rows or after) and database.execute(has_pending, [project]).fetchone():
                 raise Damaged  # The index contradicts the counter.
-        return [
-            PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
-            for number, sequence, keyid, payload, signature in rows
-        ]
+        return {number: (size + 2) // 3 * 4 + FRAME_BYTES for number, size in rows}
+
+    def load(self, numbers: Sequence[int]) -> list[PendingEvent]:
+        """Return the events with these numbers that are still pending."""
+        select = (
+            "SELECT id, project, sequence, keyid, payload, signature FROM events WHERE id = ? AND state = 'pending'"
+        )
+        with self._store.reading() as database:
+            return [
+                PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
+                for wanted in numbers
+                for number, project, sequence, keyid, payload, signature in database.execute(select, [wanted])
+            ]
 
     def settle(
         self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
@@ -250,7 +297,7 @@ class Outbox:
         self._store.write(update, sequence, project)
 
     def prune(self, project: str, now_ms: int) -> None:
-        """Delete the acknowledged events beyond RETENTION_S or RETAINED_EVENTS."""
+        """Delete the acknowledged events beyond RETENTION_S, RETAINED_EVENTS or RETAINED_BYTES."""
         delete = """
             DELETE FROM events WHERE id IN (
                 SELECT id FROM (
@@ -259,6 +306,9 @@ class Outbox:
                 WHERE ended_ms < ?3 OR sequence < (SELECT next FROM streams WHERE project = ?1) - ?4)"""
         cutoff_ms = now_ms - RETENTION_S * 1_000
         while self._store.write(delete, project, CHUNK_ROWS, cutoff_ms, RETAINED_EVENTS, durable=False):
+            pass
+        used_pages = "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count"
+        while self._store.query(used_pages)[0][0] * PAGE > RETAINED_BYTES and self._store.write(_EVICT, durable=False):
             pass
 
     def is_full(self) -> bool:
@@ -291,6 +341,8 @@ class _Writer:
         project = next(iter(counts)) if event.project is None and len(counts) == 1 else event.project
         if project is None or project not in counts:
             raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
+        if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(str(key)):
+            raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
         if duplicate := self._find_duplicate(project, event):
             return duplicate
         if counts[project] >= max_pending:
@@ -300,16 +352,16 @@ class _Writer:
 
     def _find_duplicate(self, project: str, event: Event) -> Sent | None:
         key = event.idempotency_key
-        if not isinstance(key, str) or not IDEMPOTENCY_KEY.fullmatch(key):
-            return None  # `_encode` reports an invalid key.
+        if not isinstance(key, str):
+            return None  # `_encode` reports a key of another type.
         select = "SELECT sequence, state, reason, payload FROM events WHERE project = ? AND idempotency_key = ?"
         if (row := self.row(select, project, key)) is None:
             return None
         sequence, state, reason, raw = row
         stored = decode_payload(raw)
-        if stored["data"] != {**event.data, "kind": event.kind}:
+        if not is_canonical(canonical_json(stored["data"]), {**event.data, "kind": event.kind}):
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
-        if state == "rejected":
+        if state == "rejected" and reason != Reason.KIND_UNKNOWN:
             raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
         return Sent(project, sequence, stored["eventId"], again=True)
 
@@ -378,12 +430,21 @@ class _Writer:
         elif action is RefusalAction.RENUMBER and not self.renumber_or_reject(event.number, event.project, payload):
             return RefusalAction.REJECT  # The old sequence is taken, so it needs no filler.
         elif action is RefusalAction.REJECT:
-            self._database.execute(finish, ["rejected", refused.reason, refused.detail or None, ended_ms, event.number])
+            is_unknown = refused.reason is Reason.KIND_UNKNOWN
+            detail = (_read_member(payload, "data") or {"kind": None}).get("kind") if is_unknown else refused.detail
+            self._database.execute(finish, ["rejected", refused.reason, detail or None, ended_ms, event.number])
         elif action in (RefusalAction.ARRIVED, RefusalAction.DROP):
             self._database.execute("DELETE FROM events WHERE id = ?", [event.number])
         if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
             self.fill(event.project, event.sequence)
         return action
+
+    def renumber_if_intact(self, number: int, project: str, raw: bytes) -> None:
+        if self.is_damaged(number):
+            reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
+            self._database.execute(reject, [number])
+        else:
+            self.renumber_or_reject(number, project, raw)
 
     def renumber_or_reject(self, number: int, project: str, raw: bytes) -> bool:
         """Return False if the event was rejected: a longer sequence or device name can make a payload too large."""
@@ -416,13 +477,15 @@ def readdress(database: sqlite3.Connection, keys: KeyStore) -> None:
     select = """
         SELECT id, project, payload FROM events WHERE state = 'pending' AND sequence < 0
         ORDER BY project, sequence DESC LIMIT ?"""
-    reject = "UPDATE events SET state = 'rejected', reason = 'signature_invalid' WHERE id = ?"
-    while rows := database.execute(select, [CHUNK_ROWS]).fetchall():
+    while rows := database.execute(select, [PAYLOAD_ROWS]).fetchall():
         for number, project, payload in rows:
-            if writer.is_damaged(number):
-                database.execute(reject, [number])
-            else:
-                writer.renumber_or_reject(number, project, payload)
+            writer.renumber_if_intact(number, project, payload)
+
+
+def _estimate_pages(event: Event) -> int:
+    with suppress(TypeError, ValueError, RecursionError):  # `_encode` reports invalid data.
+        return 1 + min(len(msgspec.json.encode(event.data)), MAX_PAYLOAD_BYTES) // PAGE
+    return 1
 
 
 def _event_id(idempotency_key: str | None, route: dict[str, Any], data: dict[str, Any]) -> str:

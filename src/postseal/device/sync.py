@@ -24,7 +24,16 @@ from postseal.device.http import NEW_CODE, Backoff, HttpClient, Unsigned
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import Outbox, PendingEvent, Stream
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.errors import (
+    DeviceError,
+    HomeUnusable,
+    KeyUnusable,
+    OutboxFull,
+    Reason,
+    Refused,
+    RequestLost,
+    Unreachable,
+)
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import unwrap
 
@@ -35,6 +44,7 @@ MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
 RECONCILE_INTERVAL_S: Final = 600.0
+KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
 MAX_DETAIL_CHARS: Final = 200
 EVENTS_LOST: Final = "%d events are lost: neither the service nor this device has them. Heartbeats fill the gaps"
@@ -72,7 +82,7 @@ class SyncReport:
     """The result of a sync, in numbers of events."""
 
     acknowledged: int = 0
-    rejected: int = 0  # Refused permanently. They stay in the outbox.
+    rejected: int = 0  # They stay in the outbox. Only events of an unknown kind are retried automatically.
     lost: int = 0  # Lost by the service after it acknowledged them, and sent again.
     filled: int = 0  # Missing on both sides, and replaced by heartbeats.
     pending: int = 0
@@ -94,6 +104,10 @@ class _RemoteStream(msgspec.Struct, frozen=True, rename="camel"):
     contiguous_through: Unsigned
     highest: Unsigned
     missing: list[_Range]
+
+
+class _Kinds(msgspec.Struct, frozen=True):
+    kinds: set[str]
 
 
 class _Verdict(msgspec.Struct, frozen=True, rename="camel"):
@@ -178,22 +192,22 @@ class Batcher:
     def next(self, project: str, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
         limit = PROBE_WINDOW if self._suspects else BATCH_EVENTS + len(self._events)
-        pending = {event.number: event for event in self._outbox.pending(project, limit, after)}
+        sizes = self._outbox.pending_sizes(project, limit, after)
         for number, pause in list(self._events.items()):
-            if pause.project == project and number not in pending:
+            if pause.project == project and number not in sizes:
                 del self._events[number]  # Another process has sent it.
-        due = [event for n, event in pending.items() if n not in self._suspects and not _active(self._events.get(n))]
+        due = [number for number in sizes if number not in self._suspects and not _active(self._events.get(number))]
         if self._suspects:
-            return sorted(due, key=lambda event: (self._failed_probes[event.number], len(event.envelope)))[:1]
-        if due and due[0].number in self._events:
-            return due[:1]  # Retry it alone, so that it cannot make other events fail.
-        batch, size_bytes = list[PendingEvent](), 0
-        for event in due[:BATCH_EVENTS]:
-            size_bytes += len(event.envelope) + 1
-            if batch and (size_bytes > self._max_bytes or event.number in self._events):
+            return self._outbox.load(sorted(due, key=lambda number: (self._failed_probes[number], sizes[number]))[:1])
+        if due and due[0] in self._events:
+            return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
+        batch, size_bytes = list[int](), 0
+        for number in due[:BATCH_EVENTS]:
+            size_bytes += sizes[number] + 1
+            if batch and (size_bytes > self._max_bytes or number in self._events):
                 break
-            batch.append(event)
-        return batch
+            batch.append(number)
+        return self._outbox.load(batch)
 
     def on_delivered(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float) -> None:
         """Grow the batch size, and pause the suspects: the network works for other events."""
@@ -239,7 +253,7 @@ class Batcher:
 
     def paused_events(self, project: str) -> list[PendingEvent]:
         """Return the paused events at the head of a stream."""
-        return [event for event in self._outbox.pending(project, BATCH_EVENTS) if event.number in self._events]
+        return self._outbox.load([n for n in self._outbox.pending_sizes(project, BATCH_EVENTS) if n in self._events])
 
     def _pause_suspects(self) -> None:
         for number, pause in self._suspects.items():
@@ -255,6 +269,7 @@ class Syncer:
         self._reconciled_s: dict[str, float] = {}
         self._reconciled_inode = store.inode
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
+        self._kinds_due_s = 0.0
         self.batcher = Batcher(outbox)
 
     def sync(self, *, retry_for_s: float, stop: threading.Event) -> SyncReport:
@@ -311,6 +326,7 @@ class Syncer:
         if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
             self._reconciled_inode = self._store.inode
             self._reconciled_s.clear()
+        self._retry_known_kinds()
         self.batcher.begin_round()
         unchecked = {each.project: each for each in self._outbox.streams() if each.project not in self.batcher.skipped}
         active, failed, stalled = list(unchecked), dict[str, Unreachable](), 0
@@ -334,6 +350,15 @@ class Syncer:
         for stream in self._outbox.streams():
             self._outbox.prune(stream.project, now_ms)
         self.batcher.end_round(failed if stop.is_set() else failed | dict.fromkeys(active, deferred))
+
+    def _retry_known_kinds(self) -> None:
+        """Queue the events whose kind the service has learned. Asking first saves a filler for each failed retry."""
+        if time.monotonic() < self._kinds_due_s or not (awaited := self._outbox.unknown_kinds()):
+            return
+        self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
+        with suppress(Unreachable, OutboxFull, KeyUnusable):  # The other events must still be sent.
+            for kind in sorted(awaited & self._http.get("/v1/device/kinds").read(_Kinds).kinds):
+                self._outbox.retry_kind(kind)
 
     def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
         """Compare the stream with the service's, unless that was done recently. Return whether it may send."""

@@ -50,11 +50,10 @@ from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentit
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
-from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, MAX_PAYLOAD_BYTES, wrap
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, wrap
 
-MAX_DATA_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""Limit for `data` as sent. Escapes and white space can make it longer than the canonical payload."""
-MAX_DELIVERY_BYTES = 2 * MAX_DATA_BYTES
+DATA_EXPANSION = 4
+"""Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_BATCH_BYTES = 1024 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
@@ -294,15 +293,15 @@ class SenderEndpoints:
 
     def _parse(self, caller: VerifiedIdentity, item: DeliveryContent, idempotency_key: str) -> DeliveryRequest:
         """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
-        raw = bytes(item.data)
-        values = sum(raw.count(character, 0, MAX_DATA_BYTES) for character in b",[{")
+        raw, max_bytes = bytes(item.data), self._outbox.max_payload_bytes
+        values = sum(raw.count(character, 0, DATA_EXPANSION * max_bytes) for character in b",[{")
         self._service.authenticator.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
         # Check the size first: a megabyte of small members takes more than a second to validate.
-        if len(raw) > MAX_DATA_BYTES:
-            raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {MAX_DATA_BYTES} bytes")
+        if len(raw) > DATA_EXPANSION * max_bytes:
+            raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_bytes} bytes")
         data = decode_body(raw, dict[str, Any], name="data")
-        if len(msgspec.json.encode(data)) > MAX_PAYLOAD_BYTES:
-            detail = f"data has more than {MAX_PAYLOAD_BYTES} bytes without white space and escapes"
+        if len(msgspec.json.encode(data)) > max_bytes:
+            detail = f"data has more than {max_bytes} bytes without white space and escapes"
             raise Refused(Reason.PAYLOAD_INVALID, detail)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
@@ -319,8 +318,6 @@ def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:
     """Recognise a batch by its first member, so that a large body is not parsed twice."""
     if _BATCH_START.match(raw):
         return decode_body(raw, NewDeliveries)
-    if len(raw) > MAX_DELIVERY_BYTES:
-        raise Refused(Reason.BODY_TOO_LARGE, f"a single delivery is limited to {MAX_DELIVERY_BYTES} bytes")
     return decode_body(raw, NewDelivery)
 
 

@@ -24,11 +24,13 @@ from postseal.http.routing import (
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.registry.enrolment import add_key, enrol, renew_credential
+from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.keyset import SignedKeyset
+from postseal.wire.payload import BUILT_IN_KINDS
 
 MAX_ENROLMENT_BYTES = 4096
 RATE = Rate(per_s=0.1, burst=60)
@@ -103,6 +105,12 @@ class SigningKeySet(Struct, frozen=True):
     keys: list[SigningKey]
 
 
+class KnownKinds(Struct, frozen=True):
+    """The built-in kinds, the deployment's and the tenant's, in alphabetical order."""
+
+    kinds: list[str]
+
+
 class DeviceEndpoints:
     """Enrolment, renewal and key discovery."""
 
@@ -143,6 +151,7 @@ class DeviceEndpoints:
                 reasons=(Reason.ENROLMENT_REFUSED, Reason.NOT_FOUND, Reason.CONFLICT),
                 is_signed=True,
             ),
+            router.route("GET", "/v1/device/kinds", self.list_kinds, (Role.DEVICE,), {200: KnownKinds}),
             router.route("GET", "/v1/keys", self.list_signing_keys, readers, {200: SigningKeySet}),
             router.route(
                 "GET",
@@ -206,6 +215,12 @@ class DeviceEndpoints:
             lifetime_s=self._service.settings.credential_lifetime_s,
         )
         return RenewedCredential(milliseconds(expires_at))
+
+    async def list_kinds(self, request: ApiRequest[Nothing, Nothing]) -> KnownKinds:
+        """List the known kinds, so that a device can tell when to resend an event after `kind_unknown`."""
+        database, tenant = self._service.reads, request.caller.tenant
+        own = await database.transact(lambda connection: read_kind_names(connection, tenant), tenant=tenant)
+        return KnownKinds(sorted({*BUILT_IN_KINDS, *self._service.kinds, *own}))
 
     async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""

@@ -51,6 +51,7 @@ _STATUS_AND_TITLE_OF_REASON = {
     Reason.SIGNATURE_INVALID: (403, "The signature is not valid"),
     Reason.SCHEMA_VERSION_UNSUPPORTED: (422, "The protocol or schema version is not supported"),
     Reason.PAYLOAD_INVALID: (422, "The payload is not valid"),
+    Reason.KIND_UNKNOWN: (422, "The kind is not known yet"),
     Reason.STREAM_RETIRED: (403, "The stream is retired"),
     Reason.KEY_REVOKED: (403, "The signing key is revoked"),
     Reason.KEY_RETIRED: (403, "The signing key is retired"),

@@ -46,6 +46,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
     "broadcast": Uuid,
     "hold": Id,
     "subscription": Id,
+    "kind": Id,
 }
 
 Q = TypeVar("Q", bound=Struct)
@@ -354,6 +355,6 @@ def _route(
         {operation.status: operation.result_type} if operation.result_type else {204: None},
         query=query,
         headers=OperatorHeaders,
-        bodies=[] if body is Nothing else [json_body(body)],
+        bodies=[] if body is Nothing else [json_body(body, operation.max_body_bytes or MAX_BODY_BYTES)],
         reasons=(Reason.NOT_FOUND, *operation.errors),
     )

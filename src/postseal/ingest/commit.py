@@ -39,6 +39,8 @@ from postseal.rules.stream import StreamKey, decide
 
 GROUP_ENTRIES = 256
 """A group of this size takes no further submission. This bounds how long its streams are locked."""
+ENTRY_BYTES = 8192
+"""In the size of a group or a queue, a payload counts as one more entry for each ENTRY_BYTES. This bounds memory."""
 GATHER_BELOW = 64
 GATHER_S = 0.0005
 """How long a group below GATHER_BELOW entries waits for more. On an idle service every request pays this."""
@@ -60,6 +62,7 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 @dataclass(slots=True)
 class _Submission:
     entries: Sequence[Entry]
+    size: int
     verdicts: asyncio.Future[list[Verdict | None]]
     submitted_s: float = field(default_factory=time.monotonic)
 
@@ -67,7 +70,7 @@ class _Submission:
 @dataclass(slots=True)
 class _TenantQueue:
     submissions: deque[_Submission] = field(default_factory=deque[_Submission])
-    entries: int = 0
+    size: int = 0
 
 
 class Committer:
@@ -127,12 +130,13 @@ class Committer:
         tenant = entries[0].caller.tenant if entries else ""  # Probes have their own queue.
         queue = self._queues.get(tenant) or _TenantQueue()
         share = QUEUE_ENTRIES // (len(self._queues) + (tenant not in self._queues))
-        if self._is_stopping or (queue.entries and queue.entries + len(entries) > share):
+        size = len(entries) + sum(len(entry.payload) // ENTRY_BYTES for entry in entries if isinstance(entry, Arrival))
+        if self._is_stopping or (queue.size and queue.size + size > share):
             raise Unavailable("the tenant's commit queue is full, or the service is stopping")
-        submission = _Submission(entries, asyncio.get_running_loop().create_future())
+        submission = _Submission(entries, size, asyncio.get_running_loop().create_future())
         self._queues[tenant] = queue
         queue.submissions.append(submission)
-        queue.entries += len(entries)
+        queue.size += size
         self.queued_entries += len(entries)
         self._arrived.set()
         return await submission.verdicts  # Cancellation cancels only the future. The submission stays queued.
@@ -175,17 +179,17 @@ class Committer:
         while self._queues and size < GROUP_ENTRIES:
             tenant, queue = self._queues.popitem(last=False)
             submission = queue.submissions.popleft()
-            queue.entries -= len(submission.entries)
+            queue.size -= submission.size
             self.queued_entries -= len(submission.entries)
             if queue.submissions:
                 self._queues[tenant] = queue
             if now_s - submission.submitted_s > MAX_WAIT_S:
                 _fail([submission], Unavailable("the request waited too long in the commit queue"))
                 continue
-            size += len(submission.entries)
+            size += submission.size
             group.append(submission)
         if group:
-            self._metrics.group_entries.observe(size)
+            self._metrics.group_entries.observe(sum(len(submission.entries) for submission in group))
             self._metrics.group_wait.observe(now_s - min(submission.submitted_s for submission in group))
         return group
 

@@ -30,14 +30,16 @@ from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, TimeSlice
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
+from postseal.registry.kinds import TenantKinds
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
-from postseal.wire.payload import Kinds, open_claims, read_claims
+from postseal.wire.payload import NO_KINDS, Kinds, open_claims, read_claims
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
+BYTES_PER_EXTRA_PERMIT = 8192
 UNKNOWN_KEY_PERMITS = 3
-"""Extra cost of an envelope with an unknown key: each one needs a query."""
+"""Extra cost of an envelope with an unknown key or kind: each one needs a query."""
 SIGNER_CACHE_ENTRIES = 50_000
 SIGNER_CACHE_TTL_S = 60.0
 """Cached data is immutable. A key's state is not cached: it is read under the stream's lock."""
@@ -67,6 +69,7 @@ class Inbox:
         accepting: Callable[[], bool],
         clock: Callable[[], float],
         max_envelope_bytes: int,
+        max_payload_bytes: int,
         kinds: Kinds,
     ) -> None:
         self.limiter = RateLimiter(sync_rate, clock)
@@ -77,7 +80,9 @@ class Inbox:
         self._committer = committer
         self._accepting = accepting
         self._max_envelope_bytes = max_envelope_bytes
+        self._max_payload_bytes = max_payload_bytes
         self._kinds = kinds
+        self._tenant_kinds = TenantKinds(clock)
         self._signers: Cache[tuple[str, str, str, str], Signer] = Cache(
             entries=SIGNER_CACHE_ENTRIES, ttl_s=SIGNER_CACHE_TTL_S, clock=clock
         )
@@ -93,7 +98,7 @@ class Inbox:
         self._take_permits(inbound.caller, 1)  # 1
         time_slice = TimeSlice(inbound.caller.tenant)
         await time_slice.begin()
-        entry = await self._check(inbound.caller, inbound.body)  # 1 to 4
+        entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
         time_slice.end_step()
         return (await self._committer.commit([entry]))[0]  # 5 to 7
 
@@ -110,11 +115,12 @@ class Inbox:
         except Refused as refused:
             return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
+        unknown_kinds: set[str] = set()
         time_slice = TimeSlice(caller.tenant)
         await time_slice.begin()
         try:
             for line in lines:
-                entries.append(await self._check(caller, line))
+                entries.append(await self._check(caller, line, unknown_kinds))
                 await time_slice.yield_if_used()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
@@ -153,18 +159,20 @@ class Inbox:
         if not self._accepting():
             raise Unavailable("the database's disk is almost full; writes are refused until space is freed")
 
-    async def _check(self, caller: VerifiedIdentity, body: bytes) -> Entry:
+    async def _check(self, caller: VerifiedIdentity, body: bytes, unknown_kinds: set[str]) -> Entry:
         """Run the role check and checks 2 to 4, and return the entry to commit."""
+        if extra_permits := len(body) // BYTES_PER_EXTRA_PERMIT:
+            self.limiter.charge(caller_key(caller), extra_permits)
         try:
             require_role(caller, Role.DEVICE)  # 1
             if len(body) > self._max_envelope_bytes:
                 raise Refused(Reason.BODY_TOO_LARGE, f"an envelope has at most {self._max_envelope_bytes} bytes")
-            envelope = unwrap(body)  # 2
+            envelope = unwrap(body, self._max_payload_bytes)  # 2
         except Refused as refused:
             return _undecodable(caller, body, refused)
         project = None
         try:
-            claims = read_claims(envelope.payload, self._kinds)
+            claims = read_claims(envelope.payload)
             route = claims.route()
             if route.tenant != caller.tenant or route.producer != caller.device or route.project not in caller.projects:
                 raise Refused(Reason.ROUTE_MISMATCH, "the route does not match the credential")
@@ -173,7 +181,8 @@ class Inbox:
             signer = await self._find_signer(caller, project, envelope.keyid)  # 3
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
-            open_claims(claims)  # 4
+            kind = claims.custom_kind  # 4
+            open_claims(claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
         except Refused as refused:
             return AuditOnly(
                 caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail
@@ -209,6 +218,20 @@ class Inbox:
                 raise Refused(Reason.KEY_UNKNOWN, "this device has no such key in this project")
             self._signers.put(scope, signer)
         return signer
+
+    async def _find_kind(self, caller: VerifiedIdentity, name: str, unknown: set[str]) -> Kinds:
+        """Look up a kind of the deployment or the tenant. `unknown` collects one request's misses, to save queries."""
+        if kind := self._kinds.get(name) or self._tenant_kinds.peek(caller.tenant, name):
+            return {name: kind}
+        if name in unknown:
+            return NO_KINDS
+        found = await self._database.transact(
+            lambda connection: self._tenant_kinds.find(connection, caller.tenant, [name]), tenant=caller.tenant
+        )
+        if not found:
+            unknown.add(name)
+            self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
+        return found
 
     def _verify(self, signer: Signer, envelope: Envelope) -> bool:
         began_s = time.perf_counter()

@@ -6,6 +6,7 @@ OPERATION_MODULES = {
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.keys": ("key",),
     "postseal.registry.signing_keys": ("key",),
+    "postseal.registry.kinds": ("kind",),
     "postseal.registry.streams": ("stream",),
     "postseal.registry.subscriptions": ("subscription", "feed"),
     "postseal.delivery.destinations": ("destination",),

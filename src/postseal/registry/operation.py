@@ -343,6 +343,8 @@ class Operation(Generic[In, Out]):
     """The HTTP status of a success. It is 204 if the function returns None."""
     errors: Sequence[Reason] = ()
     """Reasons that the function raises, for the OpenAPI document."""
+    max_body_bytes: int | None = None
+    """Replaces the default limit for the HTTP body."""
 
     checks_projects: bool = False
     """The function restricts itself to the operator's projects, by `allowed_projects` or `require_all`."""
@@ -402,6 +404,8 @@ class Operation(Generic[In, Out]):
             request = msgspec.json.decode(msgspec.json.encode(request), type=self.request_type)
         except msgspec.ValidationError as error:
             raise AdminError(Reason.REQUEST_INVALID, broken_rule(error)) from None
+        except RecursionError:
+            raise AdminError(Reason.REQUEST_INVALID, "the request is nested too deep") from None
         for field in self.fields.values():
             if field.check and (value := getattr(request, field.name)) is not None:
                 try:

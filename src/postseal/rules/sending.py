@@ -14,7 +14,7 @@ class RefusalAction(Enum):
     WAIT = auto()  # Resend the same bytes later.
     SIGN_AGAIN = auto()  # Sign the same payload with the current key.
     RENUMBER = auto()  # Resend the event with the next free sequence.
-    REJECT = auto()  # Set the invalid event aside for an operator, and free its sequence.
+    REJECT = auto()  # Set the event aside until an operator acts or its kind is known, and free its sequence.
     ARRIVED = auto()  # The service has the event under another sequence. Fill this sequence with a heartbeat.
     DROP = auto()  # Discard a filler whose sequence is already taken or closed.
     BLOCK = auto()  # Stop the stream until an operator fixes the device, its key or the stream.
@@ -27,7 +27,7 @@ def choose_action(reason: Reason, *, key_is_current: bool, is_overtaken: bool, i
     `is_overtaken`: the device may have used this sequence before it was restored or skipped ahead.
     `is_filler`: the event is a heartbeat that only fills a gap.
     """
-    if reason.retryable:
+    if reason.retryable and reason is not Reason.KIND_UNKNOWN:  # Waiting for a kind would hold up the whole stream.
         return RefusalAction.WAIT
     match reason:
         case Reason.KEY_UNKNOWN | Reason.KEY_REVOKED | Reason.KEY_RETIRED:
@@ -46,6 +46,7 @@ def choose_action(reason: Reason, *, key_is_current: bool, is_overtaken: bool, i
             | Reason.IDENTITY_OUT_OF_BOUNDS
             | Reason.SIGNATURE_INVALID
             | Reason.PAYLOAD_INVALID
+            | Reason.KIND_UNKNOWN
             | Reason.EVENT_CONFLICT
             | Reason.IDEMPOTENCY_CONFLICT
         ):

@@ -106,6 +106,7 @@ async def running_service(
         accepting=access.accepting,
         clock=clock,
         max_envelope_bytes=settings.max_envelope_bytes,
+        max_payload_bytes=settings.max_payload_bytes,
         kinds=outbox.kinds,
     )
     sampler = Sampler(metrics, access, pools, authenticator, inbox, committer)

@@ -5,14 +5,16 @@
 Each member must appear exactly once, without escapes, and base64 must be canonical. Two encodings of an envelope can
 therefore differ only in white space and member order.
 
-A payload is canonical JSON (RFC 8785) with ASCII member names, no floats, and integers within ±(2^53-1). For this
-subset, msgspec's output matches the RFC, including string escapes. Keys and proofs are unpadded base64url.
+A payload is canonical JSON (RFC 8785) with ASCII member names. msgspec's output matches the RFC, including string
+escapes, except for some numbers. Keys and proofs are unpadded base64url.
 """
 
 import base64
 import binascii
 import hashlib
+import math
 import re
+from decimal import Decimal
 from typing import cast
 
 import msgspec
@@ -22,12 +24,14 @@ from postseal.wire import ed25519
 
 ENVELOPE_MEDIA_TYPE = "application/vnd.controlplane.envelope.v1+json"
 PAYLOAD_TYPE = "application/vnd.controlplane.event.v1+json"
-MAX_ENVELOPE_BYTES = 8192  # the default body limit, which callers enforce before `unwrap`
-MAX_PAYLOAD_BYTES = 4096
+MAX_PAYLOAD_BYTES = 256 * 1024  # The protocol's limit. The setting `max_payload_bytes` can be lower.
+MAX_ENVELOPE_BYTES = 2 * MAX_PAYLOAD_BYTES  # Callers enforce this before `unwrap`.
 MAX_INTEGER = 2**53 - 1
 KEYID = re.compile("[A-Za-z0-9_-]{43}")
 
 _ENCODER = msgspec.json.Encoder(order="sorted")  # Unlike "deterministic", this also orders struct fields and tags.
+_PLAIN_EXPONENTS = range(-6, 21)  # RFC 8785 writes numbers from 1e-6 to below 1e21 without an exponent.
+_PLAIN_FROM = 1e-4  # msgspec agrees with the RFC on fractions from this size.
 _JSON_WHITESPACE = b" \t\r\n"
 
 
@@ -61,8 +65,8 @@ def pae(payload_type: str, payload: bytes) -> bytes:
     return b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
 
 
-def unwrap(body: bytes) -> Envelope:
-    """Parse an envelope without verifying its signature. Raises Refused (`envelope_malformed`)."""
+def unwrap(body: bytes, max_payload_bytes: int = MAX_PAYLOAD_BYTES) -> Envelope:
+    """Parse an envelope without verifying its signature. Raises Refused (`envelope_malformed`, `body_too_large`)."""
     try:
         outer = _OUTER.decode(body)
     except (ValueError, RecursionError):
@@ -74,15 +78,17 @@ def unwrap(body: bytes) -> Envelope:
     if not KEYID.fullmatch(signature.keyid):
         raise _malformed("keyid is not 43 base64url characters")
     payload = _from_base64("payload", outer.payload)
-    if not 1 <= len(payload) <= MAX_PAYLOAD_BYTES:
-        raise _malformed(f"the payload is not 1 to {MAX_PAYLOAD_BYTES} bytes long")
+    if not payload:
+        raise _malformed("the payload is empty")
+    if len(payload) > max_payload_bytes:
+        raise Refused(Reason.BODY_TOO_LARGE, f"the payload has {len(payload)} bytes, more than {max_payload_bytes}")
     sig = _from_base64("sig", signature.sig)
     if len(sig) != ed25519.SIGNATURE_BYTES:
         raise _malformed(f"the signature is not {ed25519.SIGNATURE_BYTES} bytes long")
     # No valid value contains white space or needs an escape, so the length without white space is known.
     # A repeated member or an escape makes the body longer.
     expected_length = _FRAME_BYTES + len(outer.payload) + len(signature.keyid) + len(signature.sig)
-    if len(body.translate(None, _JSON_WHITESPACE)) != expected_length:
+    if len(body) != expected_length and len(body.translate(None, _JSON_WHITESPACE)) != expected_length:
         raise _malformed("a member is repeated or spelled with an escape")
     return _envelope(payload, signature.keyid, sig, pae(PAYLOAD_TYPE, payload))
 
@@ -101,7 +107,7 @@ _FRAME_BYTES = len(wrap(b"", "", b""))
 
 
 def sign_payload(payload: bytes, seed: bytes) -> Envelope:
-    """Sign 1 to 4,096 payload bytes with the key of `seed`. ValueError for another length.
+    """Sign a payload of 1 byte to 256 KiB with the key of `seed`. ValueError for another length.
 
     >>> signed = sign_payload(b"{}", bytes(range(32)))
     >>> unwrap(wrap(signed.payload, signed.keyid, signed.signature)) == signed
@@ -134,8 +140,9 @@ def _from_base64(member: str, text: str) -> bytes:
         raw = binascii.a2b_base64(text)
     except ValueError:
         raw = b""
-    # Decoders ignore invalid characters and stray trailing bits, so encode again and compare.
-    if binascii.b2a_base64(raw, newline=False) != text.encode("utf-8"):
+    # Decoders ignore invalid characters, which the length reveals, and stray bits, which only the last group can have.
+    last_group = binascii.b2a_base64(raw[-(len(raw) % 3 or 3) :], newline=False).decode("ascii")
+    if len(text) != (len(raw) + 2) // 3 * 4 or not text.endswith(last_group):
         raise _malformed(f"{member} is not canonical base64")
     return raw
 
@@ -145,14 +152,12 @@ def _malformed(detail: str) -> Refused:
 
 
 def canonical_json(value: object) -> bytes:
-    """Return the canonical JSON of `value`. Raises ValueError if the value is outside the subset.
+    """Return the canonical JSON of `value`. Raises ValueError if the value has no canonical form.
 
     A top-level Struct is not checked. The caller must validate it by decoding, before or afterwards.
     """
     try:
-        if not isinstance(value, msgspec.Struct):
-            _check_subset(value)
-        return _ENCODER.encode(value)
+        return _ENCODER.encode(value if isinstance(value, msgspec.Struct) else _normalise(value))
     except (TypeError, RecursionError) as error:
         raise ValueError("this value has no canonical JSON form") from error
 
@@ -165,25 +170,38 @@ def is_canonical(raw: bytes, value: object) -> bool:
         return False
 
 
-def _check_subset(value: object) -> None:
-    match value:
-        case None | bool() | str():
-            return
-        case int():
-            if abs(value) > MAX_INTEGER:
-                raise ValueError("an integer is outside ±(2^53-1)")
-        case list():
-            for item in cast("list[object]", value):
-                _check_subset(item)
-        case dict():
-            for name, item in cast("dict[object, object]", value).items():
-                if not (isinstance(name, str) and name.isascii()):
-                    raise ValueError("a member name is not ASCII text")
-                _check_subset(item)
-        case float():
-            raise ValueError("a float has no canonical JSON form: send an integer, in a smaller unit")
-        case _:
-            raise ValueError(f"a {type(value).__name__} has no canonical JSON form")
+def _normalise(value: object) -> object:
+    """Return a copy of `value` that msgspec encodes canonically."""
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, int):
+        # A double such as 1e20 is written without an exponent, so it comes back from a decoder as an integer.
+        if abs(value) > MAX_INTEGER and (abs(value) >= 10**21 or _format_double(float(value)) != str(value)):
+            raise ValueError("an integer is outside ±(2^53-1): send it as a string")
+        return value
+    if isinstance(value, float):
+        if not math.isfinite(value):
+            raise ValueError("NaN and infinity are not JSON numbers: leave the member out")
+        number = float(value)  # msgspec refuses subclasses, such as NumPy's.
+        return number if abs(number) >= _PLAIN_FROM and not number.is_integer() else msgspec.Raw(_format_double(number))
+    if isinstance(value, list):
+        return [_normalise(item) for item in cast("list[object]", value)]
+    if isinstance(value, dict):
+        members: dict[str, object] = {}
+        for name, item in cast("dict[object, object]", value).items():
+            if not (isinstance(name, str) and name.isascii()):
+                raise ValueError("a member name is not ASCII text")
+            members[name] = _normalise(item)
+        return members
+    raise ValueError(f"a {type(value).__name__} has no canonical JSON form")
+
+
+def _format_double(number: float) -> str:
+    """Format a finite number as RFC 8785 section 3.2.2.3 does. `repr` has the same digits in another notation."""
+    digits, _, exponent = repr(number or 0.0).partition("e")  # Negative zero is written as 0.
+    if not exponent:
+        return digits.removesuffix(".0")
+    return f"{Decimal(repr(number)):f}" if int(exponent) in _PLAIN_EXPONENTS else f"{digits}e{int(exponent):+}"
 
 
 def to_base64url(raw: bytes) -> str:

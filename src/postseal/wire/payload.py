@@ -12,21 +12,23 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import resources
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, get_args
 from uuid import UUID
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.errors import Reason, Refused, plain_rule
-from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json, is_canonical
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
 
 # Use these patterns with `fullmatch`.
 ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, producers, devices and destinations
-IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{8,128}")
+IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{1,128}")
+# The name of a custom kind has a dot, so it cannot collide with a built-in kind.
+CUSTOM_KIND: Final = re.compile(r"(?=.{3,63}\Z)[a-z0-9][a-z0-9_-]*(?:\.[a-z0-9][a-z0-9_-]*)+")
 
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
@@ -102,6 +104,7 @@ class Heartbeat(Closed, frozen=True, tag_field="kind", tag="heartbeat"):
 
 
 Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat
+BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
 
 
 class Route(Closed, frozen=True):
@@ -149,16 +152,10 @@ class CustomPayload(_Event, frozen=True):
     data: dict[str, Any]
 
 
-def _reject_float(_token: str) -> float:
-    raise ValueError("a float")
-
-
 # float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _PAYLOAD = msgspec.json.Decoder(Payload)
-# JSON Schema counts 1.0 as an integer. All other values that a closed schema accepts have a canonical form.
-_CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload, float_hook=_reject_float)
-_KIND = re.compile(rb'"kind":"([^"]*)"')
+_CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +163,6 @@ class Claims:
     """A payload whose signature is not verified yet."""
 
     payload: bytes
-    kinds: Kinds
     event: Payload | CustomPayload | None
     """The decoded event if it is valid and canonical. A custom kind's schema has not been applied."""
 
@@ -174,6 +170,11 @@ class Claims:
     def members(self) -> dict[str, Any]:
         """The payload's members, unvalidated."""
         return _members(self.payload)
+
+    @property
+    def custom_kind(self) -> str | None:
+        """The name of the kind whose schema `open_claims` needs, if any."""
+        return self.event.data["kind"] if isinstance(self.event, CustomPayload) else None
 
     def route(self) -> Route:
         """Return the claimed route. Raises Refused (`identity_out_of_bounds`) unless it has three strings."""
@@ -201,30 +202,30 @@ class Claims:
         return identities
 
 
-def read_claims(payload: bytes, kinds: Kinds = NO_KINDS) -> Claims:
+def read_claims(payload: bytes) -> Claims:
     """Read an unverified payload. Raises Refused (`envelope_malformed`) unless it is a JSON object."""
     try:
-        event = _decode(payload, kinds)
-        if is_canonical(payload, event):
-            return Claims(payload, kinds, event)
+        event = _decode(payload)
+        if _is_canonical(payload, event):
+            return Claims(payload, event)
     except (ValueError, RecursionError):
         pass
     _members(payload)
-    return Claims(payload, kinds, None)
+    return Claims(payload, None)
 
 
-def open_claims(claims: Claims) -> Payload | CustomPayload:
-    """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`)."""
-    opened = claims.event or _open(claims.payload, claims.kinds)
-    _require_schema(opened, claims.kinds)
+def open_claims(claims: Claims, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
+    """Validate a device's event. Raises Refused (`schema_version_unsupported`, `payload_invalid`, `kind_unknown`)."""
+    opened = claims.event or _open(claims.payload, kinds)
     if opened.route.audience is not UNSET:
         raise Refused(Reason.PAYLOAD_INVALID, "route.audience is allowed only in deliveries")
+    _require_schema(opened, kinds, if_unknown=Reason.KIND_UNKNOWN)
     return opened
 
 
 def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Read and validate a device's event in one step. Raises Refused."""
-    return open_claims(read_claims(payload, kinds))
+    return open_claims(read_claims(payload), kinds)
 
 
 def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
@@ -235,11 +236,13 @@ def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPa
     return opened
 
 
-def encode_payload(payload: Payload | CustomPayload | dict[str, Any], kinds: Kinds = NO_KINDS) -> bytes:
-    """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds 4,096 bytes."""
-    raw = canonical_json(payload)
-    if len(raw) > MAX_PAYLOAD_BYTES:
-        raise ValueError(f"the payload has {len(raw)} bytes, more than {MAX_PAYLOAD_BYTES}")
+def encode_payload(
+    payload: Payload | CustomPayload | dict[str, Any], kinds: Kinds = NO_KINDS, max_bytes: int = MAX_PAYLOAD_BYTES
+) -> bytes:
+    """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds `max_bytes`."""
+    raw = _encode(payload)
+    if len(raw) > max_bytes:
+        raise ValueError(f"the payload has {len(raw)} bytes, more than {max_bytes}")
     try:
         _open(raw, kinds)
     except Refused as refused:
@@ -257,28 +260,48 @@ def _members(payload: bytes) -> dict[str, Any]:
 
 def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
     try:
-        opened = _decode(payload, kinds)
+        opened = _decode(payload)
     except (ValueError, RecursionError) as error:
         raise _refusal(payload, _describe_error(error)) from None
-    _require_schema(opened, kinds)
-    if not is_canonical(payload, opened):
-        raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form")
+    if not _is_canonical(payload, opened):
+        raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form with ASCII member names")
+    _require_schema(opened, kinds, if_unknown=Reason.PAYLOAD_INVALID)
     return opened
 
 
-def _decode(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
-    # A search finds a custom kind without parsing: a valid payload of a built-in kind cannot contain that text.
-    if not (kinds and any(name.decode("utf-8", "replace") in kinds for name in _KIND.findall(payload))):
+def _encode(event: Payload | CustomPayload | dict[str, Any]) -> bytes:
+    if isinstance(event, CustomPayload):  # `canonical_json` does not look inside a Struct.
+        event = msgspec.structs.replace(event, data=msgspec.Raw(canonical_json(event.data)))
+    return canonical_json(event)
+
+
+def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
+    try:
+        return _encode(event) == payload
+    except ValueError:
+        return False
+
+
+def _decode(payload: bytes) -> Payload | CustomPayload:
+    try:
         return _PAYLOAD.decode(payload)
-    opened = _CUSTOM_PAYLOAD.decode(payload)
-    kind = opened.data.get("kind")
-    if not isinstance(kind, str) or kind not in kinds:
-        raise ValueError("unknown custom kind")
-    return opened
+    except msgspec.ValidationError:
+        opened = _CUSTOM_PAYLOAD.decode(payload)
+        kind = opened.data.get("kind")
+        if not isinstance(kind, str) or kind in BUILT_IN_KINDS or not ID.fullmatch(kind):
+            raise
+        return opened
 
 
-def _require_schema(opened: Payload | CustomPayload, kinds: Kinds) -> None:
-    if isinstance(opened, CustomPayload) and (place := kinds[opened.data["kind"]].fault(opened.data)):
+def _require_schema(opened: Payload | CustomPayload, kinds: Kinds, *, if_unknown: Reason) -> None:
+    if not isinstance(opened, CustomPayload):
+        return
+    name = opened.data["kind"]
+    if (kind := kinds.get(name)) is None:
+        is_custom = CUSTOM_KIND.fullmatch(name)
+        fix = "add it with `postseal kind put`" if is_custom else "a custom kind has a name like acme.reading"
+        raise Refused(if_unknown, f"$.data.kind is not a known kind: {fix}")
+    if place := kind.fault(opened.data):
         broken = "has missing or unknown members" if place == "$.data" else "is invalid"
         raise Refused(Reason.PAYLOAD_INVALID, f"{place} {broken}")
 

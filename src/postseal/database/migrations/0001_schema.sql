@@ -283,12 +283,31 @@ CREATE TABLE payloads (
     keyid      text COLLATE "C",
     PRIMARY KEY (tenant, stream, sequence)
 );
+-- A payload stays in its row if it fits a page after compression, which avoids writes to the TOAST table and its index.
+ALTER TABLE payloads ALTER payload SET STORAGE MAIN, ALTER signature SET STORAGE PLAIN;
+DO $$ BEGIN
+    ALTER TABLE payloads ALTER payload SET COMPRESSION lz4;
+EXCEPTION WHEN feature_not_supported THEN
+    ALTER TABLE payloads ALTER payload SET STORAGE EXTERNAL;  -- The default compression is too slow for ingest.
+END $$;
 -- By tenant, so that the sweep can skip a tenant under legal hold without reading its expired rows.
 CREATE INDEX payloads_by_tenant_and_expiry ON payloads (tenant, expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT ON payloads TO {prefix}_ingest, {prefix}_delivery;
 -- Operators set the expiry and the sweep deletes. Neither can read the content.
 GRANT SELECT (tenant, stream, sequence, expires_at), UPDATE (expires_at) ON payloads TO {prefix}_admin;
 GRANT SELECT (tenant, stream, sequence, expires_at), DELETE ON payloads TO {prefix}_sweep;
+
+-- A tenant's own payload kinds. A schema is checked before it is stored.
+CREATE TABLE kinds (
+    tenant     text COLLATE "C" NOT NULL REFERENCES tenants,
+    kind       text COLLATE "C" NOT NULL,
+    schema     json NOT NULL,
+    account    text COLLATE "C" NOT NULL,
+    changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (tenant, kind)
+);
+GRANT SELECT, INSERT, UPDATE (schema, account, changed_at), DELETE ON kinds TO {prefix}_admin;
+GRANT SELECT ON kinds TO {prefix}_ingest, {prefix}_delivery;
 
 -- Legal holds. The sweep deletes no payload of a tenant that has a hold. Releasing a hold deletes its row.
 CREATE TABLE holds (
@@ -408,8 +427,8 @@ CREATE TABLE intents (
     delivery        uuid NOT NULL DEFAULT gen_random_uuid(),
     project         text COLLATE "C" NOT NULL,
     destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
-    idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{8,128}$'),
-    data            json NOT NULL CHECK (octet_length(data::text) <= 8192),
+    idempotency_key text COLLATE "C" NOT NULL CHECK (idempotency_key ~ '^[A-Za-z0-9._:-]{1,128}$'),
+    data            json NOT NULL CHECK (octet_length(data::text) <= 524288),
     attempt_limit   integer CHECK (attempt_limit BETWEEN 1 AND 100),
     expires_at      timestamptz CHECK (expires_at BETWEEN '1970-01-01Z' AND '2100-01-01Z'),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),

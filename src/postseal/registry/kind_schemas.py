@@ -1,0 +1,340 @@
+"""Checks, compiles and infers the closed JSON Schemas of custom payload kinds (protocol section 3).
+
+A closed schema accepts only bounded data: no unknown members, no nulls, and no unlimited strings or arrays. The
+meta-schema has the rules for one subschema. This module applies it and adds the rules that JSON Schema cannot express.
+"""
+
+import json
+import math
+import re
+from collections.abc import Iterator, Mapping
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError
+
+from postseal.errors import StartupError
+from postseal.settings import Settings
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES
+from postseal.wire.payload import CUSTOM_KIND, NO_KINDS, Kind, Kinds, read_schema
+
+MAX_KINDS: Final = 100
+MAX_SCHEMA_BYTES: Final = 65_536
+# Both limits apply with references expanded, because a few definitions can expand exponentially.
+MAX_SUBSCHEMAS: Final = 1000
+MAX_DEPTH: Final = 32
+# A tenant's schema runs in a process that all tenants share, so its worst case is limited too.
+MAX_STEPS: Final = 2_000_000
+STEPS_PER_VALUE: Final = 8
+"""The cost of applying one subschema to one value. A step takes about 25 ns."""
+MAX_PATTERNS: Final = 50
+MAX_PATTERN_SIZE: Final = 4_000
+"""For all patterns of a schema together, with repetitions written out."""
+REGEX_CACHE_BYTES: Final = 65_536
+ANNOTATIONS: Final = ("title", "description", "$comment")
+META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
+
+_SCALARS = {"string": str, "integer": int, "boolean": bool}
+# The syntax that means the same in ECMAScript, which JSON Schema specifies, and in other dialects.
+_PORTABLE_PATTERN = re.compile(
+    r"""(?:
+        (?![\\^$.|?*+()\[\]{}])[ -~]                           # a literal character
+      | \\[dDwWsS/\\^$.|?*+()\[\]{}]                           # a class or an escaped character
+      | [\^$.|)] | \((?:\?:|(?!\?))                            # groups, but no look-around, names or flags
+      | (?:[*+?]|\{[0-9]{1,4}(?:,[0-9]{0,4})?\})(?![*+?{])     # a single quantifier
+      | \[\^? (?: (?![\\\[\]&~-])[ -~] | \\[dDwWsS/\\^$.|?*+()\[\]{}-] | -(?!-) | &(?!&) | ~(?!~) )+ \]
+    )*\Z""",
+    re.VERBOSE,
+)
+_PATTERN_TOKEN = re.compile(r"\\.|\[(?:\\.|[^]\\])*\]|\(\?:|\{[0-9,]+\}|.")
+
+_Pointer = tuple[str | int, ...]
+
+
+class SchemaError(Exception):
+    """An invalid schema. The message has a JSON pointer and the violated rule."""
+
+    def __init__(self, path: _Pointer, message: str) -> None:
+        parts = (quote(str(part).replace("~", "~0").replace("/", "~1"), safe="$:@") for part in path)
+        super().__init__(f"{'/'.join(('#', *parts))}: {message}")
+
+
+def kinds_of(settings: Settings) -> Kinds:
+    """Load the kinds in `kinds_dir`, if it is set. Raises StartupError."""
+    return load_kinds(Path(settings.kinds_dir)) if settings.kinds_dir else NO_KINDS
+
+
+def load_kinds(folder: Path) -> Kinds:
+    """Load all files in `folder` except hidden files. Raises StartupError."""
+    files: dict[str, bytes] = {}
+    try:
+        for path in islice((path for path in folder.iterdir() if not path.name.startswith(".")), MAX_KINDS + 1):
+            with path.open("rb") as file:
+                files[path.name] = file.read(MAX_SCHEMA_BYTES + 1)
+    except OSError as error:
+        raise StartupError(f"cannot read {error.filename} of the kinds folder: {error.strerror}") from None
+    return read_kinds(files)
+
+
+def read_kinds(files: Mapping[str, bytes]) -> Kinds:
+    """Compile schemas by file name. Raises StartupError with the file, a JSON pointer and the violated rule."""
+    if len(files) > MAX_KINDS:
+        raise StartupError(f"there are more than {MAX_KINDS} kind schemas")
+    kinds: dict[str, Kind] = {}
+    for file, raw in sorted(files.items()):
+        name = file.removesuffix(".json")
+        if name == file or not CUSTOM_KIND.fullmatch(name):
+            raise StartupError(f"kind schema {file!r}: the file is not named <vendor>.<kind>.json")
+        try:
+            schema = parse_schema(raw)
+            _check_schema(name, schema)
+            kinds[name] = compile_kind(name, schema)
+        except SchemaError as error:
+            raise StartupError(f"kind schema {file}, at {error}") from None
+    return kinds
+
+
+def check_tenant_schema(raw: bytes) -> str:
+    """Check a schema that a tenant supplies, and return the name of its kind. Raises SchemaError."""
+    schema = parse_schema(raw)
+    match schema:
+        case {"properties": {"kind": {"const": str(name)}}} if CUSTOM_KIND.fullmatch(name):
+            _check_schema(name, schema)
+            _check_cost(schema)
+            return compile_kind(name, schema).name
+        case _:
+            raise SchemaError(("properties", "kind"), 'must be a name with a dot, such as {"const": "acme.reading"}')
+
+
+def parse_schema(raw: bytes) -> Any:
+    """Decode a schema without checking it. Raises SchemaError."""
+
+    def unique(members: list[tuple[str, Any]]) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for name, value in members:
+            if name in found:
+                raise SchemaError((), f"an object repeats the member {json.dumps(name)}")
+            found[name] = value
+        return found
+
+    def finite(text: str) -> float | None:
+        return float(text) if math.isfinite(float(text)) else None  # The meta-schema refuses null everywhere.
+
+    if len(raw) > MAX_SCHEMA_BYTES:
+        raise SchemaError((), f"longer than {MAX_SCHEMA_BYTES} bytes")
+    try:
+        schema = json.loads(raw.decode(), object_pairs_hook=unique, parse_float=finite, parse_constant=finite)
+        json.dumps(schema, ensure_ascii=False).encode()  # fails on a lone surrogate
+    except (ValueError, RecursionError):
+        raise SchemaError((), "not a JSON document in UTF-8, or nested too deep") from None
+    return schema
+
+
+def _check_schema(name: str, root: Any) -> None:
+    _validate("root", root, ())
+    definitions = root.get("$defs", {})
+    body = {keyword: value for keyword, value in root.items() if keyword not in META["$defs"]["root"]["properties"]}
+    count = 0
+    checked: set[_Pointer] = set()
+
+    def visit(schema: Any, path: _Pointer, parents: tuple[_Pointer, ...]) -> None:
+        nonlocal count
+        count += 1
+        if path in parents:
+            raise SchemaError((*parents[-1], "$ref"), "the reference is circular")
+        if count > MAX_SUBSCHEMAS:
+            raise SchemaError(path, f"more than {MAX_SUBSCHEMAS} subschemas with all references expanded")
+        if len(parents) == MAX_DEPTH:
+            raise SchemaError(path, f"more than {MAX_DEPTH} nested subschemas")
+        if path not in checked:
+            _check_subschema(schema, path)
+            checked.add(path)
+        for child, child_path in _children(schema, path, definitions):
+            visit(child, child_path, (*parents, path))
+
+    visit(body, (), ())
+    for key, definition in definitions.items():
+        visit(definition, ("$defs", key), ())
+    if root.get("type") != "object":
+        raise SchemaError((), "the type must be object")
+    kind = root.get("properties", {}).get("kind", {})
+    if kind.get("const", kind.get("enum")) not in (name, [name]):
+        raise SchemaError(("properties", "kind"), f'must be {{"const": "{name}"}}')
+    if "kind" not in root.get("required", []):
+        raise SchemaError(("required",), "must include kind")
+
+
+def _check_subschema(schema: Any, path: _Pointer) -> None:
+    _validate("subschema", schema, path)
+    form = next((key for key in ("$ref", "anyOf", "oneOf", "const", "enum") if key in schema), None) or schema["type"]
+    allowed = (*META["$defs"][form]["properties"], *ANNOTATIONS)
+    if unknown := [keyword for keyword in schema if keyword not in allowed]:
+        raise SchemaError((*path, unknown[0]), f"the keywords allowed here are {', '.join(allowed)}")
+    _validate(form, schema, path)
+    if form != "number" and (floats := [keyword for keyword in schema if isinstance(schema[keyword], float)]):
+        raise SchemaError((*path, floats[0]), "must be an integer")  # JSON Schema counts 1.0 as one.
+    if not set(schema.get("required", [])) <= set(schema.get("properties", {})):
+        raise SchemaError((*path, "required"), "names a member that properties does not define")
+    if not _PORTABLE_PATTERN.match(schema.get("pattern", "")):
+        raise SchemaError((*path, "pattern"), "the pattern uses syntax that differs between regex dialects")
+    values = [schema["const"]] if form == "const" else schema.get("enum", [])
+    if "type" in schema and any(type(value) is not _SCALARS[schema["type"]] for value in values):
+        raise SchemaError((*path, form), f"every value must have type {schema['type']}")
+
+
+def _children(schema: dict[str, Any], path: _Pointer, definitions: dict[str, Any]) -> Iterator[tuple[Any, _Pointer]]:
+    if "$ref" in schema:
+        name = schema["$ref"].removeprefix("#/$defs/")
+        if name not in definitions:
+            raise SchemaError((*path, "$ref"), "#/$defs/ has no such definition")
+        yield definitions[name], ("$defs", name)
+    if "items" in schema:
+        yield schema["items"], (*path, "items")
+    for name, member in schema.get("properties", {}).items():
+        yield member, (*path, "properties", name)
+    for keyword in ("anyOf", "oneOf"):
+        for index, branch in enumerate(schema.get(keyword, [])):
+            yield branch, (*path, keyword, index)
+
+
+def _check_cost(root: dict[str, Any]) -> None:
+    """Limit the work to compile a valid schema, and to apply it to the worst possible data."""
+    steps = 0
+    pattern_sizes: dict[_Pointer, int] = {}
+
+    def visit(schema: dict[str, Any], path: _Pointer, values: int) -> None:
+        nonlocal steps
+        steps += values * (STEPS_PER_VALUE + len(schema.get("enum", ())))
+        if schema.get("uniqueItems"):
+            steps += values * schema["maxItems"] ** 2
+        if "pattern" in schema:
+            size, reach = _measure_pattern(schema["pattern"])
+            pattern_sizes[path] = size
+            steps += size * min(values * (1 + min(schema.get("maxLength", reach), reach)), MAX_PAYLOAD_BYTES)
+            if len(pattern_sizes) > MAX_PATTERNS or sum(pattern_sizes.values()) > MAX_PATTERN_SIZE:
+                raise SchemaError((*path, "pattern"), "too many or too large patterns: use maxLength instead of {n}")
+        if steps > MAX_STEPS:
+            raise SchemaError(path, "validation could take too long: set a lower maxLength or maxItems")
+        for child, child_path in _children(schema, path, root.get("$defs", {})):
+            visit(child, child_path, min(values * max(schema.get("maxItems", 1), 1), MAX_PAYLOAD_BYTES // 2))
+
+    visit(root, (), 1)
+
+
+def _measure_pattern(pattern: str) -> tuple[int, int]:
+    """Return a pattern's size with repetitions written out, and the number of characters that a search can read.
+
+    The regex engine does not backtrack, but its time can grow with the product of the two.
+    """
+    groups = [[0]]  # The sizes of the parts of each open group.
+    is_bounded = pattern.startswith("^") and not pattern.startswith(("^?", "^{"))
+    for token in _PATTERN_TOKEN.findall(pattern):
+        if token in ("*", "+") or token.endswith(",}") or (token == "|" and len(groups) == 1):  # noqa: S105 - syntax
+            is_bounded = False
+        if token.startswith("("):
+            groups.append([1])
+        elif token.startswith(")") and len(groups) > 1:
+            size = sum(groups.pop())
+            groups[-1].append(size)
+        elif token.startswith("{"):
+            repeats = max(1, *(int(count or 0) for count in token[1:-1].split(",")))
+            groups[-1][-1] = min(groups[-1][-1] * repeats, MAX_STEPS)
+        else:
+            groups[-1].append(1 + len(token) // 32)
+    size = sum(map(sum, groups))
+    return size, size if is_bounded else MAX_PAYLOAD_BYTES
+
+
+@cache
+def _meta_validator(definition: str) -> Draft202012Validator:
+    return Draft202012Validator(META | {"$ref": f"#/$defs/{definition}"}, offline=True)
+
+
+def _validate(definition: str, schema: Any, path: _Pointer) -> None:
+    """Apply one definition of the meta-schema. The message is the innermost description around the failed keyword."""
+    try:
+        _meta_validator(definition).validate(schema)
+    except ValidationError as error:
+        node: Any = META
+        message = "invalid"
+        for part in error.schema_path[:-1]:
+            node = node[part]
+            message = node.get("description", message)
+        raise SchemaError((*path, *error.instance_path), message) from None
+    except ValueError:
+        raise SchemaError(path, "nested too deep") from None
+
+
+def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
+    """Compile a schema that has been checked. Raises SchemaError for an invalid pattern."""
+    # All references are local, so `$id` is not needed. RegexOptions selects an engine that runs in linear time.
+    anonymous = {keyword: value for keyword, value in schema.items() if keyword != "$id"}
+    options = RegexOptions(dfa_size_limit=REGEX_CACHE_BYTES)
+    try:
+        validator = Draft202012Validator(_fail_early(anonymous), pattern_options=options, offline=True)
+    except ValidationError as error:
+        path = tuple(part for part in error.instance_path if part not in ("if", "then"))
+        raise SchemaError(path, "the pattern is invalid or too large") from None
+
+    def fault(data: object) -> str | None:
+        try:
+            validator.validate(data)
+        except ValidationError as error:
+            # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
+            return ".".join(("$.data", *map(str, error.instance_path)))
+        except ValueError:  # The data is nested deeper than any closed schema allows.
+            return "$.data"
+        return None
+
+    return Kind(name, schema, fault)
+
+
+def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return an equivalent schema that checks lengths before contents, and collects no errors from branches."""
+    schema = schema.copy()
+    for keyword in schema.keys() & {"properties", "$defs"}:
+        schema[keyword] = {name: _fail_early(member) for name, member in schema[keyword].items()}
+    for keyword in schema.keys() & {"anyOf", "oneOf"}:
+        return {"if": {keyword: [_fail_early(branch) for branch in schema[keyword]]}, "else": False}
+    if "items" in schema:
+        schema["items"] = _fail_early(schema["items"])
+    for keyword in schema.keys() & {"maxItems", "maxLength"}:
+        return {"if": {keyword: schema.pop(keyword)}, "then": schema, "else": False}
+    return schema
+
+
+def infer_schema(examples: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a schema with generous bounds for the examples, named by the first one's `kind`. Raises SchemaError."""
+    schema = _infer(examples)
+    schema["properties"]["kind"] = {"const": examples[0]["kind"]}
+    check_tenant_schema(json.dumps(schema).encode())
+    return schema
+
+
+def _infer(values: list[Any]) -> dict[str, Any]:
+    by_type: dict[str, list[Any]] = {}
+    for value in values or [""]:  # An empty array is assumed to hold strings.
+        by_type.setdefault(value.__class__.__name__, []).append(value)
+    branches: list[dict[str, Any]] = []
+    if objects := by_type.get("dict"):
+        names = dict.fromkeys(name for each in objects for name in each)
+        required = [name for name in names if all(name in each for each in objects)]
+        members = {name: _infer([each[name] for each in objects if name in each]) for name in names}
+        branches.append({"type": "object", "additionalProperties": False, "required": required, "properties": members})
+    if arrays := by_type.get("list"):
+        items = _infer([item for each in arrays for item in each])
+        branches.append({"type": "array", "maxItems": max(100, 2 * max(map(len, arrays))), "items": items})
+    if strings := by_type.get("str"):
+        branches.append({"type": "string", "maxLength": max(1000, 2 * max(map(len, strings)))})
+    if "float" in by_type:
+        branches.append({"type": "number"})
+    elif "int" in by_type:
+        branches.append({"type": "integer", "minimum": -MAX_INTEGER, "maximum": MAX_INTEGER})
+    if "bool" in by_type:
+        branches.append({"type": "boolean"})
+    if "NoneType" in by_type:
+        branches.append({"type": "null"})  # The check refuses this, and names the place.
+    return branches[0] if len(branches) == 1 else {"anyOf": branches}

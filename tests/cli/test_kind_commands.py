@@ -1,0 +1,41 @@
+"""`postseal kind`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from ran import Cli
+
+from postseal.registry import kinds
+
+
+def test_an_inferred_schema_is_stored_shown_and_removed(
+    on_database: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(kinds, "MAX_KINDS", 1)
+    on_database("tenant", "create", "acme")
+    file, other = tmp_path / "reading.json", tmp_path / "app.event.json"
+    file.write_text(on_database("kind", "infer", '{"celsius": 21.5}', "--kind", "acme.reading").text)
+    other.write_text(on_database("kind", "infer", "{}").text)
+    for _ in range(2):
+        assert on_database("kind", "put", "acme", file).text == "kind acme.reading of tenant acme stored\n"
+    assert "remove one" in on_database("kind", "put", "acme", other).why
+    assert [each["kind"] for each in on_database("kind", "list", "acme", "--json").document["items"]] == [
+        "acme.reading"
+    ]
+    assert on_database("kind", "show", "acme", "acme.reading").text == file.read_text()
+    assert on_database("kind", "remove", "acme", "acme.reading").code == 0
+    assert "has no kind" in on_database("kind", "remove", "acme", "acme.reading").why
+
+    file.write_text(file.read_text().replace("number", "string"))
+    assert "#/properties/celsius: a string needs maxLength" in on_database("kind", "put", "acme", file).why
+    monkeypatch.setenv("POSTSEAL_KINDS_DIR", str(tmp_path))
+    assert "kinds_dir" in on_database("kind", "put", "acme", other).why
+
+
+def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
+    schema = json.loads(cli("kind", "infer", '{"a": [1], "b": true}', '{"a": [1.5]}').text)
+    assert (schema["required"], schema["properties"]["a"]["items"]) == (["kind", "a"], {"type": "number"})
+    assert "#/properties/a/type" in cli("kind", "infer", '{"a": null}').why
+    assert "with a dot" in cli("kind", "infer", "{}", "--kind", "reading").why
+    assert "expected a JSON object" in cli("kind", "infer", "[]").why

@@ -1,0 +1,85 @@
+"""Numbers, text and large payloads of a tenant's own kinds, between a device and the service."""
+
+from typing import Any
+
+import pytest
+from plane import Plane, send
+
+from postseal.device import Device, outbox, sync
+from postseal.errors import EventInvalid
+from postseal.registry.kind_schemas import infer_schema
+from postseal.registry.kinds import NewKind, put_kind
+
+KIND = "acme.reading"
+
+
+def define(plane: Plane) -> None:
+    """Give the tenant a kind with a number and a long text, both optional."""
+    schema = infer_schema([{"kind": KIND, "celsius": 0.5}, {"kind": KIND, "log": "x" * 200_000}])
+    plane.operate(put_kind, NewKind(schema))
+
+
+def readings(plane: Plane, member: str) -> list[Any]:
+    """Return one member of the stored readings, by sequence."""
+    return [each["data"][member] for each in plane.retained("sensor").values() if each["data"]["kind"] == KIND]
+
+
+def test_events_of_an_unknown_kind_wait_and_then_arrive_once_in_order(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0)
+    monkeypatch.setattr(outbox, "PAYLOAD_ROWS", 2)
+    define(plane.with_tenant())
+    values = [21.5, 21.0, 1e-7, 2.0**68, -1e300]
+    for key, value in enumerate(values):
+        device.send(KIND, {"celsius": value}, idempotency_key=str(key))
+    device.send("acme.later", {})
+    send(device, 7)
+    for _ in range(3):
+        device.sync()
+    assert plane.numbers("sensor") == [0] * 6 + [7]
+    assert device.send(KIND, {"celsius": 2.0**68}, idempotency_key="3").again
+
+    define(plane)
+    assert device.sync().acknowledged == 5
+    assert list(map(float, readings(plane, "celsius"))) == values
+    assert plane.cursor("sensor") == (12, 12)
+    assert device.outbox.unknown_kinds() == {"acme.later"}
+
+
+def test_a_payload_above_the_service_limit_does_not_stop_the_others(plane: Plane, device: Device):
+    define(plane)
+    logs = ["ü\n" * 16_000 + str(number) for number in range(30)]
+    for log in ["x" * 65_536, "x" * 250_000, *logs]:
+        device.send(KIND, {"log": log})
+    device.sync()
+    assert readings(plane, "log") == logs
+    assert [entry.reason for entry in device.outbox.entries("rejected")] == ["body_too_large"] * 2
+
+
+def test_acknowledged_events_are_bounded_in_bytes(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(outbox, "RETAINED_BYTES", 1_000_000)
+    define(plane)
+    for _ in range(60):
+        device.send(KIND, {"log": "x" * 20_000})
+    device.sync()
+    assert [entry.sequence for entry in device.outbox.entries("acknowledged")] == list(range(51, 61))
+
+
+def test_a_device_receives_more_large_deliveries_than_fit_one_response(plane: Plane, device: Device):
+    define(plane)
+    data = {"celsius": 21.5, "log": "x" * 260_000}
+    plane.deliver("sensor", 14, data={"kind": KIND} | data)
+    received: list[Any] = []
+    for _ in range(14):
+        device.receive(lambda command: received.append(command.data), wait_s=0)
+    assert received == [data] * 14
+
+
+def test_errors_state_the_rule(device: Device):
+    with pytest.raises(EventInvalid, match="idempotency_key must have 1 to 128 characters"):
+        device.send(KIND, {}, idempotency_key="")
+    with pytest.raises(EventInvalid, match="NaN and infinity"):
+        device.send(KIND, {"celsius": float("nan")})
+    with pytest.raises(EventInvalid, match="a custom kind has a name like"):
+        device.send("reading", {})

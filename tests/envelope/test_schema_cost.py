@@ -1,0 +1,63 @@
+"""A tenant's schema cannot stall the process."""
+
+import json
+import time
+from random import Random
+from typing import Any
+
+import pytest
+from kind_samples import schema_with
+
+from postseal.registry.kind_schemas import SchemaError, check_tenant_schema, compile_kind
+
+Schema = dict[str, Any]
+WIDE: Schema = {"anyOf": [{"const": number} for number in range(900)]}
+
+
+def array(items: Schema, count: int) -> Schema:
+    return {"type": "array", "items": items, "maxItems": count}
+
+
+def matching(pattern: str, **bounds: int) -> Schema:
+    return {"type": "string", "pattern": pattern, **bounds}
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        matching("a[ab]{900}c"),
+        matching("^x|a[ab]{900}c"),
+        matching("^[ab]{0,}a[ab]{900}c"),
+        matching("^((a{99}){99}){99}$", maxLength=1),
+        {"anyOf": [matching(f"^{number}$") for number in range(51)]},
+        array(WIDE, 10_000),
+        array(array(WIDE, 100), 100),
+        array({"enum": list(range(5000))}, 10_000),
+        array({"type": "number"}, 50_000) | {"uniqueItems": True},
+    ],
+)
+def test_a_costly_schema_is_refused(member: Schema):
+    with pytest.raises(SchemaError, match="maxLength"):
+        check_tenant_schema(json.dumps(schema_with(member)).encode())
+
+
+def test_permitted_schemas_refuse_hostile_data_quickly():
+    noise = "".join(Random(1).choices("ab", k=250_000))
+    cases: list[tuple[Schema, object]] = [
+        (matching("a[ab]{3900}c", maxLength=500), noise),
+        (matching("[ab]*a[ab]{90}[cd]", maxLength=20_000), noise[:20_000]),
+        (matching("^(a+)+$"), "a" * 250_000 + "b"),
+        (array(matching("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), 1000), [noise]),
+        (array(WIDE, 270), [899] * 60_000),
+        (array(WIDE, 270), [899] * 269 + [-1]),
+        (WIDE, [0] * 130_000),
+        ({"anyOf": [array({"type": "boolean"}, 4000)] * 60}, [0] * 4000),
+        ({"anyOf": [{"enum": [1, "a", True]}] * 900}, [0] * 130_000),
+        ({"anyOf": [{"type": "string", "maxLength": 100_000}] * 900}, "é" * 130_000),
+    ]
+    for member, value in cases:
+        schema = schema_with(member)
+        started_s = time.thread_time()
+        kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
+        assert (kind.fault({"kind": kind.name, "x": value}) or "").startswith("$.data.x")
+        assert time.thread_time() - started_s < 2
