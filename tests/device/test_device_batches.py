@@ -171,7 +171,7 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
         send(device, 1, project=project)
     set_url(device, "http://127.0.0.1:1")
     with pytest.raises(Unreachable):
-        client._Background(device._wakeup).send(device._syncer)
+        client._Background(device._wakeup).send(device._sync, device._syncer.batcher)
 
 
 def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device):

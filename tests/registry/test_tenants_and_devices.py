@@ -21,7 +21,8 @@ from postseal.registry.credentials import (
     list_credentials,
     revoke_credential,
 )
-from postseal.registry.devices import DeviceName, DeviceQuery, NewInvitation, invite_device, list_devices, retire_device
+from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
+from postseal.registry.fleet import DeviceQuery, list_devices
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream

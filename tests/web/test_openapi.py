@@ -220,6 +220,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     yield "POST /v1/admin/holds/{hold}/release", "operator", released
     yield from good_kinds()
     yield from good_deliveries(world)
+    yield from good_fleet(world)
     yield from good_destinations(world)
     yield from good_broadcasts(world)
 
@@ -248,6 +249,16 @@ def good_kinds() -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     yield "GET /v1/device/kinds", "device", {}
     yield "GET /v1/admin/kinds/{kind}", "operator", {"path_parameters": {"kind": "acme.note"}}
     yield "POST /v1/admin/kinds/{kind}/remove", "operator", {"path_parameters": {"kind": "acme.note"}}
+
+
+def good_fleet(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Valid requests for the status of devices and for alerts."""
+    device = {"path_parameters": {"project": "apollo", "device": world.device.name}}
+    yield "POST /v1/device/report", "device", {"body": {"clientVersion": "1", "instance": "a", "outboxes": []}}
+    yield "GET /v1/admin/devices/{device}", "operator", device
+    yield "GET /v1/admin/devices/{device}/rejected-events", "operator", device
+    yield "POST /v1/admin/projects/{project}/devices/{device}/retry-rejected", "operator", device | {"body": {}}
+    yield "POST /v1/admin/projects/{project}/silence", "operator", device | {"body": {"minutes": None}}
 
 
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:

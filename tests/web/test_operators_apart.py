@@ -40,6 +40,8 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/credentials": [{"role": role, "projects": ["apollo", "zeus"]} for role in ("consumer", "sender")],
     "/keys": [{"device": device, "publicKey": ..., "overlapS": 0} for device in DEVICES],
     "/kinds": [{"schema": infer_schema([{"kind": "acme.note"}])}],
+    "/projects/{project}/silence": [{"minutes": 5}],
+    "/projects/{project}/devices/{device}/retry-rejected": [{}],
     "/retention": [{"days": 1}],
     "/holds": [{"hold": "mine", **WHY}],
     "/holds/{hold}/release": [WHY],

@@ -18,8 +18,9 @@ from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, Sto
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
 from postseal.device.receive import MAX_WAIT_S, Handler, Received, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
+from postseal.device.report import Reporter
 from postseal.device.store import Store
-from postseal.device.sync import Syncer, SyncReport, rejected_condition
+from postseal.device.sync import Batcher, Syncer, SyncReport, rejected_condition
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
 
@@ -63,6 +64,7 @@ class Device:
         self._up, self._down = HttpClient(StoredSession(store, keys)), HttpClient(StoredSession(store, keys))
         self._renewer = Renewer(self._home, store, keys, self._up)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
+        self._reporter = Reporter(self._home, store, self.outbox, self._up)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
         self._receiver = Receiver(self._home, store, self._down, Renewer(self._home, store, keys, self._down))
         with _devices_lock:
@@ -106,7 +108,20 @@ class Device:
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send all pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
-        return self._syncer.sync(retry_for_s=retry_for_s, stop=threading.Event())
+        return self._sync(retry_for_s, threading.Event())
+
+    def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
+        """Send the events, then report what is left."""
+        try:
+            result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)
+        except DeviceError as error:
+            is_reachable = self._syncer.batcher.is_partial or isinstance(error, OutboxFull | HomeUnusable)
+            if is_reachable and not stop.is_set():
+                self._reporter.send_if_due()
+            raise
+        if not stop.is_set():
+            self._reporter.send_if_due()
+        return result
 
     def receive(self, handler: Handler, *, wait_s: int = 0) -> ReceiveReport:
         """Claim deliveries and call `handler` for each. Wait up to `wait_s` seconds (at most 30) for the first.
@@ -122,7 +137,7 @@ class Device:
         Leaving the block waits for the handler, and a few seconds for pending events. Forked children get no threads.
         """
         background = _Background(self._wakeup)
-        background.add(partial(background.send, self._syncer), self._up)
+        background.add(partial(background.send, self._sync, self._syncer.batcher), self._up)
         if handler is not None:
             background.add(partial(background.receive, self._receiver, handler), self._down)
         return background
@@ -130,7 +145,8 @@ class Device:
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
         try:
-            identity, streams, age_s = read_identity(self._store), self.outbox.streams(), self.outbox.pending_age_s()
+            identity, streams = read_identity(self._store), self.outbox.streams()
+            age_s = max((self.outbox.pending_age_s(stream.project) for stream in streams), default=0)
         except (HomeUnusable, OutboxFull) as error:
             return _status_from_snapshot(self._home, error)
         try:
@@ -226,17 +242,17 @@ class _Background:
                 has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.
                 self._draining.wait(_pause_after(error, backoff))
 
-    def send(self, syncer: Syncer) -> bool:
+    def send(self, sync: Callable[[float, threading.Event], object], batcher: Batcher) -> bool:
         try:
-            syncer.sync(retry_for_s=0.0, stop=self._aborting)
+            sync(0.0, self._aborting)
         except Unreachable:
-            if not syncer.batcher.is_partial:
+            if not batcher.is_partial:
                 raise
         until_s = time.monotonic() + IDLE_SYNC_S
-        while not (self._draining.is_set() or syncer.batcher.has_due() or time.monotonic() > until_s):
+        while not (self._draining.is_set() or batcher.has_due() or time.monotonic() > until_s):
             self._wakeup.wait(POLL_S)
             self._wakeup.clear()
-        return syncer.batcher.has_due()
+        return batcher.has_due()
 
     def receive(self, receiver: Receiver, handler: Handler) -> bool:
         def handle(event: Received) -> object:

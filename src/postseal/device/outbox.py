@@ -204,15 +204,26 @@ class Outbox:
         select = """
             SELECT id, project, payload FROM events
             WHERE state = 'rejected' AND reason = 'kind_unknown' AND detail = ? AND id > ? ORDER BY id LIMIT ?"""
-        after = 0
+        self._retry_selected(select, kind)
+
+    @retry_repaired
+    def retry_rejected(self, project: str, number: int | None = None) -> int:
+        """Queue a project's rejected events again, or only event `number`. Return how many events matched."""
+        select = """
+            SELECT id, project, payload FROM events INDEXED BY events_rejected
+            WHERE state = 'rejected' AND project = ? AND id = coalesce(?, id) AND id > ? ORDER BY id LIMIT ?"""
+        return self._retry_selected(select, project, number)
+
+    def _retry_selected(self, select: str, *values: object) -> int:
+        after = count = 0
         while True:
             with self._store.transaction() as database:
                 writer = _Writer(database, self._keys)
-                if not (rows := database.execute(select, [kind, after, PAYLOAD_ROWS]).fetchall()):
-                    return
+                if not (rows := database.execute(select, [*values, after, PAYLOAD_ROWS]).fetchall()):
+                    return count
                 for number, project, payload in rows:
                     writer.renumber_if_intact(number, project, payload)
-            after = rows[-1][0]
+            after, count = rows[-1][0], count + len(rows)
 
     def pending_sizes(self, project: str, limit: int, after: int = 0) -> dict[int, int]:
         """Return the envelope sizes of the first pending events above sequence `after`, by event number.
@@ -316,10 +327,10 @@ class Outbox:
         return any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams())
 
     @retry_repaired
-    def pending_age_s(self) -> float:
+    def pending_age_s(self, project: str) -> float:
         """The age of the first pending event by the local clock, or 0 if there is none or it is damaged."""
-        select = "SELECT payload FROM events WHERE state = 'pending' ORDER BY project, sequence LIMIT 1"
-        issued_at_ms = _read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select)) else None
+        select = "SELECT payload FROM events WHERE state = 'pending' AND project = ? ORDER BY sequence LIMIT 1"
+        issued_at_ms = _read_member(rows[0][0], "issuedAtMs") if (rows := self._store.query(select, project)) else None
         return 0.0 if issued_at_ms is None else time.time() - issued_at_ms / 1_000
 
 

@@ -1,12 +1,14 @@
-"""Endpoints for keys and credentials: enrolment, a device's own renewals, and the tenant's public signing keys."""
+"""Endpoints for devices: enrolment, renewals, reports, and the tenant's public signing keys."""
 
 import time
+from functools import partial
 from typing import Annotated, Literal
 from uuid import UUID
 
 from msgspec import Meta, Struct
 
 from postseal.correlation import new_correlation_id
+from postseal.delivery.rejected_events import is_retry_due
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import Response
@@ -31,10 +33,12 @@ from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.keyset import SignedKeyset
 from postseal.wire.payload import BUILT_IN_KINDS
+from postseal.wire.report import MAX_REPORT_BYTES, REPORT_PATH, DeviceReport, ReportReceipt
 
 MAX_ENROLMENT_BYTES = 4096
 RATE = Rate(per_s=0.1, burst=60)
 """Renewals per device. The rate is low because each renewal adds a permanent row."""
+REPORT_RATE = Rate(per_s=1, burst=60)
 
 PublicKey = Annotated[str, Meta(min_length=43, max_length=43, description="An Ed25519 public key in base64url.")]
 Proof = Annotated[str, Meta(min_length=86, max_length=86, description="Proof of possession of the key, in base64url.")]
@@ -117,6 +121,7 @@ class DeviceEndpoints:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._limiter = RateLimiter(RATE, time.monotonic)
+        self._report_limiter = RateLimiter(REPORT_RATE, time.monotonic)
         self._keysets = Keysets(service.delivery, service.outbox.keys)
 
     def routes(self, router: Router) -> list[Route]:
@@ -152,6 +157,15 @@ class DeviceEndpoints:
                 is_signed=True,
             ),
             router.route("GET", "/v1/device/kinds", self.list_kinds, (Role.DEVICE,), {200: KnownKinds}),
+            router.route(
+                "POST",
+                REPORT_PATH,
+                self.report,
+                (Role.DEVICE,),
+                {200: ReportReceipt},
+                bodies=[json_body(DeviceReport, MAX_REPORT_BYTES)],
+                is_signed=True,
+            ),
             router.route("GET", "/v1/keys", self.list_signing_keys, readers, {200: SigningKeySet}),
             router.route(
                 "GET",
@@ -222,6 +236,16 @@ class DeviceEndpoints:
         own = await database.transact(lambda connection: read_kind_names(connection, tenant), tenant=tenant)
         return KnownKinds(sorted({*BUILT_IN_KINDS, *self._service.kinds, *own}))
 
+    async def report(self, request: ApiRequest[Nothing, DeviceReport]) -> ReportReceipt:
+        """Report the device's outbox, disk and version, for operators to see."""
+        service, caller = self._service, request.caller
+        self._take_permit(caller, self._report_limiter)
+        service.inbox.require_room()
+        await service.presence.store_report(caller, request.body)
+        if not any(outbox.rejected for outbox in request.body.outboxes):
+            return ReportReceipt(should_claim=False)
+        return ReportReceipt(await service.delivery.transact(partial(is_retry_due, caller), tenant=caller.tenant))
+
     async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""
         database, tenant = self._service.delivery, request.caller.tenant
@@ -232,8 +256,8 @@ class DeviceEndpoints:
         """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
         return await self._keysets.of(request.caller.tenant)
 
-    def _take_permit(self, caller: VerifiedIdentity) -> None:
-        quota = self._limiter.take(f"{caller.tenant}/{caller.device}")
+    def _take_permit(self, caller: VerifiedIdentity, limiter: RateLimiter | None = None) -> None:
+        quota = (limiter or self._limiter).take(f"{caller.tenant}/{caller.device}")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
 

@@ -31,6 +31,7 @@ from postseal.limits import Cache, Lookups, Rate, RateLimiter, TimeSlice
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
+from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
 from postseal.wire.payload import NO_KINDS, Kinds, open_claims, read_claims
@@ -66,6 +67,7 @@ class Inbox:
         sync_rate: Rate,
         database: Database,
         committer: Committer,
+        presence: Presence,
         accepting: Callable[[], bool],
         clock: Callable[[], float],
         max_envelope_bytes: int,
@@ -78,6 +80,7 @@ class Inbox:
         self.refusals = RefusalAudit(committer)
         self._database = database
         self._committer = committer
+        self._presence = presence
         self._accepting = accepting
         self._max_envelope_bytes = max_envelope_bytes
         self._max_payload_bytes = max_payload_bytes
@@ -100,7 +103,9 @@ class Inbox:
         await time_slice.begin()
         entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
         time_slice.end_step()
-        return (await self._committer.commit([entry]))[0]  # 5 to 7
+        [verdict] = await self._committer.commit([entry])  # 5 to 7
+        self._presence.on_verdict(entry.caller, entry.project, verdict)
+        return verdict
 
     async def receive_batch(self, inbound: Inbound) -> Refusal | list[Verdict]:
         """Return a verdict for each line, or one Refusal for the whole batch. Raises RateLimited and Unavailable."""
@@ -141,6 +146,8 @@ class Inbox:
                 committed[index] = replace(first, occurrences=first.occurrences + 1)
             indexes.append(index)
         verdicts = await self._committer.commit(committed)
+        for entry, verdict in zip(committed, verdicts, strict=True):
+            self._presence.on_verdict(entry.caller, entry.project, verdict)
         return [verdicts[index] for index in indexes]
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:

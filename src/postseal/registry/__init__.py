@@ -3,6 +3,8 @@
 OPERATION_MODULES = {
     "postseal.registry.tenants": ("tenant", "project", "login"),
     "postseal.registry.devices": ("device",),
+    "postseal.registry.fleet": ("device", "project"),
+    "postseal.delivery.rejected_events": ("rejected-event",),
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.keys": ("key",),
     "postseal.registry.signing_keys": ("key",),

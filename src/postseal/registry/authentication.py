@@ -123,8 +123,15 @@ class RateLimited(Refused):
 class Authenticator:
     """Identifies and rate-limits callers. Its caches hold the SHA-256 of a credential, never the credential."""
 
-    def __init__(self, verifier: CredentialVerifier, peer_rate: Rate, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        verifier: CredentialVerifier,
+        peer_rate: Rate,
+        clock: Callable[[], float],
+        on_verified: Callable[[VerifiedIdentity], object] = lambda _caller: None,
+    ) -> None:
         self._verifier = verifier
+        self._on_verified = on_verified
         self.limiter = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
         self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
@@ -187,6 +194,7 @@ class Authenticator:
             raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
         self.refund(charged)
         self._once_valid.put(digest, value=True)
+        self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
             self._verified.put(digest, identity)

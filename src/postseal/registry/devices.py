@@ -14,11 +14,9 @@ from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry import feed
 from postseal.registry.operation import (
-    DEFAULT_LIMIT,
     DeviceId,
     Document,
     Id,
-    Limit,
     Operator,
     ProjectIds,
     Request,
@@ -259,53 +257,6 @@ async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
     count = await operator.execute(WITHDRAW, device=None)
     await operator.audit("device.withdraw", device=None, codes=count)
     return Withdrawn(count)
-
-
-class DeviceQuery(Request):
-    """A page of devices."""
-
-    after: Id | None = None
-    limit: Limit = DEFAULT_LIMIT
-
-
-class Device(Result):
-    """A device. `projects` lists only the operator's projects."""
-
-    device: str
-    account: str
-    projects: list[str]
-    created_at_ms: int
-    retired_at_ms: int | None
-
-
-class DeviceList(Result):
-    """Devices, ordered by id. `next` is the `after` of the next page, or null at the end."""
-
-    items: list[Device]
-    next: str | None
-
-
-LIST: LiteralString = """
-SELECT device, account, projects, created_at, retired_at
-FROM (
-    SELECT d.device, d.account, d.created_at, d.retired_at,
-           ARRAY(SELECT s.project FROM streams s
-                 WHERE s.tenant = d.tenant AND s.producer = d.device
-                   AND (%(allowed_projects)s::text[] IS NULL OR s.project = ANY(%(allowed_projects)s))
-                 ORDER BY s.project) AS projects
-    FROM devices d
-    WHERE d.tenant = %(tenant)s AND (%(after)s::text IS NULL OR d.device > %(after)s)
-) AS listed
-WHERE %(allowed_projects)s::text[] IS NULL OR cardinality(projects) > 0
-ORDER BY device LIMIT %(limit)s
-"""
-
-
-@operation("GET", "/v1/admin/devices", checks_projects=True, command="device list TENANT")
-async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
-    """List devices, including retired ones."""
-    items = await operator.fetch(Device, LIST, request)
-    return DeviceList(items, items[-1].device if len(items) == request.limit else None)
 
 
 LOCK_DESTINATIONS: LiteralString = """

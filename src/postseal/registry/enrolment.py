@@ -63,7 +63,11 @@ INSERT_DEVICE: LiteralString = """
 INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
 """
 INSERT_STREAMS: LiteralString = """
-INSERT INTO streams (tenant, producer, project) SELECT %s, %s, unnest(%s::text[]) ON CONFLICT DO NOTHING
+WITH created AS (
+    INSERT INTO streams (tenant, producer, project) SELECT %s, %s, unnest(%s::text[]) ON CONFLICT DO NOTHING
+    RETURNING tenant, producer, project
+)
+INSERT INTO presence (tenant, device, project) SELECT * FROM created
 """
 # An existing destination with the device's name is left alone. A deleted one is revived to continue its sequence.
 INSERT_DESTINATION: LiteralString = """

@@ -70,10 +70,11 @@ async def create_project(operator: Operator, request: NewProject) -> None:
 
 
 class Project(Result):
-    """A project."""
+    """A project. Its devices are silent after `silenceMinutes` without a request, or never if that is null."""
 
     project: str
     created_at_ms: int
+    silence_minutes: int | None
 
 
 class ProjectList(Result):
@@ -83,7 +84,7 @@ class ProjectList(Result):
 
 
 LIST_PROJECTS: LiteralString = """
-SELECT project, created_at FROM projects
+SELECT project, created_at, extract(epoch FROM max_silence)::int / 60 AS silence_minutes FROM projects
 WHERE tenant = %(tenant)s AND (%(allowed_projects)s::text[] IS NULL OR project = ANY(%(allowed_projects)s))
 ORDER BY project
 """

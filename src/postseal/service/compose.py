@@ -23,6 +23,7 @@ from postseal.ingest.receive import Inbox
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
+from postseal.registry.presence import Presence
 from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.service.worker import push_connections, worker_connections
@@ -47,6 +48,7 @@ class Service:
     sender: Sender
     waiting: LongPolls
     authenticator: Authenticator
+    presence: Presence
     inbox: Inbox
     committer: Committer
     kinds: Kinds
@@ -96,13 +98,18 @@ async def running_service(
         on_commit=waiting.on_commit,
     )
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
+    presence = Presence(ingest)
     authenticator = Authenticator(
-        verifier or TokenVerifier(ingest), Rate(settings.peer_permits_per_s, settings.peer_burst), clock
+        verifier or TokenVerifier(ingest),
+        Rate(settings.peer_permits_per_s, settings.peer_burst),
+        clock,
+        presence.on_seen,
     )
     inbox = Inbox(
         sync_rate=sync_rate,
         database=ingest,
         committer=committer,
+        presence=presence,
         accepting=access.accepting,
         clock=clock,
         max_envelope_bytes=settings.max_envelope_bytes,
@@ -123,6 +130,7 @@ async def running_service(
         sender=sender or default_sender,
         waiting=waiting,
         authenticator=authenticator,
+        presence=presence,
         inbox=inbox,
         committer=committer,
         kinds=outbox.kinds,
@@ -135,6 +143,7 @@ async def running_service(
             await stack.enter_async_context(part)
         await stack.enter_async_context(watched_database(delivery, lease_s=settings.lease_s))
         await stack.enter_async_context(sampling(sampler))
+        await stack.enter_async_context(presence.flushing())
         stack.push_async_callback(inbox.refusals.close)
         yield service
 

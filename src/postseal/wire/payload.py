@@ -23,6 +23,7 @@ from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_jso
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
+OUTBOX_RETRY: Final = "outbox-retry"
 
 # Use these patterns with `fullmatch`.
 ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, producers, devices and destinations
@@ -103,7 +104,25 @@ class Heartbeat(Closed, frozen=True, tag_field="kind", tag="heartbeat"):
     queue_depth: Annotated[int, Meta(ge=0, le=10**7)]
 
 
-Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat
+class OutboxRetry(Closed, frozen=True, tag_field="kind", tag=OUTBOX_RETRY):
+    """A command for the device client: queue the project's rejected events again, or only one."""
+
+    number: Sequence | UnsetType = UNSET
+
+
+class AlertNotice(Closed, frozen=True, tag_field="kind", tag="alert"):
+    """The start or the end of an incident. An alert about the whole tenant has no project."""
+
+    incident: UUID
+    state: Literal["firing", "resolved"]
+    alert: Id
+    subject: Annotated[str, Meta(max_length=200)]
+    text: Annotated[str, Meta(max_length=500)]
+    at_ms: TimeMs
+    project: Id | UnsetType = UNSET
+
+
+Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat | OutboxRetry | AlertNotice
 BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
 
 

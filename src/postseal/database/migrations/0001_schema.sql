@@ -40,9 +40,11 @@ CREATE TABLE projects (
     project           text COLLATE "C" NOT NULL CHECK (project ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     payload_retention interval CHECK (payload_retention > interval '0'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- A device is silent after this time without a request. Null means never.
+    max_silence       interval DEFAULT '15 minutes' CHECK (max_silence > interval '0'),
     PRIMARY KEY (tenant, project)
 );
-GRANT SELECT, INSERT, UPDATE (payload_retention) ON projects TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (payload_retention, max_silence) ON projects TO {prefix}_admin;
 GRANT SELECT ON projects TO {prefix}_ingest;
 
 
@@ -97,10 +99,41 @@ CREATE TABLE credentials (
     CHECK ((role = 'device') = (device IS NOT NULL))
 );
 CREATE INDEX credentials_by_tenant ON credentials (tenant, created_at);
+CREATE INDEX credentials_by_device ON credentials (tenant, device, expires_at) WHERE device IS NOT NULL;
 CREATE INDEX credentials_renewed ON credentials (tenant, renewed_from) WHERE renewed_from IS NOT NULL;
 GRANT SELECT (credential_id, tenant, account, device, role, projects, created_at, expires_at, revoked_at, renewed_from),
     INSERT, UPDATE (expires_at, revoked_at) ON credentials TO {prefix}_admin;
 GRANT SELECT ON credentials TO {prefix}_ingest;
+
+-- The activity of a device in each of its projects. No index contains a column that changes.
+CREATE TABLE presence (
+    tenant            text COLLATE "C" NOT NULL,
+    device            text COLLATE "C" NOT NULL,
+    project           text COLLATE "C" NOT NULL,
+    last_seen_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
+    last_event_at     timestamptz,
+    -- The last evidence of a second copy of the device.
+    cloned_at         timestamptz,
+    -- Envelopes on this day, in UTC.
+    day               date,
+    accepted          bigint NOT NULL DEFAULT 0,
+    refused           bigint NOT NULL DEFAULT 0,
+    -- The remaining columns come from the device's reports.
+    reported_at       timestamptz,
+    oldest_waiting_at timestamptz,
+    disk_free_bytes   bigint,
+    waiting           integer,
+    rejected          integer,
+    blocked           text,
+    client_version    text,
+    instances         text[],
+    rejected_events   jsonb,
+    PRIMARY KEY (tenant, device, project)
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT ON presence TO {prefix}_admin;
+GRANT SELECT, UPDATE (last_seen_at, last_event_at, cloned_at, day, accepted, refused, reported_at, oldest_waiting_at,
+    disk_free_bytes, waiting, rejected, blocked, client_version, instances, rejected_events)
+    ON presence TO {prefix}_ingest;
 
 
 -- Keys

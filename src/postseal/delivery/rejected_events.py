@@ -1,0 +1,104 @@
+"""Events that the service refused and that a device keeps: listing them, and the command that retries them."""
+
+from typing import Annotated, Any, Final, LiteralString
+
+import msgspec
+from msgspec import Meta, Struct
+
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.deliveries import ENQUEUE_REASONS, DataToEnqueue, StoredDelivery, enqueue
+from postseal.delivery.enqueue import new_id
+from postseal.registry.authentication import VerifiedIdentity
+from postseal.registry.devices import DeviceName, require_visible
+from postseal.registry.operation import Document, Operator, ProjectId, Result, Table, View, doc, operation
+from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.payload import OUTBOX_RETRY
+from postseal.wire.report import RejectedEvent
+
+KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
+"""Marks the command's idempotency key, so that the service can recognise the command without reading its payload."""
+
+
+class RejectedEventList(Result):
+    """The 20 oldest rejected events in the device's last report, and the number of all."""
+
+    items: list[RejectedEvent]
+    total: int
+
+
+class _Reported(Struct):
+    rejected: int
+    rejected_events: list[Any]
+
+
+LIST: LiteralString = """
+SELECT rejected, rejected_events FROM presence
+WHERE tenant = %(tenant)s AND device = %(device)s AND rejected > 0
+  AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
+ORDER BY project
+"""
+
+
+def _list_view(page: Document) -> View:
+    table, unlisted = Table(page["items"], RejectedEvent.__struct_fields__), page["total"] - len(page["items"])
+    return [table, f"and {unlisted} more"] if unlisted > 0 else table
+
+
+@operation(
+    "GET",
+    "/v1/admin/devices/{device}/rejected-events",
+    checks_projects=True,
+    command="rejected-event list TENANT DEVICE",
+    show=_list_view,
+)
+async def list_rejected_events(operator: Operator, request: DeviceName) -> RejectedEventList:
+    """List the rejected events that a device has reported."""
+    await require_visible(operator, request.device)
+    rows = await operator.fetch(_Reported, LIST, request)
+    events = [msgspec.convert(event, RejectedEvent) for row in rows for event in row.rejected_events]
+    return RejectedEventList(events, sum(row.rejected for row in rows))
+
+
+class EventsToRetry(DeviceName):
+    """All rejected events of a device in a project, or one of them."""
+
+    project: ProjectId
+    number: Annotated[Annotated[int, Meta(ge=1, le=MAX_INTEGER)] | None, doc("Only this event.")] = None
+
+
+@operation(
+    "POST",
+    "/v1/admin/projects/{project}/devices/{device}/retry-rejected",
+    atomic=False,
+    sends=True,
+    errors=ENQUEUE_REASONS,
+    command="rejected-event retry TENANT PROJECT DEVICE",
+    show="command {delivery} tells device {device} to retry",
+)
+async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> StoredDelivery:
+    """Send the command that makes a device queue its rejected events again."""
+    await operator.transact(require_visible, request.device)
+    data = {"kind": OUTBOX_RETRY} | ({"number": request.number} if request.number else {})
+    command = DataToEnqueue(
+        project=request.project, destination=request.device, data=data, idempotency_key=f"{KEY_PREFIX}{new_id()}"
+    )
+    return await enqueue(operator, command)
+
+
+FIND_DUE_RETRY: LiteralString = """
+SELECT FROM destinations d
+CROSS JOIN LATERAL (
+    SELECT sequence, due_at FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1
+) AS q
+JOIN deliveries v ON (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, q.sequence)
+WHERE d.tenant = %s AND d.project = ANY (%s) AND d.destination = %s AND d.mode = 'pull' AND d.disabled_at IS NULL
+  AND q.due_at <= now() AND starts_with(v.idempotency_key, %s)
+ORDER BY d.project, d.destination LIMIT 1
+"""
+
+
+async def is_retry_due(device: VerifiedIdentity, connection: Connection) -> bool:
+    """Whether a retry command is first in one of the device's queues."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    cursor = await connection.execute(FIND_DUE_RETRY, (device.tenant, list(device.projects), device.device, KEY_PREFIX))
+    return cursor.rowcount > 0

@@ -1,0 +1,86 @@
+"""Reports the outbox, the free disk space and the client's version to the service."""
+
+import hashlib
+import math
+import re
+import time
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from postseal.device.home import Home
+from postseal.device.http import HttpClient
+from postseal.device.outbox import Outbox, Stream
+from postseal.device.store import Store
+from postseal.errors import DeviceError
+from postseal.wire import report
+from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, ReportReceipt
+
+REPORT_INTERVAL_S: Final = 55.0  # Shorter than the time between two syncs of an idle device.
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+class Reporter:
+    """Sends the reports of one device."""
+
+    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient) -> None:
+        self._home, self._store, self._outbox, self._http = home, store, outbox, http
+        self._sent_s = -math.inf
+        self._problems: list[tuple[int, str | None]] = []
+
+    def send_if_due(self) -> bool:
+        """Report once a minute, or sooner if the problems have changed. Return whether a built-in command is due.
+
+        A failure is ignored, because a report must never delay events.
+        """
+        with suppress(DeviceError, OSError):
+            streams = self._outbox.streams()[: report.MAX_STREAMS]
+            problems = [(stream.rejected, stream.blocked) for stream in streams]
+            if problems != self._problems or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
+                self._problems, self._sent_s = problems, time.monotonic()
+                document = msgspec.to_builtins(self._describe(streams))
+                return self._http.post(report.REPORT_PATH, document).read(ReportReceipt).should_claim
+        return False
+
+    def _describe(self, streams: list[Stream]) -> DeviceReport:
+        outboxes: list[OutboxReport] = []
+        for stream in streams:
+            age_s = _clamp(self._outbox.pending_age_s(stream.project), report.MAX_COUNT)
+            outboxes.append(OutboxReport(stream.project, stream.pending, age_s, stream.rejected, stream.blocked))
+        rejected = [
+            RejectedEvent(
+                each.number, each.project, *map(_printable, (each.data.get("kind"), each.reason, each.detail))
+            )
+            for each in self._outbox.entries("rejected", limit=report.MAX_LISTED)
+        ]
+        spare_bytes = self._store.spare_bytes()
+        free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
+        return DeviceReport(_version(), self._instance(), outboxes, rejected, free_bytes)
+
+    def _instance(self) -> str:
+        """Identify this boot and this directory. A value that is stored in the home would be copied with it."""
+        boot_id = ""
+        with suppress(OSError):
+            boot_id = BOOT_ID.read_text("ascii")
+        return hashlib.sha256(f"{boot_id} {self._home.root.stat().st_ino}".encode()).hexdigest()[:16]
+
+
+def _clamp(value: float, highest: int) -> int:
+    return int(min(max(value, 0), highest))
+
+
+def _printable(value: object) -> str:
+    return re.sub("[^ -~]", "?", str(value or "")[: report.MAX_TEXT_CHARACTERS])
+
+
+@cache
+def _version() -> str:
+    from importlib import metadata  # noqa: PLC0415 - a slow import, which `postseal device send` does not need
+
+    with suppress(metadata.PackageNotFoundError):  # A bundled application may have no metadata.
+        return metadata.version("postseal")
+    return "unknown"

@@ -1,0 +1,304 @@
+"""The status of devices, derived when it is read (docs/fleet.md).
+
+Each status is defined once, by queries for the devices that have it. Lists, filters and alerts all use these queries.
+A query scans one table and probes others only for its matches, so a rare status is found quickly in a large fleet.
+"""
+
+from enum import StrEnum
+from typing import Annotated, Final, LiteralString
+
+from msgspec import Meta, Struct
+
+from postseal.database.transaction import SET_PLANS
+from postseal.registry.devices import DeviceName, require_visible
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    Document,
+    Id,
+    Limit,
+    Operator,
+    ProjectFilter,
+    ProjectId,
+    Request,
+    Result,
+    Table,
+    doc,
+    operation,
+)
+from postseal.registry.tenants import list_projects
+
+
+class DeviceStatus(StrEnum):
+    """The statuses of a device, most important first. Several can apply at once."""
+
+    RETIRED = "retired"
+    CLONED = "cloned"
+    BLOCKED = "blocked"
+    SILENT = "silent"
+    REFUSING = "refusing"
+    EXPIRING = "expiring"
+    ONLINE = "online"
+
+
+# Each of these queries returns a device and a project. A null project stands for all projects of the device.
+
+RETIRED: LiteralString = "SELECT device, NULL FROM devices WHERE tenant = %(tenant)s AND retired_at IS NOT NULL"
+CLONED: LiteralString = """
+SELECT device, project FROM presence p
+WHERE tenant = %(tenant)s AND cloned_at > now() - interval '1 day'
+  AND cloned_at > (SELECT max(k.changed_at) FROM keys k WHERE k.tenant = p.tenant AND k.device = p.device)
+"""
+REPORTS_BLOCKED: LiteralString = (
+    "SELECT device, project FROM presence WHERE tenant = %(tenant)s AND blocked IS NOT NULL"
+)
+WITHOUT_KEY: LiteralString = """
+SELECT device, NULL FROM keys k
+WHERE tenant = %(tenant)s AND state <> 'active'
+  AND (SELECT bool_or(o.state = 'active' OR o.accept_until > now())
+       FROM keys o WHERE o.tenant = k.tenant AND o.device = k.device) IS NOT TRUE
+"""
+WITHOUT_CREDENTIAL: LiteralString = """
+SELECT device, NULL FROM credentials WHERE tenant = %(tenant)s AND device IS NOT NULL
+GROUP BY device HAVING NOT bool_or(revoked_at IS NULL AND expires_at > now())
+"""
+# The first comparison spares most rows the lookup of their project.
+IS_SILENT: LiteralString = """
+    last_seen_at < (SELECT now() - min(max_silence) FROM projects WHERE tenant = %(tenant)s)
+AND last_seen_at < (SELECT now() - max_silence FROM projects j WHERE j.tenant = p.tenant AND j.project = p.project)
+"""
+SEEN: LiteralString = "SELECT device, project FROM presence p WHERE tenant = %(tenant)s"
+SILENT: LiteralString = f"{SEEN} AND {IS_SILENT}"
+ONLINE: LiteralString = f"{SEEN} AND ({IS_SILENT}) IS NOT TRUE"
+EVENTS_REJECTED: LiteralString = """
+SELECT device, project FROM presence
+WHERE tenant = %(tenant)s
+  AND (rejected > 0 OR (reported_at IS NULL AND refused > 0 AND day = (now() AT TIME ZONE 'UTC')::date))
+"""
+REJECTS_COMMANDS: LiteralString = """
+SELECT destination, project FROM destinations d
+WHERE tenant = %(tenant)s AND project = ANY (%(scope)s) AND mode = 'pull' AND highest > 0
+  AND (SELECT true FROM settlements s
+       WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead' AND s.code = 'rejected'
+       ORDER BY s.settled_at DESC LIMIT 1)
+"""
+# A device renews its credential when a third of the lifetime is left, so a healthy device never gets this far.
+EXPIRES_SOON: LiteralString = """
+    c.revoked_at IS NULL AND c.expires_at < (SELECT now() + interval '14 days')
+AND c.expires_at < now() + (c.expires_at - c.created_at) / 4
+"""
+EXPIRING: LiteralString = """
+SELECT device, NULL FROM credentials c
+WHERE tenant = %(tenant)s AND device IS NOT NULL AND {soon}
+  AND expires_at = (SELECT max(o.expires_at) FROM credentials o
+                    WHERE o.tenant = c.tenant AND o.device = c.device AND o.revoked_at IS NULL)
+""".replace("{soon}", EXPIRES_SOON)
+
+QUERIES: Final[dict[DeviceStatus, tuple[LiteralString, ...]]] = {
+    DeviceStatus.RETIRED: (RETIRED,),
+    DeviceStatus.CLONED: (CLONED,),
+    DeviceStatus.BLOCKED: (REPORTS_BLOCKED, WITHOUT_KEY, WITHOUT_CREDENTIAL),
+    DeviceStatus.SILENT: (SILENT,),
+    DeviceStatus.REFUSING: (EVENTS_REJECTED, REJECTS_COMMANDS),
+    DeviceStatus.EXPIRING: (EXPIRING,),
+    DeviceStatus.ONLINE: (ONLINE,),
+}
+EVERY_DEVICE: LiteralString = "SELECT device, NULL FROM devices WHERE tenant = %(tenant)s"
+
+# Restricts a query to the projects in `scope`. ORDER BY keeps the lookup on its index if the statistics are stale.
+IN_SCOPE: LiteralString = """
+FROM ({query}) AS found (device, project)
+CROSS JOIN LATERAL (
+    SELECT s.project, s.retired FROM streams s
+    WHERE s.tenant = %(tenant)s AND s.project = ANY (%(scope)s) AND s.producer = found.device
+      AND s.project = coalesce(found.project, s.project)
+    ORDER BY s.project, s.producer
+) AS s
+"""
+FIND_PAGE: LiteralString = f"""
+SELECT DISTINCT found.device {IN_SCOPE}
+WHERE found.device > %(after)s AND (%(with_retired)s OR NOT s.retired) ORDER BY found.device LIMIT %(limit)s
+"""
+FIND_AMONG: LiteralString = """
+SELECT wanted.device FROM unnest(%(devices)s::text[]) AS wanted (device)
+CROSS JOIN LATERAL (
+    SELECT FROM ({query}) AS found (device, project)
+    WHERE found.device = wanted.device AND (found.project IS NULL OR found.project = ANY (%(scope)s)) LIMIT 1
+) AS matches
+"""
+
+
+class _Found(Struct):
+    device: str
+
+
+class Device(Result):
+    """A device, with totals over the operator's projects. `status` is the most important of `statuses`.
+
+    `gaps` counts missing sequences, and `failedCommands` counts up to 1,000 dead letters per project. The members
+    after `reportedAtMs` are the device's own claims, and are null until its first report.
+    """
+
+    device: str
+    status: DeviceStatus
+    statuses: list[DeviceStatus]
+    account: str
+    projects: list[str]
+    created_at_ms: int
+    retired_at_ms: int | None
+    last_seen_at_ms: int | None
+    events_today: int
+    refused_today: int
+    gaps: int
+    pending_commands: int
+    failed_commands: int
+    credential_expires_at_ms: int | None
+    reported_at_ms: int | None
+    client_version: str | None
+    waiting_events: int | None
+    oldest_waiting_at_ms: int | None
+    rejected_events: int | None
+    blocked_reason: str | None
+    disk_free_bytes: int | None
+
+
+DESCRIBE: LiteralString = """
+SELECT d.*, NULL AS status, '{}'::text[] AS statuses, s.*, p.*, commands.*,
+       (SELECT max(c.expires_at) FROM credentials c
+        WHERE c.tenant = %(tenant)s AND c.device = d.device AND c.revoked_at IS NULL) AS credential_expires_at
+FROM unnest(%(devices)s::text[]) AS wanted (device)
+CROSS JOIN LATERAL (
+    SELECT device, account, created_at, retired_at FROM devices
+    WHERE tenant = %(tenant)s AND device = wanted.device LIMIT 1
+) AS d
+CROSS JOIN LATERAL (
+    SELECT array_agg(project) AS projects, sum(highest - contiguous - bit_count(above))::bigint AS gaps
+    FROM (
+        SELECT * FROM streams WHERE tenant = %(tenant)s AND project = ANY (%(scope)s) AND producer = d.device
+        ORDER BY project, producer
+    ) AS own
+) AS s
+CROSS JOIN LATERAL (
+    SELECT max(last_seen_at) AS last_seen_at, max(reported_at) AS reported_at, max(client_version) AS client_version,
+           coalesce(sum(accepted) FILTER (WHERE day = (now() AT TIME ZONE 'UTC')::date), 0)::bigint AS events_today,
+           coalesce(sum(refused) FILTER (WHERE day = (now() AT TIME ZONE 'UTC')::date), 0)::bigint AS refused_today,
+           sum(waiting) AS waiting_events, min(oldest_waiting_at) AS oldest_waiting_at,
+           sum(rejected) AS rejected_events, min(blocked) AS blocked_reason, min(disk_free_bytes) AS disk_free_bytes
+    FROM presence WHERE tenant = %(tenant)s AND device = d.device AND project = ANY (s.projects)
+) AS p
+CROSS JOIN LATERAL (
+    SELECT coalesce(sum(pending), 0)::bigint AS pending_commands, coalesce(sum(failed), 0)::bigint AS failed_commands
+    FROM (
+        SELECT highest - (SELECT settled FROM destination_health WHERE (tenant, stream) = (t.tenant, t.stream)),
+               (SELECT count(*) FROM (
+                    SELECT FROM settlements WHERE tenant = t.tenant AND stream = t.stream AND state = 'dead'
+                    ORDER BY settled_at LIMIT 1000
+               ) AS dead)
+        FROM destinations t
+        WHERE tenant = %(tenant)s AND project = ANY (s.projects) AND destination = d.device AND mode = 'pull'
+        ORDER BY project, destination
+    ) AS own (pending, failed)
+) AS commands
+ORDER BY d.device
+"""
+
+
+async def _describe(operator: Operator, scope: list[str], names: list[str]) -> list[Device]:
+    devices = {each.device: each for each in await operator.fetch(Device, DESCRIBE, scope=scope, devices=names)}
+    for status, queries in QUERIES.items():
+        query = " UNION ".join(FIND_AMONG.replace("{query}", each) for each in queries)
+        for found in await operator.fetch(_Found, query, scope=scope, devices=names):
+            devices[found.device].statuses.append(status)
+    for device in devices.values():
+        if DeviceStatus.RETIRED in device.statuses:
+            device.statuses = [DeviceStatus.RETIRED]
+        device.status = next(iter(device.statuses), DeviceStatus.SILENT)
+    return list(devices.values())
+
+
+async def open_scope(operator: Operator, project: str | None = None) -> list[str]:
+    """Set the planner's options, and return the projects that the request covers."""
+    await operator.execute(f"SELECT {SET_PLANS}")
+    return [project] if project else [each.project for each in (await list_projects(operator, Request())).items]
+
+
+class DeviceQuery(Request):
+    """A page of devices."""
+
+    project: ProjectFilter = None
+    status: Annotated[DeviceStatus | None, doc("Only devices that have this status, among others.")] = None
+    after: Id | None = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+class DeviceList(Result):
+    """Devices, ordered by id. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[Device]
+    next: str | None
+
+
+COLUMNS: Final = {
+    "device": "device",
+    "status": "statuses",
+    "lastSeenMs": "lastSeenAtMs",
+    "today": "eventsToday",
+    "gaps": "gaps",
+    "waiting": "waitingEvents",
+    "rejected": "rejectedEvents",
+    "commands": "pendingCommands",
+    "failed": "failedCommands",
+    "expiresMs": "credentialExpiresAtMs",
+    "version": "clientVersion",
+    "projects": "projects",
+}
+"""Short headers for the command line, with their members."""
+
+
+def _table(page: Document) -> Table:
+    return Table([{header: row[name] for header, name in COLUMNS.items()} for row in page["items"]], list(COLUMNS))
+
+
+@operation("GET", "/v1/admin/devices", checks_projects=True, command="device list TENANT", show=_table)
+async def list_devices(operator: Operator, request: DeviceQuery) -> DeviceList:
+    """List devices with their status, including retired ones."""
+    scope = await open_scope(operator, request.project)
+    values = {"scope": scope, "after": request.after or "", "with_retired": request.status in (None, "retired")}
+    found: list[_Found] = []
+    for query in QUERIES[request.status] if request.status else (EVERY_DEVICE,):
+        found += await operator.fetch(_Found, FIND_PAGE.replace("{query}", query), request, **values)
+    names = sorted({each.device for each in found})[: request.limit]
+    return DeviceList(await _describe(operator, scope, names), names[-1] if len(names) == request.limit else None)
+
+
+@operation("GET", "/v1/admin/devices/{device}", checks_projects=True, command="device show TENANT DEVICE")
+async def show_device(operator: Operator, request: DeviceName) -> Device:
+    """Show a device's status and its last report."""
+    await require_visible(operator, request.device)
+    [device] = await _describe(operator, await open_scope(operator), [request.device])
+    return device
+
+
+class NewSilence(Request):
+    """How long the devices of a project may go without a request. Null means for ever."""
+
+    project: ProjectId
+    minutes: Annotated[
+        Annotated[int, Meta(ge=5, le=366 * 24 * 60)] | None, doc("The time without a request.", null_option="--never")
+    ]
+
+
+SET_SILENCE: LiteralString = """
+UPDATE projects SET max_silence = make_interval(mins => %(minutes)s) WHERE tenant = %(tenant)s AND project = %(project)s
+"""
+
+
+def _show_silence(silence: Document) -> str:
+    when = f"silent after {silence['minutes']} minutes" if silence["minutes"] else "never silent"
+    return f"devices of project {silence['project']} are {when}"
+
+
+@operation("POST", "/v1/admin/projects/{project}/silence", command="project silence TENANT PROJECT", show=_show_silence)
+async def set_silence(operator: Operator, request: NewSilence) -> None:
+    """Set the time after which a project's devices count as silent. The default is 15 minutes."""
+    await operator.execute(SET_SILENCE, request)
+    await operator.audit("project.silence", request.project, minutes=request.minutes)

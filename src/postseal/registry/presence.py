@@ -1,0 +1,165 @@
+"""Records when devices were seen, what they sent and what they report. `fleet.py` derives their status from this.
+
+Requests only count in memory. Each process writes its counts once a minute, so a crash or an outage loses some. No
+decision about an event or a delivery depends on them.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final, LiteralString
+
+import msgspec
+import psycopg
+import structlog
+from msgspec import Struct
+
+from postseal.database.pool import Database
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.registry.authentication import VerifiedIdentity
+from postseal.wire.report import DeviceReport
+
+FLUSH_INTERVAL_S: Final = 60.0
+FLUSH_DEVICES: Final = 500  # per transaction
+LAST_FLUSH_TIMEOUT_S: Final = 0.5
+
+_log = structlog.get_logger("postseal.presence")
+
+
+class Activity(Struct):
+    """A device's requests since the last write. Envelopes are counted by project."""
+
+    tenant: str
+    device: str
+    seen_s: float = 0.0
+    accepted: dict[str, int] = {}
+    refused: dict[str, int] = {}
+    has_conflict: bool = False
+
+
+# The rows are sorted, so concurrent writers lock them in the same order. A conflict suggests a clone only if the
+# device sends no reports: a device that reports also causes conflicts while it recovers, and says when it is blocked.
+WRITE_ACTIVITY: LiteralString = """
+UPDATE presence p
+SET last_seen_at = greatest(p.last_seen_at, a.seen_at),
+    last_event_at = CASE WHEN a.accepted ? p.project THEN a.seen_at ELSE p.last_event_at END,
+    cloned_at = CASE WHEN a.has_conflict AND p.reported_at IS NULL THEN a.seen_at ELSE p.cloned_at END,
+    day = a.day,
+    accepted = CASE WHEN p.day = a.day THEN p.accepted ELSE 0 END + coalesce((a.accepted -> p.project)::bigint, 0),
+    refused = CASE WHEN p.day = a.day THEN p.refused ELSE 0 END + coalesce((a.refused -> p.project)::bigint, 0)
+FROM (
+    SELECT *, now() - make_interval(secs => %(now_s)s - seen_s) AS seen_at, (now() AT TIME ZONE 'UTC')::date AS day
+    FROM jsonb_to_recordset(%(rows)s::jsonb)
+         AS r (tenant text, device text, seen_s float8, accepted jsonb, refused jsonb, has_conflict boolean)
+) AS a
+WHERE p.tenant = a.tenant AND p.device = a.device
+"""
+
+# `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.
+# Changing a key is the remedy for a clone, so it discards the history.
+WRITE_REPORT: LiteralString = """
+UPDATE presence p
+SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)s,
+    waiting = o.waiting, rejected = o.rejected, rejected_events = o.events, blocked = o.blocked,
+    oldest_waiting_at = CASE WHEN o.waiting > 0 THEN now() - make_interval(secs => o.oldest_age_s) END,
+    instances = %(instance)s::text
+                || CASE WHEN p.reported_at > k.changed_at THEN (array_remove(p.instances, %(instance)s))[:31] END,
+    cloned_at = CASE WHEN o.blocked = 'sequence_conflict'
+                       OR (p.reported_at > k.changed_at AND %(instance)s = ANY (p.instances[2:]))
+                     THEN now() ELSE p.cloned_at END
+FROM jsonb_to_recordset(%(outboxes)s::jsonb)
+     AS o (project text, waiting integer, oldest_age_s integer, rejected integer, blocked text, events jsonb),
+     (SELECT max(changed_at) AS changed_at FROM keys WHERE tenant = %(tenant)s AND device = %(device)s) AS k
+WHERE p.tenant = %(tenant)s AND p.device = %(device)s AND p.project = o.project
+"""
+
+
+class Presence:
+    """Collects the activity of devices in one process. `database` has the ingest role."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._unwritten: dict[tuple[str, str], Activity] = {}
+
+    def on_seen(self, caller: VerifiedIdentity) -> Activity | None:
+        """Note an authenticated request. Returns the caller's activity if it is a device."""
+        if caller.device is None:
+            return None
+        key = (caller.tenant, caller.device)
+        activity = self._unwritten.get(key) or self._unwritten.setdefault(key, Activity(*key))
+        activity.seen_s = time.monotonic()
+        return activity
+
+    def on_verdict(self, caller: VerifiedIdentity, project: str | None, verdict: Verdict) -> None:
+        """Count an envelope. `project` is None if its route was not valid."""
+        if project is None or (activity := self.on_seen(caller)) is None:
+            return
+        if isinstance(verdict, Receipt):
+            if verdict.outcome is not Outcome.DUPLICATE:
+                activity.accepted[project] = activity.accepted.get(project, 0) + 1
+        elif not verdict.reason.retryable:
+            activity.refused[project] = activity.refused.get(project, 0) + 1
+            activity.has_conflict |= verdict.reason is Reason.SEQUENCE_CONFLICT
+
+    async def store_report(self, caller: VerifiedIdentity, report: DeviceReport) -> None:
+        """Write a device's report with its activity. Other projects than its own are ignored. Raises Unavailable."""
+        self.on_seen(caller)
+        activity = self._unwritten.pop((caller.tenant, caller.device or ""))
+        activity.has_conflict = False  # The report says whether the device could resolve it.
+        outboxes = [
+            msgspec.structs.asdict(outbox)
+            | {"events": [event for event in report.rejected_events if event.project == outbox.project]}
+            for outbox in report.outboxes
+        ]
+        parameters = {
+            "tenant": caller.tenant,
+            "device": caller.device,
+            "version": report.client_version,
+            "instance": report.instance,
+            "disk": report.disk_free_bytes,
+            "outboxes": msgspec.json.encode(outboxes).decode(),
+        }
+
+        async def write(connection: Connection) -> None:
+            await _write_activity([activity], connection)
+            await connection.execute(WRITE_REPORT, parameters)
+
+        await self._database.transact(write, tenant=caller.tenant)
+
+    async def flush(self) -> None:
+        """Write all activity. A failure is logged and loses one batch, because a retry could count it twice."""
+        keys = list(self._unwritten)
+        try:
+            for start in range(0, len(keys), FLUSH_DEVICES):
+                batch = sorted(key for key in keys[start : start + FLUSH_DEVICES] if key in self._unwritten)
+                rows = [self._unwritten.pop(key) for key in batch]
+                await self._database.transact(partial(_write_activity, rows), tenant=None)
+        except (Unavailable, psycopg.Error) as error:
+            _log.warning("presence_not_written", error=type(error).__name__)
+
+    @asynccontextmanager
+    async def flushing(self) -> AsyncGenerator[None]:
+        """Flush once a minute during the block, and at its end."""
+
+        async def run() -> None:
+            while True:
+                await asyncio.sleep(FLUSH_INTERVAL_S)
+                await self.flush()
+
+        task = asyncio.create_task(run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait({task})
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_FLUSH_TIMEOUT_S):
+                    await self.flush()
+
+
+async def _write_activity(rows: list[Activity], connection: Connection) -> None:
+    await connection.execute(f"SELECT {SET_PLANS}")
+    await connection.execute(WRITE_ACTIVITY, {"rows": msgspec.json.encode(rows).decode(), "now_s": time.monotonic()})

@@ -1,0 +1,58 @@
+"""The report in which a device describes its outbox (protocol section 10). Every value is bounded and untrusted.
+
+Unknown members are ignored, so that a newer device can report to an older service.
+"""
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from postseal.wire.envelope import MAX_INTEGER
+from postseal.wire.payload import Id
+
+REPORT_PATH: Final = "/v1/device/report"
+MAX_REPORT_BYTES: Final = 65_536
+MAX_STREAMS: Final = 100
+MAX_LISTED: Final = 20
+MAX_TEXT_CHARACTERS: Final = 200
+MAX_COUNT: Final = 2**31 - 1
+
+Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
+Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._+/!-]{1,64}\Z", max_length=64)]
+Text = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=MAX_TEXT_CHARACTERS)]
+
+
+class RejectedEvent(Struct, frozen=True):
+    """An event that the service refused, without its data. `number` identifies it in the device's outbox."""
+
+    number: Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
+    project: Id
+    kind: Text
+    reason: Text
+    detail: Text
+
+
+class OutboxReport(Struct, frozen=True, rename="camel"):
+    """The outbox of one project. `blocked` is the reason for which the service refuses the whole stream."""
+
+    project: Id
+    waiting: Count
+    oldest_age_s: Count
+    rejected: Count
+    blocked: Word | None = None
+
+
+class DeviceReport(Struct, frozen=True, rename="camel"):
+    """A device's state. `instance` differs between copies of a device, and never returns to an earlier value."""
+
+    client_version: Word
+    instance: Word
+    outboxes: Annotated[list[OutboxReport], Meta(max_length=MAX_STREAMS)]
+    rejected_events: Annotated[list[RejectedEvent], Meta(max_length=MAX_LISTED)] = []
+    disk_free_bytes: Annotated[int, Meta(ge=0, le=MAX_INTEGER)] | None = None
+
+
+class ReportReceipt(Struct, frozen=True, rename="camel"):
+    """`shouldClaim` is true if a command for the client itself is due, which needs no handler."""
+
+    should_claim: bool

@@ -1,0 +1,196 @@
+"""What an operator sees of real devices: statuses, reports and rejected events."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from plane import PROJECT, Opened, Plane, running_plane, send
+
+from postseal.delivery.rejected_events import list_rejected_events
+from postseal.device import Device, Reject, client, report
+from postseal.errors import AdminError
+from postseal.registry import fleet, presence
+from postseal.registry.devices import DeviceName
+from postseal.registry.fleet import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
+from postseal.registry.operation import Operator, Request
+from postseal.wire.report import REPORT_PATH
+from until import until
+
+SENSOR = DeviceName("sensor")
+OUTBOX = {"project": PROJECT, "waiting": 3, "oldestAgeS": 60, "rejected": 1}
+EVENT = {"number": 1, "project": PROJECT, "kind": "a.b", "reason": "payload_invalid", "detail": ""}
+REPORT = {"clientVersion": "1.0", "instance": "a", "outboxes": [OUTBOX], "rejectedEvents": [EVENT]}
+
+
+@pytest.fixture(autouse=True)
+def report_every_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
+
+
+def shown(plane: Plane) -> fleet.Device:
+    return plane.operate(show_device, SENSOR)
+
+
+def having(plane: Plane, status: str) -> list[str]:
+    return [each.device for each in plane.operate(list_devices, DeviceQuery(status=DeviceStatus(status))).items]
+
+
+def refuse(_command: object) -> None:
+    raise Reject("busy")
+
+
+def test_each_filter_finds_its_devices(plane: Plane, opened: Opened, tmp_path: Path):
+    for name in ("copied", "expiring", "fine", "gone", "invalid", "keyless", "locked", "quiet", "stubborn"):
+        plane.enrol(tmp_path / name, name)
+    shutil.copytree(tmp_path / "copied", tmp_path / "copy")
+    for name in ("fine", "copied", "copy"):
+        send(device := opened(tmp_path / name), 1)
+        device.sync()
+    (device := opened(tmp_path / "invalid")).send("acme.unknown", {})
+    device.sync()
+    plane.deliver("stubborn")
+    opened(tmp_path / "stubborn").receive(refuse)
+    plane.retire("gone")
+    plane.query("UPDATE keys SET state = 'revoked' WHERE tenant = %s AND device = 'keyless'")
+    plane.query("UPDATE credentials SET revoked_at = now() WHERE tenant = %s AND device IN ('locked', 'gone')")
+    plane.query("""
+        UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '10 days'
+        WHERE tenant = %s AND device = 'expiring'""")
+    # The service may still write the activity of the enrolment, which cannot be later than that of the others.
+    plane.query("UPDATE presence SET last_seen_at = now() + interval '1 hour' WHERE tenant = %s AND device <> 'quiet'")
+    plane.query("UPDATE projects SET max_silence = '1 microsecond' WHERE tenant = %s")
+
+    expected = {
+        "retired": ["gone"],
+        "cloned": ["copied"],
+        "blocked": ["copied", "keyless", "locked"],
+        "silent": ["quiet"],
+        "refusing": ["invalid", "stubborn"],
+        "expiring": ["expiring"],
+        "online": ["copied", "expiring", "fine", "invalid", "keyless", "locked", "stubborn"],
+    }
+    assert {status: having(plane, status) for status in expected} == expected
+    listed = plane.operate(list_devices, DeviceQuery()).items
+    assert {status: [each.device for each in listed if status in each.statuses] for status in expected} == expected
+    assert (listed[0].status, listed[-1].failed_commands) == ("cloned", 1)
+    page = plane.operate(list_devices, DeviceQuery(status=DeviceStatus.BLOCKED, after="copied", limit=1))
+    assert ([each.device for each in page.items], page.next) == (["keyless"], "keyless")
+    for minutes in (None, 600):
+        plane.operate(set_silence, NewSilence(PROJECT, minutes))
+        assert having(plane, "silent") == []
+
+
+def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
+    assert shown(plane).reported_at_ms is None
+    device.send("acme.unknown", {"secret": "hunter2"})
+    device.sync()
+    plane.deliver("sensor", 2)
+    plane.query("UPDATE streams SET highest = contiguous + 4, above = '\\x0a' WHERE tenant = %s")
+    seen = shown(plane)
+    assert (seen.waiting_events, seen.rejected_events, seen.pending_commands, seen.gaps) == (0, 1, 2, 2)
+    assert seen.client_version not in (None, "unknown")
+    assert seen.disk_free_bytes
+    assert [each.kind for each in plane.operate(list_rejected_events, SENSOR).items] == ["acme.unknown"]
+    assert "hunter2" not in str(plane.query("SELECT * FROM presence WHERE tenant = %s"))
+
+
+def test_only_new_problems_are_reported_early(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 1e6)
+    device.sync()
+    first_ms = shown(plane).reported_at_ms
+    send(device, 1)
+    device.sync()
+    assert shown(plane).reported_at_ms == first_ms
+    device.send("acme.unknown", {})
+    device.sync()
+    assert shown(plane).rejected_events == 1
+
+
+def test_an_idle_device_keeps_reporting(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(client, "IDLE_SYNC_S", 0.05)
+    monkeypatch.setattr(client, "POLL_S", 0.05)
+    with device.connected():
+        until(lambda: shown(plane).reported_at_ms is not None)
+        first_ms = shown(plane).reported_at_ms
+        until(lambda: shown(plane).reported_at_ms != first_ms)
+
+
+def test_an_idle_clone_is_found_until_the_key_changes(plane: Plane, home: Path, opened: Opened):
+    copy, original = opened(shutil.copytree(home, home.with_name("copy"))), opened(home)
+    for device in (original, copy, copy):  # So far, this could be a move to another machine.
+        device.sync()
+    assert shown(plane).statuses == ["online"]
+    original.sync()
+    original.sync()
+    assert shown(plane).status == "cloned"
+    copy.recover()
+    copy.sync()
+    assert shown(plane).statuses == ["online"]
+
+
+def test_requests_are_written_later_even_without_reports(
+    plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(presence, "FLUSH_INTERVAL_S", 1e6)
+    monkeypatch.setattr(presence, "LAST_FLUSH_TIMEOUT_S", 60)
+    monkeypatch.setattr(report.Reporter, "send_if_due", lambda _: False)
+    select = "SELECT last_seen_at > '2020-01-01', accepted, refused FROM presence WHERE tenant = %s"
+    with running_plane(plane.access, plane.signing.parent) as own:
+        plane.enrol(tmp_path / "a", "sensor", url=own.url)
+        plane.query(
+            "UPDATE presence SET last_seen_at = '2000-01-01', day = '2000-01-01', accepted = 9 WHERE tenant = %s"
+        )
+        for home in (tmp_path / "a", shutil.copytree(tmp_path / "a", tmp_path / "b")):
+            send(device := opened(home), 1, 2)
+            device.sync()
+        assert plane.query(select) == [(False, 9, 0)]
+        assert shown(plane).events_today == 0
+    assert plane.query(select) == [(True, 2, 2)]
+    assert shown(plane).status == "cloned"
+
+
+def test_any_request_counts_as_seen(plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(presence, "FLUSH_INTERVAL_S", 0.02)
+    with running_plane(plane.access, plane.signing.parent) as own:
+        plane.enrol(tmp_path / "a", "sensor", url=own.url)  # The client then fetches the signing keys.
+        until(lambda: plane.query("SELECT day IS NOT NULL FROM presence WHERE tenant = %s") == [(True,)])
+
+
+def test_reports_are_bounded_and_signed(plane: Plane, device: Device):
+    hostile: list[dict[str, Any]] = [
+        {"clientVersion": "\x1b[2J"},
+        {"instance": "a" * 65},
+        {"diskFreeBytes": 2**63},
+        {"outboxes": [OUTBOX] * 101},
+        {"outboxes": [OUTBOX | {"waiting": 2**31}]},
+        {"outboxes": [OUTBOX | {"oldestAgeS": -1}]},
+        {"rejectedEvents": [EVENT] * 21},
+        {"rejectedEvents": [EVENT | {"detail": "\0"}]},
+    ]
+    assert {device._up.post(REPORT_PATH, REPORT | each).reason for each in hostile} == {"request_invalid"}
+    assert device._up.post(REPORT_PATH, REPORT, seed=bytes(32)).reason == "key_unknown"
+    assert shown(plane).reported_at_ms is None
+    outboxes = [OUTBOX | {"oldestAgeS": 2**31 - 1}] * 2 + [OUTBOX | {"project": "foreign"}]
+    assert not device._up.post(REPORT_PATH, REPORT | {"outboxes": outboxes}).reason
+    assert shown(plane).waiting_events == 3
+
+
+def test_a_report_stays_in_its_tenant_and_project(service: Plane, opened: Opened, tmp_path: Path):
+    plane, other = service.with_tenant(PROJECT, "zeus"), service.with_tenant()
+    plane.enrol(tmp_path / "a", "sensor", PROJECT, "zeus")
+    plane.enrol(tmp_path / "b", "hidden")
+    other.enrol(tmp_path / "c", "sensor")
+    assert not opened(tmp_path / "a")._up.post(REPORT_PATH, REPORT).reason
+    assert (shown(plane).status, shown(other).status) == ("refusing", "online")
+
+    async def look(operator: Operator, _: Request) -> None:
+        operator.projects = frozenset(["zeus"])
+        [seen] = (await list_devices(operator, DeviceQuery())).items
+        assert (seen.projects, seen.statuses, seen.rejected_events) == (["zeus"], ["online"], None)
+        assert not (await list_devices(operator, DeviceQuery(status=DeviceStatus.REFUSING))).items
+        assert not (await list_rejected_events(operator, SENSOR)).items
+        with pytest.raises(AdminError):
+            await show_device(operator, DeviceName("hidden"))
+
+    plane.operate(look, Request())
