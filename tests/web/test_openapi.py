@@ -259,6 +259,10 @@ def good_fleet(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]
     yield "GET /v1/admin/devices/{device}/rejected-events", "operator", device
     yield "POST /v1/admin/projects/{project}/devices/{device}/retry-rejected", "operator", device | {"body": {}}
     yield "POST /v1/admin/projects/{project}/silence", "operator", device | {"body": {"minutes": None}}
+    yield "POST /v1/admin/alerts/webhook", "operator", {"body": {"project": "apollo", "destination": "orders"}}
+    for name in ("", "/feed", "/status"):
+        yield f"GET /v1/admin/alerts{name}", "operator", {}
+    yield "POST /v1/admin/alerts/webhook/remove", "operator", {}
 
 
 def good_renewals(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:

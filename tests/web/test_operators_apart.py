@@ -40,6 +40,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/credentials": [{"role": role, "projects": ["apollo", "zeus"]} for role in ("consumer", "sender")],
     "/keys": [{"device": device, "publicKey": ..., "overlapS": 0} for device in DEVICES],
     "/kinds": [{"schema": infer_schema([{"kind": "acme.note"}])}],
+    "/alerts/webhook": [{"project": "apollo", "destination": "orders"}],
     "/projects/{project}/silence": [{"minutes": 5}],
     "/projects/{project}/devices/{device}/retry-rejected": [{}],
     "/retention": [{"days": 1}],
@@ -65,7 +66,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
         for act in acts
     },
 }
-OF_TENANT = ("tenants", "kinds", "holds", "signing_keys", "keysets")
+OF_TENANT = ("alert_feeds", "tenants", "kinds", "holds", "signing_keys", "keysets")
 """What no operator of one project alone may change."""
 TABLES = "SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r'"
 

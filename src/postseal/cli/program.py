@@ -33,6 +33,7 @@ NOUNS = {
     "tenant": "Manage tenants.",
     "project": "Manage a tenant's projects.",
     "device": "Manage devices, or act as a device.",
+    "alert": "List alerts and choose their webhook.",
     "rejected-event": "List and retry the rejected events of a device.",
     "credential": "Manage consumer, sender and operator credentials.",
     "key": "Manage device keys and signing keys.",

@@ -43,6 +43,10 @@ class Access:
         """False while the embedded database's disk is almost full."""
         return self.disk is None or self.disk.has_room
 
+    def is_disk_low(self) -> bool:
+        """Whether the embedded database's disk has less than twice the space at which writes stop."""
+        return self.disk is not None and self.disk.free_bytes < 2 * self.disk.min_free_bytes
+
     def of(self, part: Part) -> str:
         """The connection string of one part's role."""
         return conninfo_for(self.owner, user=f"{self.prefix}_{part}", passfile=str(self.passfile))

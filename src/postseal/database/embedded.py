@@ -576,7 +576,7 @@ class Disk:
 
     def __init__(self, home: Home, *, min_free_bytes: int, log: FilteringBoundLogger) -> None:
         self._home = home
-        self._min_free_bytes = min_free_bytes
+        self.min_free_bytes = min_free_bytes
         self._log = log
         self.free_bytes = 0
         self.has_room = True
@@ -585,7 +585,7 @@ class Disk:
     def check(self) -> None:
         """Update `free_bytes` and `has_room`, and log a change. A disk that cannot be measured has no room."""
         # Resuming at the limit itself would flap, because each accepted envelope takes space.
-        needed = self._min_free_bytes if self.has_room else self._min_free_bytes * 5 // 4
+        needed = self.min_free_bytes if self.has_room else self.min_free_bytes * 5 // 4
         why = None
         try:
             self.free_bytes = shutil.disk_usage(self._home.root).free
@@ -596,7 +596,7 @@ class Disk:
         if self.has_room != (why is None):
             self.has_room = why is None
             event = "embedded_database_disk_has_room" if self.has_room else "embedded_database_disk_low"
-            self._log.warning(event, why=why, free_mb=self.free_bytes // MIB, min_free_mb=self._min_free_bytes // MIB)
+            self._log.warning(event, why=why, free_mb=self.free_bytes // MIB, min_free_mb=self.min_free_bytes // MIB)
 
 
 @contextmanager

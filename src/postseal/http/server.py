@@ -224,6 +224,7 @@ async def run(
         service = await enter(
             running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
         )
+        await enter(service.evaluator.running())
         service.sampler.sweeper = sweeper
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)

@@ -4,6 +4,7 @@ OPERATION_MODULES = {
     "postseal.registry.tenants": ("tenant", "project", "login"),
     "postseal.registry.devices": ("device",),
     "postseal.registry.fleet": ("device", "project"),
+    "postseal.delivery.alerts": ("alert",),
     "postseal.delivery.rejected_events": ("rejected-event",),
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.keys": ("key",),

@@ -12,6 +12,7 @@ from functools import partial
 
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
+from postseal.delivery import alerts
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
 from postseal.delivery.pull import PullQueue
@@ -23,6 +24,7 @@ from postseal.ingest.receive import Inbox
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
+from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
@@ -49,6 +51,7 @@ class Service:
     waiting: LongPolls
     authenticator: Authenticator
     presence: Presence
+    evaluator: alerts.Evaluator
     inbox: Inbox
     committer: Committer
     kinds: Kinds
@@ -131,6 +134,7 @@ async def running_service(
         waiting=waiting,
         authenticator=authenticator,
         presence=presence,
+        evaluator=alerts.Evaluator(Operator(admin, settings, alerts.ACCOUNT), outbox, access.is_disk_low),
         inbox=inbox,
         committer=committer,
         kinds=outbox.kinds,

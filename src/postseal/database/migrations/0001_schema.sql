@@ -655,6 +655,52 @@ GRANT SELECT, INSERT, UPDATE (state, code, project, has_expiry), DELETE ON settl
 GRANT SELECT, INSERT ON settlements TO {prefix}_delivery;
 
 
+-- Alerts
+
+-- The newest position of a tenant's alert feed. Evaluating a rule locks this row first.
+CREATE TABLE alert_feeds (
+    tenant       text COLLATE "C" PRIMARY KEY REFERENCES tenants,
+    head         bigint NOT NULL DEFAULT 0,
+    evaluated_at timestamptz NOT NULL DEFAULT '-infinity',
+    -- The webhook's destination, and the last position that was enqueued for it.
+    project      text COLLATE "C",
+    destination  text COLLATE "C",
+    pushed       bigint NOT NULL DEFAULT 0 CHECK (pushed <= head)
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT, UPDATE (head, evaluated_at, project, destination, pushed) ON alert_feeds TO {prefix}_admin;
+
+-- Problems from their first observation until they are resolved. An empty project stands for the whole tenant.
+CREATE TABLE incidents (
+    tenant     text COLLATE "C" NOT NULL,
+    kind       text COLLATE "C" NOT NULL,
+    project    text COLLATE "C" NOT NULL,
+    subject    text COLLATE "C" NOT NULL,
+    incident   uuid NOT NULL DEFAULT gen_random_uuid(),
+    detail     text NOT NULL,
+    -- Whether the last evaluation found the problem, and when that changed.
+    is_present boolean NOT NULL,
+    changed_at timestamptz NOT NULL DEFAULT now(),
+    fired_at   timestamptz,
+    PRIMARY KEY (tenant, kind, project, subject)
+);
+GRANT SELECT, INSERT, UPDATE (is_present, changed_at, fired_at), DELETE ON incidents TO {prefix}_admin;
+
+-- One entry when an incident fires, and one when it is resolved. Entries are deleted after 90 days.
+CREATE TABLE alert_entries (
+    tenant      text COLLATE "C" NOT NULL,
+    position    bigint NOT NULL,
+    incident    uuid NOT NULL,
+    kind        text COLLATE "C" NOT NULL,
+    project     text COLLATE "C" NOT NULL,
+    subject     text COLLATE "C" NOT NULL,
+    detail      text NOT NULL,
+    fired_at    timestamptz NOT NULL,
+    resolved_at timestamptz,
+    PRIMARY KEY (tenant, position)
+);
+GRANT SELECT, INSERT, DELETE ON alert_entries TO {prefix}_admin;
+
+
 -- Audit events
 
 -- Append-only: no role may update or delete. `xid` and `salt` are for a transparency log, which needs the order of

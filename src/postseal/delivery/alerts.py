@@ -1,0 +1,506 @@
+"""Alerts: their rules, the tenant's alert feed, and its webhook (docs/fleet.md).
+
+A rule is a query for the subjects that have a problem now. An incident fires once its problem has lasted for the rule's
+delay, and is resolved once the problem has been absent for RESOLVE_AFTER_S. Both steps append to the feed in the same
+transaction, under a lock on the feed's row. So any number of processes announce each step exactly once.
+
+The webhook is an ordinary push destination. Feed entries are enqueued with idempotency keys before the cursor moves.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager
+from enum import StrEnum
+from typing import Annotated, Final, Literal, LiteralString
+
+import structlog
+from msgspec import Meta, Struct
+
+from postseal.database.transaction import SET_PLANS
+from postseal.delivery.destinations import FAILING
+from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
+from postseal.errors import AdminError, Reason, Refused
+from postseal.logs import where
+from postseal.registry import fleet, signing_keys
+from postseal.registry.fleet import DeviceStatus
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    Id,
+    Limit,
+    Operator,
+    ProjectFilter,
+    ProjectId,
+    Request,
+    Result,
+    doc,
+    operation,
+)
+from postseal.rules.delivery import EnqueueCode
+from postseal.wire.envelope import MAX_INTEGER
+
+EVALUATE_EVERY_S: Final = 60.0
+RESOLVE_AFTER_S: Final = 300
+MAX_CHANGES: Final = 5_000
+"""Per rule and evaluation. A larger incident takes several evaluations."""
+REST_FACTOR: Final = 4
+"""After each tenant a process rests this many times as long as it worked."""
+ACCOUNT: Final = "service:alerts"
+
+_log = structlog.get_logger("postseal.alerts")
+
+
+class AlertKind(StrEnum):
+    """The problem that an alert reports."""
+
+    DEVICE_SILENT = "device_silent"
+    DEVICE_CLONED = "device_cloned"
+    DEVICE_BLOCKED = "device_blocked"
+    DESTINATION_FAILING = "destination_failing"
+    DEAD_LETTERS = "dead_letters"
+    CREDENTIAL_EXPIRING = "credential_expiring"
+    KEY_EXPIRING = "key_expiring"
+    DISK_LOW = "disk_low"
+    NO_PROGRESS = "no_progress"
+
+
+# These queries return a device and a project, like the queries in `fleet.py`.
+
+# After a normal rotation the device signs with its new key, and the end of the old key is harmless.
+DEVICE_KEY_ENDS: LiteralString = """
+SELECT device, NULL FROM keys k
+WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3 days'
+  AND (
+      SELECT NOT bool_or(o.state = 'active')
+             OR max(u.last_at) FILTER (WHERE o.keyid = k.keyid)
+                > greatest(k.changed_at, max(u.last_at) FILTER (WHERE o.state = 'active'))
+      FROM keys o, LATERAL (SELECT max(last_at) FROM key_uses WHERE tenant = o.tenant AND keyid = o.keyid) u (last_at)
+      WHERE o.tenant = k.tenant AND o.device = k.device
+  )
+"""
+DEVICE_DISK_LOW: LiteralString = f"{fleet.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
+OUTBOX_STALLED: LiteralString = f"""{fleet.SEEN}
+AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
+"""
+
+
+def _about_devices(detail: LiteralString, *queries: LiteralString) -> LiteralString:
+    found = fleet.IN_SCOPE.replace("{query}", " UNION ALL ".join(queries))
+    return f"SELECT s.project, 'device/' || found.device, '{detail}' {found} WHERE NOT s.retired"
+
+
+# These queries return a project, a subject and a detail. An empty project stands for the whole tenant.
+
+PUSH_DESTINATIONS: LiteralString = """
+FROM destinations d
+CROSS JOIN LATERAL (SELECT * FROM destination_health WHERE tenant = d.tenant AND stream = d.stream LIMIT 1) AS h
+WHERE d.tenant = %(tenant)s AND d.mode = 'push'
+"""
+DESTINATION_FAILS: LiteralString = f"""
+SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_code) {PUSH_DESTINATIONS}
+  AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
+"""
+PUSH_STALLED: LiteralString = """
+SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that no worker sends' {destinations}
+  AND d.disabled_at IS NULL AND h.failing_since IS NULL
+  AND greatest(h.last_success_at, h.paused_until, '-infinity') < now() - interval '15 minutes'
+  AND EXISTS (
+      SELECT FROM queue q
+      WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = 'push' AND q.stage IN ('fresh', 'retry', 'leased')
+        AND q.due_at < now() - interval '15 minutes'
+  )
+""".replace("{destinations}", PUSH_DESTINATIONS)
+SUBSCRIPTION_STALLED: LiteralString = """
+SELECT project, 'subscription/' || subscription, 'has events that no reader acknowledges' FROM subscription_cursors c
+WHERE tenant = %(tenant)s AND coalesce(acknowledged_at, '-infinity') < now() - interval '15 minutes'
+  AND (SELECT appended_at FROM feed_ranges r
+       WHERE r.tenant = c.tenant AND r.project = c.project AND r.last_position > c.position
+       ORDER BY r.last_position LIMIT 1) < now() - interval '15 minutes'
+"""
+HAS_DEAD_LETTERS: LiteralString = """
+SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
+FROM destinations d
+CROSS JOIN LATERAL (
+    SELECT code FROM settlements WHERE tenant = d.tenant AND stream = d.stream AND state = 'dead'
+    ORDER BY settled_at DESC LIMIT 1
+) AS s
+WHERE d.tenant = %(tenant)s AND d.highest > 0
+"""
+CREDENTIAL_ENDS: LiteralString = """
+SELECT CASE WHEN cardinality(projects) = 1 THEN projects[1] ELSE '' END, 'credential/' || credential_id,
+       concat('of ', role, ' ', account, ' expires at ', to_char(expires_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MIZ'))
+FROM credentials c WHERE tenant = %(tenant)s AND device IS NULL AND expires_at > now() - interval '7 days' AND {soon}
+""".replace("{soon}", fleet.EXPIRES_SOON)
+SIGNING_KEY_ENDS: LiteralString = """
+SELECT '', 'key/' || keyid, 'is about to expire, and the tenant has no active signing key' FROM signing_keys
+WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
+  AND NOT EXISTS (SELECT FROM signing_keys WHERE tenant = %(tenant)s AND state = 'active')
+"""
+DATABASE_DISK_LOW: LiteralString = "SELECT '', 'database', 'is running out of disk space' WHERE %(is_disk_low)s"
+
+
+class Rule(Struct, frozen=True):
+    """The queries of one kind of alert, and how long a problem must last before the alert fires."""
+
+    kind: AlertKind
+    queries: list[LiteralString]
+    delay_s: int = 0
+
+
+RULES: Final = (
+    # The delay lets devices return after an outage of the service.
+    Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", fleet.SILENT)], delay_s=180),
+    Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", fleet.CLONED)]),
+    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *fleet.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
+    Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS], delay_s=300),
+    Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
+    Rule(AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", fleet.EXPIRING), CREDENTIAL_ENDS]),
+    Rule(AlertKind.KEY_EXPIRING, [_about_devices("uses a key that ends soon", DEVICE_KEY_ENDS), SIGNING_KEY_ENDS]),
+    Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB free", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
+    Rule(
+        AlertKind.NO_PROGRESS,
+        [_about_devices("has events that do not arrive", OUTBOX_STALLED), PUSH_STALLED, SUBSCRIPTION_STALLED],
+        delay_s=180,
+    ),
+)
+
+
+class Alert(Result):
+    """An incident that has fired. `detail` describes the subject at the incident's start."""
+
+    incident: str
+    kind: AlertKind
+    project: str | None
+    subject: str
+    detail: str
+    fired_at_ms: int
+
+
+class AlertEntry(Alert):
+    """An entry of the alert feed. An incident has one entry for each state."""
+
+    position: int
+    state: Literal["firing", "resolved"]
+    resolved_at_ms: int | None
+
+
+class _Tenant(Struct):
+    tenant: str
+
+
+class _Webhook(Struct):
+    project: str
+    destination: str
+    pushed: int
+
+
+CREATE_FEEDS: LiteralString = """
+INSERT INTO alert_feeds (tenant)
+(SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds) ORDER BY tenant
+ON CONFLICT DO NOTHING
+"""
+# A claim only spreads the work. The second comparison applies after the clock was set back.
+CLAIM_TENANT: LiteralString = """
+UPDATE alert_feeds SET evaluated_at = now()
+WHERE tenant = (
+    SELECT tenant FROM alert_feeds
+    WHERE tenant > %(after)s AND (evaluated_at <= now() - make_interval(secs => %(every_s)s)
+                                  OR evaluated_at > clock_timestamp())
+    ORDER BY tenant LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+)
+RETURNING tenant
+"""
+LOCK_FEED: LiteralString = "SELECT FROM alert_feeds WHERE tenant = %(tenant)s FOR NO KEY UPDATE"
+# Only changes are written, so a lasting problem costs no writes.
+OBSERVE: LiteralString = """
+WITH found AS MATERIALIZED (
+    SELECT project COLLATE "C", subject COLLATE "C", min(detail) AS detail
+    FROM ({query}) AS f (project, subject, detail) GROUP BY 1, 2
+), known AS MATERIALIZED (
+    SELECT project, subject, detail FROM incidents WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present
+)
+INSERT INTO incidents (tenant, kind, project, subject, detail, is_present)
+SELECT %(tenant)s, %(kind)s, project, subject, coalesce(f.detail, k.detail), f.detail IS NOT NULL
+FROM found f FULL JOIN known k USING (project, subject)
+WHERE f.detail IS NULL OR k.detail IS NULL
+LIMIT %(limit)s
+ON CONFLICT (tenant, kind, project, subject) DO UPDATE SET is_present = excluded.is_present, changed_at = now()
+"""
+ANNOUNCE: LiteralString = """
+WITH fired AS (
+    UPDATE incidents SET fired_at = now()
+    WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present AND fired_at IS NULL
+      AND changed_at <= now() - make_interval(secs => %(delay_s)s)
+    RETURNING *, NULL::timestamptz AS resolved_at
+), ended AS (
+    DELETE FROM incidents
+    WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present
+      AND (fired_at IS NULL OR changed_at <= now() - make_interval(secs => %(resolve_after_s)s))
+    RETURNING *, now() AS resolved_at
+), appended AS (
+    INSERT INTO alert_entries (tenant, position, incident, kind, project, subject, detail, fired_at, resolved_at)
+    SELECT tenant, (SELECT head FROM alert_feeds WHERE tenant = %(tenant)s) + row_number() OVER (),
+           incident, kind, project, subject, detail, fired_at, resolved_at
+    FROM (TABLE fired UNION ALL TABLE ended) AS changed WHERE fired_at IS NOT NULL
+    RETURNING position
+)
+UPDATE alert_feeds SET head = (SELECT max(position) FROM appended) WHERE tenant = %(tenant)s AND EXISTS (TABLE appended)
+"""
+TRIM: LiteralString = """
+DELETE FROM alert_entries
+WHERE tenant = %(tenant)s AND position < (SELECT min(position) + %(limit)s FROM alert_entries WHERE tenant = %(tenant)s)
+  AND coalesce(resolved_at, fired_at) < now() - interval '90 days'
+"""
+# After the destination is deleted, a device can take its name, and must not get the alerts.
+FIND_WEBHOOK: LiteralString = """
+SELECT project, destination, pushed FROM alert_feeds f WHERE tenant = %(tenant)s AND EXISTS (
+    SELECT FROM destinations d
+    WHERE (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination) AND d.url IS NOT NULL
+)
+"""
+ADVANCE: LiteralString = "UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s) WHERE tenant = %(tenant)s"
+
+
+class Evaluator:
+    """Evaluates the rules and enqueues alerts for webhooks. `operator` is a local operator of all tenants."""
+
+    def __init__(self, operator: Operator, outbox: Outbox, is_disk_low: Callable[[], bool]) -> None:
+        self._operator, self._outbox, self._is_disk_low = operator, outbox, is_disk_low
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Evaluate once a minute during the block."""
+
+        async def run() -> None:
+            while True:
+                await asyncio.sleep(EVALUATE_EVERY_S)
+                with _logging_errors():
+                    await self.once()
+
+        task = asyncio.create_task(run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait({task})
+
+    async def once(self) -> None:
+        """Evaluate the tenants that no process has evaluated recently. Raises Unavailable."""
+        await self._operator.transact(Operator.execute, CREATE_FEEDS)
+        tenant = ""
+        while tenant := await self._operator.transact(_claim_tenant, tenant):
+            operator, started_s = self._operator.for_tenant(tenant), time.monotonic()
+            for rule in RULES:
+                with _logging_errors(tenant=tenant, kind=rule.kind):
+                    await operator.transact(self._apply, rule)
+            with _logging_errors(tenant=tenant):
+                await self._push(operator)
+                await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
+            await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
+
+    async def _apply(self, operator: Operator, rule: Rule) -> None:
+        await operator.execute(LOCK_FEED)
+        scope, kind = await fleet.open_scope(operator), rule.kind.value
+        observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
+        await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
+        await operator.execute(ANNOUNCE, kind=kind, delay_s=rule.delay_s, resolve_after_s=RESOLVE_AFTER_S)
+
+    async def _push(self, operator: Operator) -> None:
+        """Enqueue new feed entries. If the destination does not take them, the next evaluation tries again."""
+        for _ in range(MAX_CHANGES // MAX_ENQUEUED):
+            if not (webhooks := await operator.transact(Operator.fetch, _Webhook, FIND_WEBHOOK)):
+                return
+            [webhook] = webhooks
+            entries = (await read_alert_feed(operator, AlertFeedQuery(after=webhook.pushed, limit=MAX_ENQUEUED))).items
+            if not entries:
+                return
+            # An alert about the webhook would add to the failures that it reports.
+            itself = (webhook.project, f"destination/{webhook.destination}")
+            if requests := [_request(webhook, each) for each in entries if (each.project, each.subject) != itself]:
+                for result in await self._outbox.enqueue(operator.tenant, webhook.project, requests, ACCOUNT):
+                    # A conflict would last for ever, and block all later alerts.
+                    if isinstance(result, NotEnqueued) and result.code is not EnqueueCode.IDEMPOTENCY_CONFLICT:
+                        _log.warning("alerts_not_pushed", tenant=operator.tenant, code=result.code.value)
+                        return
+            await operator.transact(Operator.execute, ADVANCE, position=entries[-1].position)
+
+
+async def _claim_tenant(operator: Operator, after: str) -> str:
+    claimed = await operator.fetch(_Tenant, CLAIM_TENANT, after=after, every_s=EVALUATE_EVERY_S)
+    return claimed[0].tenant if claimed else ""
+
+
+def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
+    data = {
+        "kind": "alert",
+        "incident": entry.incident,
+        "state": entry.state,
+        "alert": entry.kind,
+        "subject": entry.subject,
+        "text": f"{entry.state}: {entry.subject} {entry.detail}",
+        "atMs": entry.resolved_at_ms or entry.fired_at_ms,
+    } | ({"project": entry.project} if entry.project else {})
+    key = f"alert:{entry.incident}:{entry.state}"
+    return DeliveryRequest(destination=webhook.destination, data=data, idempotency_key=key)
+
+
+@contextmanager
+def _logging_errors(**context: str) -> Generator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - one rule or tenant must not stop the others
+        _log.warning("alerts_not_evaluated", error=type(error).__name__, at=where(error), **context)
+
+
+# Operations
+
+
+class AlertFilter(Request):
+    """Filters for alerts. Only operators of all projects see alerts that have no project."""
+
+    project: ProjectFilter = None
+    kind: Annotated[AlertKind | None, doc("Only this kind.")] = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+class AlertQuery(AlertFilter):
+    """A page of firing alerts."""
+
+    after: Annotated[str, Meta(pattern=r"^[!-~]*\Z", max_length=300)] = ""
+
+
+class AlertList(Result):
+    """Alerts by kind, project and subject. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[Alert]
+    next: str | None
+
+
+MATCHES: LiteralString = """
+    a.tenant = %(tenant)s AND (%(covers_tenant)s OR a.project = ANY (%(allowed_projects)s::text[]))
+AND (%(project)s::text IS NULL OR a.project = %(project)s) AND (%(kind)s::text IS NULL OR a.kind = %(kind)s)
+"""
+LIST: LiteralString = """
+SELECT incident, kind, nullif(project, '') AS project, subject, detail, fired_at FROM incidents a
+WHERE {matches} AND fired_at IS NOT NULL
+  AND (kind, project, subject)
+      > (split_part(%(after)s, ':', 1), split_part(%(after)s, ':', 2), split_part(%(after)s, ':', 3))
+ORDER BY a.kind, a.project, a.subject LIMIT %(limit)s
+""".replace("{matches}", MATCHES)
+COLUMNS: Final = ("kind", "project", "subject", "detail", "firedAtMs")
+
+
+@operation("GET", "/v1/admin/alerts", checks_projects=True, command="alert list TENANT", columns=COLUMNS)
+async def list_alerts(operator: Operator, request: AlertQuery) -> AlertList:
+    """List the alerts that are firing."""
+    await operator.execute(f"SELECT {SET_PLANS}")
+    items = await operator.fetch(Alert, LIST, request, covers_tenant=await operator.covers_tenant())
+    if len(items) < request.limit:
+        return AlertList(items, None)
+    return AlertList(items, f"{items[-1].kind}:{items[-1].project or ''}:{items[-1].subject}")
+
+
+class AlertFeedQuery(AlertFilter):
+    """A page of the alert feed."""
+
+    after: Annotated[int, Meta(ge=0, le=MAX_INTEGER), doc("Only entries after this one.", metavar="POSITION")] = 0
+
+
+class AlertFeed(Result):
+    """Entries in commit order. `next` is null at the end. Poll with the last position as `after`."""
+
+    items: list[AlertEntry]
+    next: int | None
+
+
+READ_FEED: LiteralString = """
+SELECT position, CASE WHEN resolved_at IS NULL THEN 'firing' ELSE 'resolved' END AS state,
+       incident, kind, nullif(project, '') AS project, subject, detail, fired_at, resolved_at
+FROM alert_entries a WHERE {matches} AND position > %(after)s ORDER BY position LIMIT %(limit)s
+""".replace("{matches}", MATCHES)
+
+
+@operation(
+    "GET",
+    "/v1/admin/alerts/feed",
+    checks_projects=True,
+    command="alert feed TENANT",
+    paged=True,
+    columns=("position", "state", *COLUMNS, "resolvedAtMs"),
+)
+async def read_alert_feed(operator: Operator, request: AlertFeedQuery) -> AlertFeed:
+    """List when alerts fired and were resolved in the last 90 days, oldest first."""
+    await operator.execute(f"SELECT {SET_PLANS}")
+    items = await operator.fetch(AlertEntry, READ_FEED, request, covers_tenant=await operator.covers_tenant())
+    return AlertFeed(items, items[-1].position if len(items) == request.limit else None)
+
+
+class AlertStatus(Result):
+    """The last evaluation, the webhook's destination, and the number of entries that are not enqueued for it yet."""
+
+    evaluated_at_ms: int | None = None
+    project: str | None = None
+    destination: str | None = None
+    waiting: int | None = None
+
+
+SHOW_STATUS: LiteralString = """
+SELECT nullif(evaluated_at, '-infinity') AS evaluated_at, project, destination,
+       CASE WHEN destination IS NOT NULL THEN head - pushed END AS waiting
+FROM alert_feeds WHERE tenant = %(tenant)s
+"""
+
+
+@operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
+async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
+    """Show when alerts were last evaluated, and where they are pushed."""
+    return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
+
+
+class AlertWebhook(Request):
+    """The push destination that receives the alerts of all projects."""
+
+    project: ProjectId
+    destination: Annotated[Id, doc("A push destination.")]
+
+
+# A new webhook starts at the head. A replacement also gets the entries that its predecessor did not take.
+SET_WEBHOOK: LiteralString = """
+INSERT INTO alert_feeds AS f (tenant, project, destination)
+SELECT tenant, project, destination FROM destinations
+WHERE tenant = %(tenant)s AND project = %(project)s AND destination = %(destination)s AND url IS NOT NULL
+ON CONFLICT (tenant) DO UPDATE
+SET project = excluded.project, destination = excluded.destination,
+    pushed = CASE WHEN f.destination IS NULL THEN f.head ELSE f.pushed END
+"""
+
+
+@operation(
+    "POST",
+    "/v1/admin/alerts/webhook",
+    errors=[Reason.CONFLICT],
+    command="alert webhook TENANT PROJECT DESTINATION",
+    show="new alerts of tenant {tenant} go to destination {destination}",
+)
+async def set_alert_webhook(operator: Operator, request: AlertWebhook) -> None:
+    """Push the tenant's future alerts to a destination."""
+    if not await operator.covers_tenant():
+        raise Refused(Reason.ROLE_FORBIDDEN, "alerts cover all projects: use a credential that has all of them")
+    if not await operator.execute(SET_WEBHOOK, request):
+        problem = f"project {request.project!r} has no push destination {request.destination!r}"
+        raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal destination create`")
+    if not await operator.execute(signing_keys.FIND_ACTIVE):
+        raise AdminError(Reason.CONFLICT, "the tenant has no key to sign alerts: run `postseal key create`")
+    await operator.audit("alert.webhook", request.project, destination=request.destination)
+
+
+@operation(
+    "POST",
+    "/v1/admin/alerts/webhook/remove",
+    command="alert webhook TENANT --remove",
+    show="alerts of tenant {tenant} are not pushed",
+)
+async def remove_alert_webhook(operator: Operator, _: Request) -> None:
+    """Stop pushing alerts."""
+    await operator.execute("UPDATE alert_feeds SET project = NULL, destination = NULL WHERE tenant = %(tenant)s")
+    await operator.audit("alert.webhook", destination=None)

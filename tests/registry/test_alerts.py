@@ -1,0 +1,196 @@
+"""Alert rules, hysteresis, concurrent evaluation and the webhook. Tests move stored times instead of waiting."""
+
+import re
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from fleet import add_key, as_owner, enrol, issue, local_operator
+from outgoing import delivery_request, new_destination, new_tenant, signing_key
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery import alerts
+from postseal.delivery.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator
+from postseal.delivery.enqueue import Outbox, outbox_of
+from postseal.errors import AdminError, Refused
+from postseal.registry.operation import Operator, Request
+from postseal.settings import Settings
+from postseal.wire import ed25519
+from until import until_async
+
+pytestmark = pytest.mark.anyio
+
+SILENCE = "UPDATE presence SET last_seen_at = now() - interval '1 hour'"
+RETURN = "UPDATE presence SET last_seen_at = now()"
+CLONE = "UPDATE presence SET cloned_at = now()"
+WAIT = "UPDATE incidents SET changed_at = changed_at - interval '1 hour'"
+ON_CALL = AlertWebhook("apollo", "on-call")
+
+
+@dataclass
+class Watched:
+    """The tenant acme with the device sensor."""
+
+    access: Access
+    operator: Operator
+    outbox: Outbox
+    is_disk_low: bool = False
+
+    def evaluator(self) -> Evaluator:
+        """Return the evaluator of another process."""
+        return Evaluator(local_operator(self.operator.database, None), self.outbox, lambda: self.is_disk_low)
+
+    def execute(self, statement: str) -> None:
+        """Run SQL as the owner."""
+        with as_owner(self.access) as owner:
+            owner.execute(statement.encode())
+
+    async def evaluate(self, *statements: str) -> list[str]:
+        """Evaluate after each statement, and return the states in the feed."""
+        with capture_logs() as logged:
+            for statement in statements:
+                self.execute(statement)
+                await self.evaluator().once()
+        assert not [line for line in logged if line["event"] == "alerts_not_evaluated"]
+        return [each.state for each in (await alerts.read_alert_feed(self.operator, AlertFeedQuery())).items]
+
+    async def firing(self) -> set[str]:
+        """Return the kinds and subjects of the firing alerts."""
+        return {f"{each.kind} {each.subject}" for each in (await alerts.list_alerts(self.operator, AlertQuery())).items}
+
+
+@pytest.fixture
+async def watched(
+    access: Access, operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Watched]:
+    monkeypatch.setattr(alerts, "EVALUATE_EVERY_S", 0.0)
+    monkeypatch.setattr(alerts, "REST_FACTOR", 0)
+    enrol(access, "sensor")
+    signing_key(access, tmp_path / "keys")
+    async with Database(access.of(Part.DELIVERY), prepare=False) as delivery:
+        watched = Watched(access, operator, outbox_of(Settings(signing_keys_dir=str(tmp_path / "keys")), delivery))
+        watched.execute("INSERT INTO presence VALUES ('acme', 'sensor', 'apollo') ON CONFLICT DO NOTHING")
+        yield watched
+
+
+async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: Access):
+    orders, idle = new_destination(access), new_destination(access, "idle")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request(), delivery_request("idle")], "test")
+    consumer = issue(access, "acme", None, ["apollo"], "consumer").credential_id
+    stuck, rotated = enrol(access, "stuck"), enrol(access, "rotated")
+    for device in (stuck, rotated):
+        add_key(access, device, ed25519.generate())
+    enrol(access, "locked")
+    healthy = """
+        INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now(), false);
+        UPDATE presence SET reported_at = now(), disk_free_bytes = 1e9, waiting = 5, last_event_at = now(),
+                            oldest_waiting_at = now() - interval '1 day'"""
+    assert await watched.evaluate(healthy, WAIT) == []
+
+    orders.end(1, "dead", "status_5xx")
+    idle.queued(1, "due_at = now() - interval '1 hour'")
+    watched.is_disk_low = True
+    broken = f"""
+        {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL WHERE device = 'sensor';
+        UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
+        UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
+        UPDATE credentials SET revoked_at = now() WHERE device = 'locked';
+        UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '1 day'
+        WHERE device IS NULL OR device = 'sensor';
+        UPDATE keys SET state = 'retiring', accept_until = now() + interval '1 day'
+        WHERE device = 'sensor' OR keyid IN ('{stuck.keyid}', '{rotated.keyid}');
+        INSERT INTO key_uses VALUES ('acme', '{stuck.keyid}', 1, now(), now());
+        UPDATE signing_keys SET state = 'retiring', accept_until = now() + interval '1 day'
+    """  # noqa: S608 - the test's own values
+    await watched.evaluate(broken, WAIT)
+    of_sensor = ("device_silent", "device_cloned", "credential_expiring", "key_expiring", "disk_low", "no_progress")
+    assert await watched.firing() == {
+        *(f"{kind} device/sensor" for kind in of_sensor),
+        "device_blocked device/locked",
+        "destination_failing destination/orders",
+        "dead_letters destination/orders",
+        f"credential_expiring credential/{consumer}",
+        "key_expiring device/stuck",
+        f"key_expiring key/{idle.rows()[0].keyid}",
+        "disk_low database",
+        "no_progress destination/idle",
+        "no_progress subscription/billing",
+    }
+    first = await alerts.list_alerts(watched.operator, AlertQuery(limit=8))
+    rest = await alerts.list_alerts(watched.operator, AlertQuery(after=first.next or ""))
+    assert first.items + rest.items == (await alerts.list_alerts(watched.operator, AlertQuery())).items
+
+
+async def test_an_incident_is_announced_once_and_once_more_at_its_end(watched: Watched):
+    assert await watched.evaluate(SILENCE, RETURN, WAIT) == []
+    assert await watched.evaluate(SILENCE, WAIT) == ["firing"]
+    assert await watched.evaluate(WAIT, RETURN, SILENCE, WAIT, RETURN) == ["firing"]
+    assert await watched.evaluate(WAIT, WAIT) == ["firing", "resolved"]
+    assert not await watched.firing()
+    assert await watched.evaluate(SILENCE, WAIT) == ["firing", "resolved", "firing"]
+    first, end, second = (await alerts.read_alert_feed(watched.operator, AlertFeedQuery())).items
+    assert first.incident == end.incident != second.incident
+    age = "UPDATE alert_entries SET fired_at = now() - interval '91 days' WHERE position < 3"
+    assert await watched.evaluate(age) == ["resolved", "firing"]
+
+
+async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, access: Access):
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.execute(f"{CLONE}, disk_free_bytes = 0")
+    watched.is_disk_low = True
+    async with watched.evaluator().running(), watched.evaluator().running(), watched.evaluator().running():
+        await until_async(lambda: len(webhook.rows()) >= 3)
+    # A crash after enqueueing leaves the cursor behind.
+    assert await watched.evaluate("UPDATE alert_feeds SET pushed = 0") == ["firing"] * 3
+    assert sorted(row.event["data"]["alert"] for row in webhook.rows()) == ["device_cloned", "disk_low", "disk_low"]
+
+
+async def test_a_failing_webhook_causes_no_loop_and_misses_nothing(watched: Watched, access: Access):
+    webhook = new_destination(access, "on-call", max_pending=1)
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate(CLONE, "UPDATE presence SET cloned_at = NULL", WAIT)
+    assert (await alerts.show_alert_status(watched.operator, Request())).waiting == 1
+    for sequence in (1, 2):
+        webhook.end(sequence, "dead", "status_5xx")
+        await watched.evaluate("UPDATE destination_health SET failing_since = now()", WAIT)
+    assert await watched.firing() == {"dead_letters destination/on-call", "destination_failing destination/on-call"}
+    assert [row.event["data"]["state"] for row in webhook.rows()] == ["firing", "resolved"]
+    await alerts.remove_alert_webhook(watched.operator, Request())
+    await watched.evaluate(CLONE)
+    assert len(webhook.rows()) == 2
+
+
+async def test_a_device_never_gets_the_alerts(watched: Watched, access: Access):
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    await watched.evaluate("UPDATE destinations SET mode = 'pull', url = NULL", CLONE)
+    assert not webhook.rows()
+    with pytest.raises(AdminError, match="no push destination"):
+        await alerts.set_alert_webhook(watched.operator, ON_CALL)
+
+
+async def test_alerts_stay_in_their_tenant_and_project(watched: Watched, access: Access, database: Database):
+    enrol(access, "sensor", tenant="globex")
+    new_tenant(access, "acme", "zeus")
+    watched.is_disk_low = True
+    await watched.evaluate(f"{CLONE} WHERE tenant = 'acme'")
+    seen = {("globex", "apollo"): ["disk_low"], ("acme", "zeus"): [], ("acme", "apollo"): ["device_cloned"]}
+    for (tenant, project), kinds in seen.items():
+        operator = Operator(database, Settings(), "ada", tenant, [project])
+        assert [each.kind for each in (await alerts.list_alerts(operator, AlertQuery())).items] == kinds
+        assert [each.kind for each in (await alerts.read_alert_feed(operator, AlertFeedQuery())).items] == kinds
+    with pytest.raises(Refused, match="all projects"):
+        await alerts.set_alert_webhook(Operator(database, Settings(), "ada", "acme", ["apollo"]), ON_CALL)
+
+
+def test_the_documented_rules_match():
+    page = (Path(__file__).parents[2] / "docs/fleet.md").read_text()
+    assert re.findall(r"\| `(\w+)` \| (\d+) min", page) == [
+        (each.kind, str(each.delay_s // 60)) for each in alerts.RULES
+    ]
