@@ -195,12 +195,13 @@ def test_events_from_stdin_are_queued_atomically(device: Machine):
     assert device("status", "--json").document["streams"][0]["next"] == 3
 
 
-def test_handler_exit_code_settles_each_delivery(device: Machine, decide: Decide, tmp_path: Path):
+def test_program_answers_commands(device: Machine, decide: Decide, operator: Cli, tenant: str, tmp_path: Path):
     program = tmp_path / "take.py"
-    # On a slow machine the failed delivery returns within the same command. It then succeeds.
+    # On a slow machine the failed command returns within the same run. It then succeeds.
     program.write_text("""
-import json, sys
-code = [0, 65, 3][json.load(sys.stdin)['data']['revision'] - 1]
+import json, os, pathlib, sys
+code, answer = [(0, '{"job": 5}'), (65, "unknown_job: no job 5"), (3, "")][json.load(sys.stdin)['data']['revision'] - 1]
+pathlib.Path(os.environ["RESULT_FILE"]).write_text(answer)
 if code == 3:
     open(__file__, "w").close()
 sys.exit(code)""")
@@ -209,9 +210,12 @@ sys.exit(code)""")
     ran = device("receive", "--exec", f"{sys.executable} {program}")
     assert (ran.code, ran.out) == (1, "")
     refused, failed, summary = ran.err.splitlines()
-    assert refused.startswith("postseal: delivery apollo/2 is rejected: ")
-    assert failed.startswith("postseal: delivery apollo/3 failed and will be retried: ")
-    assert summary == "postseal: deliveries to be retried later: 1"
+    first, second, third = operator("command", "list", tenant, "apollo", "--json").document["items"]
+    assert '{"job":5}' in operator("command", "show", tenant, "apollo", first["command"]).text
+    assert (second["kind"], second["text"]) == ("proposal-decision", "no job 5")
+    assert refused == f"postseal: command {second['command']} is rejected: unknown_job"
+    assert failed.startswith(f"postseal: command {third['command']} failed and will be retried: ")
+    assert summary == "postseal: commands to be retried later: 1"
     assert device("receive", "--exec", "no-such-program").why == "postseal: there is no program 'no-such-program'\n"
 
 

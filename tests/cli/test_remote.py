@@ -247,3 +247,28 @@ def test_feed_and_subscription_commands(
         assert run("feed", "tail", *project, "--device", "d1").text == ""
         assert "ends at position 4" in run("feed", "tail", *project, "--after", 5).why
         assert run("feed", "tail", "other", "apollo").why
+
+
+def test_commands_are_sent_awaited_and_cancelled(local: Cli, remote: Cli, cli: Cli, url: str, tenant: str) -> None:
+    device = (tenant, "apollo", "d1")
+    assert not cli("destination", "create", *device, "--service-url", url, "--mode", "pull", "--json").document[
+        "unordered"
+    ]
+    for flag, unordered in (("--unordered", True), ("--ordered", False)):
+        changed = cli("destination", "change", *device, flag, "--json", "--service-url", url)
+        assert changed.document["unordered"] is unordered
+    assert remote("key", "create", tenant).code == 0
+    send = (
+        "command",
+        "send",
+        *device,
+        "acknowledgement",
+        json.dumps({"ackEventId": str(uuid4()), "verdict": "applied"}),
+    )
+    waited = remote(*send, "--replace-key", "a", "--wait", "1")
+    assert waited.code == 1
+    assert "has not answered yet" in waited.err
+    command = remote(*send, "--replace-key", "a", "--expires-in", "3600", "--json").document["command"]
+    assert remote("command", "cancel", tenant, "apollo", command).text == f"command {command} will not be sent\n"
+    for words, state in ((("list", tenant, "apollo"), "replaced"), (("show", tenant, "apollo", command), "cancelled")):
+        assert state in remote("command", *words).text == local("command", *words).text

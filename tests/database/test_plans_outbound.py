@@ -14,16 +14,18 @@ from test_plans import Plan, collect
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
+from postseal.delivery import commands
 from postseal.delivery.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
 from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import SEND_NOW
-from postseal.delivery.queue import CLAIM, READ_FENCES, RENEW, SETTLE
+from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
+from postseal.ingest.store import FIND_ADDRESSEE
 
 FILL = """
 INSERT INTO tenants SELECT 'tenant-' || n FROM generate_series(1, {tenants}) AS n;
@@ -87,6 +89,8 @@ def planned(access: Access, statement: str, settings: LiteralString = SET_BOUNDS
 
 
 QUEUE = ("queue_pkey", {"tenant", "stream", "sequence"})
+HEAD = ("queue_pkey", {"tenant", "stream"})
+REPLACED = ("deliveries_by_replace_key", {"tenant", "stream", "replace_key", "sequence"})
 DELIVERY = ("deliveries_pkey", {"tenant", "stream", "sequence"})
 PAYLOAD = ("payloads_pkey", {"tenant", "stream", "sequence"})
 EXPIRED = ("payloads_by_tenant_and_expiry", {"tenant", "expires_at"})
@@ -105,7 +109,7 @@ def in_queue(mode: str) -> tuple[str, set[str]]:
 
 def claim_in(mode: str) -> list[tuple[str, set[str]]]:
     """Return the expected index probes of a claim."""
-    return [DESTINATION, in_queue(mode), in_queue(mode), HEALTH, HEALTH, HEALTH, PAYLOAD]
+    return [DESTINATION, in_queue(mode), in_queue(mode), HEAD, QUEUE, HEALTH, HEALTH, HEALTH, PAYLOAD]
 
 
 REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, HEALTH, HEALTH]
@@ -122,7 +126,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
-    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_queue("push")]),
+    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
@@ -155,7 +159,10 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         [*((f"queue_{mode}", {"tenant", "stream", "stage"}) for mode in ("push", "pull")), *FOUND_IN],
     ),
     ("found by key", PAGE_BY_KEY, [KEY, *FOUND_IN]),
-    ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT]),
+    ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD]),
+    ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
+    ("read commands", commands.READ, [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED]),
+    ("addressee", FIND_ADDRESSEE, [ID, DESTINATION]),
     (
         "date",
         SET_EXPIRIES,

@@ -134,7 +134,6 @@ CANNOT: dict[Part, list[str]] = {
         "UPDATE payloads SET payload = ''",
         "DELETE FROM payloads",
         "UPDATE queue SET sequence = 1",
-        "UPDATE queue SET expires_at = NULL",
         "UPDATE attempts SET code = ''",
         "DELETE FROM attempts",
         "UPDATE settlements SET state = 'delivered'",

@@ -8,6 +8,7 @@ import pytest
 from plane import Opened, Plane, running_plane
 
 from postseal.database.access import Access
+from postseal.delivery.destinations import DestinationChange, change_destination
 from postseal.device import Device, client, http, sync
 from postseal.http import device as web_device
 from postseal.limits import Rate
@@ -56,3 +57,9 @@ def home(plane: Plane, tmp_path: Path) -> Path:
 def device(home: Path, opened: Opened) -> Device:
     """The device named `sensor`."""
     return opened(home)
+
+
+@pytest.fixture
+def unordered(plane: Plane, home: Path) -> None:
+    """Let `sensor` claim several commands at once, and past a failing one."""
+    plane.operate(change_destination, DestinationChange("apollo", "sensor", unordered=True))

@@ -207,12 +207,13 @@ async def _serving(access: Access, settings: Settings, listener: socket.socket) 
 def require_once(plane: Plane, device: Device, name: str, sent: dict[str, int]) -> None:
     """Assert that each event of `sent` (id to number) is retained once or rejected.
 
-    Only gap fillers are retained besides them. Numbers increase with the sequences, which have no gap.
+    Only fillers and results are retained besides them. Numbers increase with the sequences, which have no gap.
     """
     rejected = {entry.number for entry in device.outbox.entries("rejected", limit=1000)}
     kept = plane.retained(name)
     assert list(kept) == list(range(1, len(kept) + 1))
     assert plane.cursor(name) == (len(kept), len(kept))
+    kept = {sequence: each for sequence, each in kept.items() if each["data"]["kind"] != "command-result"}
     events = [payload for payload in kept.values() if payload["data"]["uptimeMs"]]
     assert len(events) + len(rejected) == len(sent)
     assert len(kept) == len(sent)

@@ -10,7 +10,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Device, Event, Received, Unreachable, client, http
+from postseal.device import Command, Device, Event, Unreachable, client, http
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -148,7 +148,7 @@ def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Op
 
 def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(client, "MAX_WAIT_S", 8)
-    waits, kept = list[int](), list[Received]()
+    waits, kept = list[int](), list[Command]()
 
     def intercept(body: bytes) -> bytes | None:
         waits.append(json.loads(body)["wait"])

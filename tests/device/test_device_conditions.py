@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from plane import Opened, Plane, program, run_program, send, set_url
 
-from postseal.device import Device, OutboxFull, Received, Unreachable
+from postseal.device import Command, Device, OutboxFull, Unreachable
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
 from postseal.errors import Busy
@@ -81,12 +81,13 @@ def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, de
     assert problems(device) == {}
 
 
+@pytest.mark.usefixtures("unordered")
 def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device):
     """Otherwise its deliveries would be dead-lettered silently."""
     plane.deliver("sensor", 2)
     outcomes = [KeyError("name"), None]
 
-    def handle(_event: Received) -> None:
+    def handle(_event: Command) -> None:
         if error := outcomes.pop(0):
             raise error
         assert problems(device) == {"handler": "handler_failed"}
@@ -165,7 +166,7 @@ def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog: pytest.LogCaptureFixture):
     """Its body never ran, and the delivery counted as handled."""
 
-    async def handle(_event: Received) -> None: ...
+    async def handle(_event: Command) -> None: ...
 
     plane.deliver("sensor")
     with device.connected(handle):
@@ -181,6 +182,7 @@ def test_a_handler_that_hangs_is_a_condition(device: Device):
     assert problems(device) == {}
 
 
+@pytest.mark.usefixtures("unordered")
 def test_after_a_crash_in_the_handler_one_delivery_is_claimed(plane: Plane, device: Device):
     """A delivery that killed the process used up the attempts of all that were claimed with it."""
     plane.deliver("sensor")

@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, listening, problem, recording
 from plane import Plane, beat, program, send, set_url
 
-from postseal.device import Device, Event, Received, ReceiveReport, client, http, sync
+from postseal.device import Command, Device, Event, ReceiveReport, client, http, sync
 from postseal.device.http import Backoff
 from until import until
 
@@ -53,10 +53,11 @@ def test_two_processes_share_an_outbox_and_keep_their_order(plane: Plane, home: 
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])
+@pytest.mark.usefixtures("unordered")
 def test_handler_that_exits_is_reported_and_receiving_continues(plane: Plane, device: Device, error: BaseException):
     taken: list[int] = []
 
-    def take(event: Received) -> None:
+    def take(event: Command) -> None:
         taken.append(event.sequence)
         if event.sequence == 1:
             raise error
@@ -90,7 +91,7 @@ def test_long_poll_delivers_promptly_and_does_not_delay_shutdown(
     plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 600.0)
-    kept: list[Received] = []
+    kept: list[Command] = []
     with device.connected(kept.append):
         for count in range(1, 3):
             plane.deliver("sensor")

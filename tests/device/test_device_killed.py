@@ -56,4 +56,9 @@ def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: D
     assert plane.states("sensor") == ["delivered"] * steps
     assert handled.keys() == set(range(1, steps + 1))
     assert steps > 10
-    assert sum(handled.values()) - steps <= len(("PRAGMA", "PRAGMA", "BEGIN", "PRAGMA", "INSERT", "COMMIT"))
+    device.sync()
+    answered = [event["data"]["command"] for event in plane.retained("sensor").values()]
+    assert len(answered) == len(set(answered)) == steps
+    twice = sorted(step for step, times in handled.items() if times > 1)
+    assert twice == list(range(twice[0], twice[-1] + 1))
+    assert len(twice) <= 20  # the statements of one transaction

@@ -10,7 +10,7 @@ import pytest
 from plane import BOOT_ID, Opened, Plane, beat
 
 from fleet import as_owner
-from postseal.device import Device, HomeUnusable, NotEnrolled, OutboxFull, Received, Reject, Unreachable, receive
+from postseal.device import Command, Device, HomeUnusable, NotEnrolled, OutboxFull, Reject, Unreachable, receive
 from postseal.device.http import HttpClient, Response
 from postseal.registry import keys, signing_keys
 from postseal.registry.keys import KeyName
@@ -24,7 +24,7 @@ SETTLE = "/v1/deliveries/settle"
 
 def test_delivery_is_handled_once_and_settled(plane: Plane, device: Device):
     plane.deliver("sensor", 3, data={"kind": "acknowledgement", "ackEventId": BOOT_ID, "verdict": "applied"})
-    kept: list[Received] = []
+    kept: list[Command] = []
     report = device.receive(kept.append)
     assert (report.handled, report.claimed) == (3, 3)
     assert [event.sequence for event in kept] == [1, 2, 3]
@@ -34,12 +34,13 @@ def test_delivery_is_handled_once_and_settled(plane: Plane, device: Device):
     assert device.receive(kept.append).claimed == 0
 
 
+@pytest.mark.usefixtures("unordered")
 def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: Device):
     """No exception, even a device error, affects the rest of the claim."""
     plane.deliver("sensor", 3)
     seen: list[int] = []
 
-    def handle(event: Received) -> None:
+    def handle(event: Command) -> None:
         seen.append(event.sequence)
         if event.sequence == 2 and seen.count(2) < 3:
             raise HomeUnusable("the outbox is full") if seen.count(2) == 1 else KeyError("a fault")
@@ -56,18 +57,19 @@ def test_event_is_redelivered_until_its_handler_succeeds(plane: Plane, device: D
 def test_rejected_event_is_dead_lettered_immediately(plane: Plane, device: Device):
     plane.deliver("sensor")
 
-    def reject(_event: Received) -> None:
+    def reject(_event: Command) -> None:
         raise Reject("no")
 
     assert device.receive(reject).rejected == 1
     assert plane.states("sensor") == ["dead"]
 
 
+@pytest.mark.usefixtures("unordered")
 def test_lost_settlement_does_not_run_the_handler_again(
     plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
     plane.deliver("sensor", 2)
-    kept: list[Received] = []
+    kept: list[Command] = []
     post = HttpClient.post
 
     def lose(calls: HttpClient, path: str, *arguments: Any, **options: Any) -> Response:
@@ -102,9 +104,9 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     """Nothing is claimed while another process's handler is busy, so no attempt is wasted."""
     plane.deliver("sensor")
     began, may_end, second_stop = threading.Event(), threading.Event(), Waiter()
-    kept: list[Received] = []
+    kept: list[Command] = []
 
-    def handle(event: Received) -> None:
+    def handle(event: Command) -> None:
         kept.append(event)
         began.set()
         assert may_end.wait(60)
@@ -127,6 +129,7 @@ def test_one_process_receives_at_a_time(plane: Plane, home: Path, opened: Opened
     assert plane.states("sensor") == ["delivered"] * 2
 
 
+@pytest.mark.usefixtures("unordered")
 def test_handler_does_not_start_near_lease_expiry(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     """Another process could claim the delivery before the handler finishes."""
     plane.deliver("sensor", 2)
@@ -152,7 +155,7 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
     """Where one event takes a whole lease, each is handled before its attempts are used up."""
     handling_s = 0.0
 
-    def take(_event: Received) -> None:
+    def take(_event: Command) -> None:
         nonlocal handling_s
         handling_s += Settings().lease_s
 
@@ -168,7 +171,7 @@ def test_slow_handler_loses_no_deliveries(plane: Plane, device: Device, monkeypa
 
 def test_signing_key_endorsed_by_the_old_key_is_trusted(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
     plane.deliver("sensor")
-    kept: list[Received] = []
+    kept: list[Command] = []
     device.receive(kept.append)
     seed = ed25519.generate()
     write_key(plane.signing, plane.tenant, seed)
@@ -217,6 +220,7 @@ OTHERS = """
 """
 
 
+@pytest.mark.usefixtures("unordered")
 def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
     plane: Plane, device: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -230,7 +234,7 @@ def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
         )
         stranger = ed25519.thumbprint(ed25519.public_key(ed25519.generate()))
         owner.execute("UPDATE payloads SET keyid = %s WHERE tenant = %s AND sequence = 3", [stranger, plane.tenant])
-    kept: list[Received] = []
+    kept: list[Command] = []
     report = device.receive(kept.append)
     assert [event.sequence for event in kept] == [4]
     assert (report.rejected, report.deferred) == (2, 1)
@@ -249,7 +253,7 @@ def test_a_handler_may_send(plane: Plane, device: Device):
     """The handler's acknowledgement is stored before the event is settled."""
     plane.deliver("sensor")
     assert device.receive(lambda _event: device.send("heartbeat", beat(1))).handled == 1
-    assert device.sync().acknowledged == 1
+    assert [event["data"]["kind"] for event in plane.retained("sensor").values()] == ["heartbeat", "command-result"]
 
 
 def test_a_new_key_helps_when_the_claim_numbers_are_used_up(plane: Plane, device: Device):

@@ -13,7 +13,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Device, DeviceError, Received, outbox
+from postseal.device import Command, Device, DeviceError, outbox
 from postseal.errors import Unreachable
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
@@ -45,7 +45,7 @@ def test_restored_service_recovers_lost_events_key_and_credential(
         sent = send(device, 1, 2, 3)
         device.sync()
         plane.deliver("sensor")
-        kept: list[Received] = []
+        kept: list[Command] = []
         device.receive(kept.append)
     with copied(access) as older:
         with running(access) as newer:
@@ -57,10 +57,10 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             device.receive(kept.append)
         with running(older) as restored:
             plane = Plane(older, restored.url, restored.signing, plane.tenant)
-            assert plane.cursor("sensor") == (3, 3)
+            assert plane.cursor("sensor") == (4, 4)
             with Device(tmp_path / "home") as again:  # as after a restart; a running device detects it
                 report = again.sync()
-            assert (report.lost, report.filled, report.blocked) == (146, 0, {})
+            assert (report.lost, report.filled, report.blocked) == (147, 0, {})  # with the result of a lost command
             sent |= send(device, 150)
             device.sync()
             require_once(plane, device, "sensor", sent)

@@ -11,7 +11,7 @@ ON_DEVICE = {
     "init": "Enrol this machine with an operator's one-time code.",
     "send": "Store an event in the outbox.",
     "sync": "Send pending events.",
-    "receive": "Receive this device's deliveries.",
+    "receive": "Receive this device's commands.",
     "status": "Show the device's state and current problems.",
     "outbox": "List, retry or drop rejected events.",
     "rotate-key": "Switch to a new signing key.",

@@ -23,7 +23,7 @@ from uuid import uuid4
 from typer import Option, Typer
 
 from postseal.cli.output import echo, fail, one_line_errors
-from postseal.device import Device, Received
+from postseal.device import Command, Device
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, from_base64url, sign_payload, unwrap, wrap
 
@@ -171,7 +171,7 @@ def pull_delivery(sender: Client, device: Device) -> None:
     delivery = enqueue(sender, DEVICE, "decision:1")
     repeated = enqueue(sender, DEVICE, "decision:1")
     show("the same idempotency key again", "same delivery" if repeated == delivery else "new", "same delivery")
-    received: list[Received] = []
+    received: list[Command] = []
     device.receive(received.append, wait_s=5)
     show("decisions received", sum(event.data == DECISION for event in received), 1)
     show("state of the delivery", wait_for(sender, delivery)["state"], "delivered")

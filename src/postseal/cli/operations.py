@@ -9,7 +9,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from inspect import Parameter, Signature
 from ipaddress import ip_address
 from pathlib import Path
-from time import sleep
+from time import monotonic, sleep
 from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 from urllib.parse import urlencode, urlsplit
 
@@ -39,6 +39,7 @@ from postseal.registry.operation import (
 AnyOperation = Operation[Any, Any]
 Runner = Callable[[AnyOperation, Request], Any]
 
+POLL_S: Final = 0.25
 TENANT: Final = Field(
     "tenant", "tenant", str, inspect.StrType(), is_required=False, default=None, description="The tenant."
 )
@@ -108,9 +109,10 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         either_url: str | None = None,
         credential_file: Path | None = None,
         yes: bool = False,
+        wait_s: int | None = None,
         **parameters: Any,
     ) -> None:
-        given = {name: value for name, value in parameters.items() if value not in (None, []) and value is not False}
+        given = {name: value for name, value in parameters.items() if value not in (None, [])}
         usage = next((usage for usage in usages if usage.accepts(given)), None)
         if usage is None:
             raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
@@ -128,6 +130,8 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
             result: Document = _document(run(operation, request))
         else:
             result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
+        if operation.progress and wait_s:
+            result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
 
         if session.as_json:
             print_json(arguments | result)
@@ -165,6 +169,8 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
         yield declare(name, bool, Option(f"--{name.replace('_', '-')}", help=description))
     if any(usage.operation.confirm for usage in usages):
         yield declare("yes", bool, Option("--yes", help="Do not ask for confirmation."))
+    if any(usage.operation.progress for usage in usages):
+        yield declare("wait_s", int, Option("--wait", metavar="SECONDS", min=1, help="Wait for the result."))
     if any(usage.operation.paths for usage in usages):
         names = ["--service-url"] if "url" in options else ["--url", "--service-url"]
         if "url" in options:
@@ -322,6 +328,14 @@ def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, r
     if operation.confirm:
         confirm(str(_render(operation.confirm, inputs)))
     return True
+
+
+def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_s: int) -> Document:
+    request = progress.request_type(**{name: known[field.json_name] for name, field in progress.fields.items()})
+    deadline_s = monotonic() + wait_s
+    while not (state := run(progress, request)).done and monotonic() < deadline_s:
+        sleep(POLL_S)
+    return _document(state)
 
 
 def _document(value: msgspec.Struct | None) -> Document:

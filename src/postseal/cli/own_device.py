@@ -18,16 +18,19 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
-from postseal.device import Device, Event, Received, Reject, Sent, Status
+from postseal.device import Command, Device, Event, Reject, Sent, Status
+from postseal.device.commands import Handler
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home, condition_log
 from postseal.device.http import RETRIES
 from postseal.device.identity import read_identity
-from postseal.device.receive import MAX_WAIT_S, Handler
+from postseal.device.receive import MAX_WAIT_S
 from postseal.device.repair import can_repair
 from postseal.device.store import Store
 from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
@@ -97,9 +100,9 @@ def parser() -> ArgumentParser:
     option("--retry-for", metavar="S", type=_between(0, 86_400), default=10, help="Seconds to retry. Default: 10.")
 
     option = add("receive", _receive)
-    option("--exec", metavar="PROGRAM", help="Pass each event to a program on stdin. Exit code 65 rejects the event.")
+    option("--exec", metavar="PROGRAM", help="Pass each command to a program on stdin. Exit code 65 rejects it.")
     option("--follow", action="store_true", help="Keep receiving and sending until interrupted.")
-    option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for the first event.")
+    option("--wait", metavar="S", type=_between(0, MAX_WAIT_S), default=0, help="Seconds to wait for a command.")
 
     add("status", _status)
     add("rotate-key", _rotate_key)
@@ -208,31 +211,40 @@ def _receive(args: Namespace) -> None:
     if condition := Home(args.home).conditions.get("signing keys"):
         say(str(condition))
     if deferred:
-        fail(f"deliveries to be retried later: {deferred}")
+        fail(f"commands to be retried later: {deferred}")
 
 
-def _print_received(args: Namespace, event: Received) -> None:
+def _print_received(args: Namespace, event: Command) -> None:
     data = json.dumps(event.data, separators=(",", ":"))
     try:
         _print(args, record(event), f"{event.project}  {event.sequence}  {event.kind}  {data}")
     except BrokenPipeError:
-        signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming deliveries.
+        signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming commands.
         raise
 
 
 def _program_handler(line: str) -> Handler:
     try:
-        command = shlex.split(line)
+        program = shlex.split(line)
     except ValueError as error:
         raise DeviceError(f"--exec is not a valid command line: {error}") from None
-    if not command or shutil.which(command[0]) is None:
+    if not program or shutil.which(program[0]) is None:
         raise DeviceError(f"there is no program {line!r}")
 
-    def handle(event: Received) -> None:
-        result = subprocess.run(command, input=json.dumps(record(event)), text=True, check=False)
-        if result.returncode == os.EX_DATAERR:
-            raise Reject(f"{command[0]} exited with code {os.EX_DATAERR}")
-        result.check_returncode()
+    def handle(command: Command) -> object:
+        # A pipe would stay open for as long as any daemon that the program starts.
+        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            file = Path(folder, "result")
+            env = os.environ | {"RESULT_FILE": str(file)}
+            done = subprocess.run(program, input=json.dumps(record(command)), text=True, check=False, env=env)
+            answer = file.read_text(errors="replace").strip() if file.exists() else ""
+        if done.returncode == os.EX_DATAERR:
+            raise Reject(*(answer or f"the program exited with code {os.EX_DATAERR}").split(": ", 1))
+        done.check_returncode()
+        try:
+            return json.loads(answer or "null")
+        except (ValueError, RecursionError):
+            return {"output": answer}
 
     return handle
 

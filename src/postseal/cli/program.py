@@ -44,6 +44,7 @@ NOUNS = {
     "audit": "Read the audit log.",
     "feed": "Read a project's events, and show the lag of its readers.",
     "subscription": "Manage the cursors of a feed's readers.",
+    "command": "Send commands to devices and read their results.",
     "destination": "Manage delivery destinations.",
     "delivery": "Enqueue, inspect and cancel deliveries.",
     "broadcast": "Send one command to many devices.",

@@ -18,6 +18,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery import pending
 from postseal.delivery.enqueue import STATE, DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope, execute_indexed
+from postseal.delivery.queue import HEAD
 from postseal.delivery.relay import SHOW_INTENT, UnsignedIntent
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
@@ -208,6 +209,7 @@ class Wait(StrEnum):
     BACKING_OFF = "backing_off"
     RECEIVER_BUSY = "receiver_busy"
     DESTINATION_FAILING = "destination_failing"
+    WAITS_FOR_EARLIER = "waits_for_earlier"
     WAITS_FOR_DEVICE = "waits_for_device"
     WAITS_FOR_WORKER = "waits_for_turn"
     BEING_DELIVERED = "being_delivered"
@@ -264,13 +266,16 @@ class DeliveryDetails(Delivery):
     destination_failing_since_ms: int | None = None
     destination_last_code: str | None = None
     destination_paused_until_ms: int | None = None
+    behind_sequence: int | None = None
 
 
+_STATE: LiteralString = STATE.replace("clock_timestamp()", "statement_timestamp()")
 NAMED: LiteralString = """(
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(delivery)s AND %(delivery)s
     ORDER BY v.delivery LIMIT 1
 )"""
-SHOW: LiteralString = """
+SHOW: LiteralString = (
+    """
 SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v.idempotency_key,
        encode(v.event_identity, 'hex') AS event_identity, v.sealed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
@@ -279,7 +284,8 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
        CASE WHEN {state} = 'delivering' THEN q.due_at END AS lease_ends, s.settled_at, d.mode,
        d.disabled_at AS destination_disabled_at, d.disabled_reason AS destination_disabled_reason,
        h.failing_since AS destination_failing_since, h.last_code AS destination_last_code,
-       CASE WHEN h.paused_until > statement_timestamp() THEN h.paused_until END AS destination_paused_until
+       CASE WHEN h.paused_until > statement_timestamp() THEN h.paused_until END AS destination_paused_until,
+       (SELECT sequence FROM ({head}) AS head WHERE head.sequence < q.sequence) AS behind_sequence
 FROM {named} AS v
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
@@ -290,7 +296,10 @@ LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
                      BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
 LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
                            BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
-""".replace("{named}", NAMED).replace("{state}", STATE.replace("clock_timestamp()", "statement_timestamp()"))
+""".replace("{named}", NAMED)
+    .replace("{head}", HEAD)
+    .replace("{state}", _STATE)
+)
 LAST_ATTEMPTS: LiteralString = """
 SELECT attempt, ended_at, code FROM attempts
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND sequence = %(sequence)s
@@ -333,6 +342,8 @@ def _explain(delivery: DeliveryDetails) -> Why | None:
     if delivery.destination_disabled_at_ms is not None:
         cause = _DISABLED[delivery.destination_disabled_reason or "operator"]
         return Why(Wait.DESTINATION_DISABLED, f"The destination was disabled {cause}.")
+    if delivery.behind_sequence:
+        return Why(Wait.WAITS_FOR_EARLIER, f"Waiting until sequence {delivery.behind_sequence} is settled.")
     if delay := _explain_delay(delivery):
         return delay
     if delivery.mode == "pull":
@@ -463,6 +474,7 @@ WITH scanned AS MATERIALIZED (
         SELECT d.*, CASE WHEN d.destination = %(after)s THEN %(since)s::bigint ELSE 0 END AS since
         FROM destinations d
         WHERE d.tenant = %(tenant)s AND d.project = %(project)s AND d.destination BETWEEN %(first)s AND %(last)s
+          AND (d.mode = 'pull' OR NOT %(pull_only)s)
         ORDER BY d.destination
     ) AS d
     LEFT JOIN LATERAL ({walk}) AS w ON true
@@ -488,7 +500,7 @@ UNION ALL
 SELECT NULL, l.destination, l.place, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM (SELECT * FROM scanned OFFSET %(max_scanned)s - 1) AS l
 LIMIT %(rows)s
-""".replace("{state}", STATE.replace("clock_timestamp()", "statement_timestamp()"))
+""".replace("{state}", _STATE)
 _WALK: LiteralString = """
     SELECT w.sequence FROM {table} w WHERE w.tenant = d.tenant AND w.stream = d.stream AND w.sequence > d.since
     ORDER BY w.sequence LIMIT %(max_scanned)s
@@ -526,7 +538,9 @@ def _page_statement(query: DeliveriesQuery) -> LiteralString:
     return PAGE_OF_QUEUE if query.state == "pending" else PAGE
 
 
-async def find_page(connection: Connection, tenant: str, project: str, query: DeliveriesQuery) -> DeliveryList:
+async def find_page(
+    connection: Connection, tenant: str, project: str, query: DeliveriesQuery, *, pull_only: bool = False
+) -> DeliveryList:
     """Return a page of a project's deliveries. Raises `not_found` for an unknown destination."""
     await Scope(tenant, [project], query.destination).require_destination(connection)
     destination, sequence = (query.after or ":0").split(":")
@@ -539,6 +553,7 @@ async def find_page(connection: Connection, tenant: str, project: str, query: De
         "last": query.destination or LAST_ID,
         "key": query.idempotency_key,
         "state": query.state,
+        "pull_only": pull_only,
         "max_scanned": MAX_SCANNED,
         "rows": query.limit,
     }

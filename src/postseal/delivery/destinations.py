@@ -52,6 +52,13 @@ PATH: Final = "/v1/admin/projects/{project}/destinations"
 Schemes = Literal["v1", "v1a", "both"]
 Url = Annotated[str, Meta(min_length=1, max_length=MAX_URL_CHARACTERS)]
 ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.", option="--webhook-url")]
+Unordered = Annotated[
+    bool | None,
+    doc(
+        "Whether deliveries may overtake each other. Push starts unordered, and pull ordered.",
+        option="--unordered/--ordered",
+    ),
+]
 MaxPending = Annotated[
     Annotated[int, Meta(ge=1, le=100_000_000)] | None, doc("Maximum pending deliveries.", metavar="N")
 ]
@@ -118,6 +125,7 @@ class Destination(Result):
     destination: str
     mode: Mode
     url: str | None
+    unordered: bool
     max_pending: int
     pending: int
     highest: int
@@ -141,7 +149,7 @@ class DestinationList(Result):
 
 # The next due time is the first entry of one of six index ranges. A plain min() would read every queued row.
 SELECT: LiteralString = """
-SELECT d.tenant, d.project, d.destination, d.mode, d.url, d.max_pending, d.disabled_at, d.disabled_reason,
+SELECT d.tenant, d.project, d.destination, d.mode, d.url, d.unordered, d.max_pending, d.disabled_at, d.disabled_reason,
        d.created_at, d.highest, d.highest - h.settled AS pending, h.failing_since, h.last_failure_at, h.last_code,
        h.last_success_at, CASE WHEN h.paused_until > clock_timestamp() THEN h.paused_until END AS paused_until,
        (
@@ -223,6 +231,7 @@ class NewDestination(DestinationName):
     url: ReceiverUrl = None
     scheme: Annotated[Schemes | None, doc("Sign with a shared secret (v1, the default) or a key pair (v1a).")] = None
     max_pending: MaxPending = None
+    unordered: Unordered = None
 
     def __post_init__(self) -> None:
         if self.mode == "pull" and (self.url or self.scheme):
@@ -237,6 +246,7 @@ class CreatedDestination(Result):
     destination: str
     mode: Mode
     url: str | None
+    unordered: bool
     max_pending: int
     secrets: list[DestinationSecret]
 
@@ -245,11 +255,11 @@ class CreatedDestination(Result):
 # Workers cache the URL and the secrets for 5 s. The pause keeps new deliveries from going to the old URL.
 CREATE: LiteralString = """
 WITH created AS (
-    INSERT INTO destinations AS d (tenant, project, destination, mode, url, max_pending)
-    VALUES (%(tenant)s, %(project)s, %(destination)s, %(mode)s, %(url)s, %(max_pending)s)
+    INSERT INTO destinations AS d (tenant, project, destination, mode, url, unordered, max_pending)
+    VALUES (%(tenant)s, %(project)s, %(destination)s, %(mode)s, %(url)s, %(unordered)s, %(max_pending)s)
     ON CONFLICT (tenant, project, destination) DO UPDATE
     SET mode = excluded.mode, url = excluded.url, max_pending = excluded.max_pending, created_at = clock_timestamp(),
-        disabled_at = NULL, disabled_reason = NULL
+        unordered = excluded.unordered, disabled_at = NULL, disabled_reason = NULL
     WHERE d.disabled_reason = 'deleted'
     RETURNING tenant, stream, url, highest, disabled_reason
 ), healthy AS (
@@ -263,7 +273,12 @@ SELECT stream, url, highest, disabled_reason FROM created
 
 
 def _summary(document: Document) -> Document:
-    return {name: document[name] for name in ("tenant", "project", "destination", "mode", "url", "maxPending")}
+    names = ("tenant", "project", "destination", "mode", "url", "unordered", "maxPending")
+    return {name: document[name] for name in names}
+
+
+def _order_detail(unordered: bool | None) -> Document:
+    return {} if unordered is None else {"unordered": unordered}
 
 
 def _check_url(operator: Operator, url: str) -> None:
@@ -301,32 +316,38 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
             raise AdminError(Reason.CONFLICT, f"device {name!r} is retired: enrol a new one")
 
     max_pending = request.max_pending or operator.settings.max_pending
-    rows = await operator.fetch(_Row, CREATE, request, max_pending=max_pending)
+    unordered = request.mode == "push" if request.unordered is None else request.unordered
+    rows = await operator.fetch(_Row, CREATE, request, unordered=unordered, max_pending=max_pending)
     if not rows:
         raise AdminError(
             Reason.CONFLICT,
             f"project {project!r} has a destination {name!r} already: change it, or choose another name",
         )
     secrets = await add_secrets(operator, rows[0].stream, _schemes(request.scheme or "v1")) if request.url else []
-    detail = {"secrets": _secret_ids(secrets)} if secrets else {}
+    detail: Document = {"secrets": _secret_ids(secrets)} if secrets else {}
+    detail |= _order_detail(request.unordered)
     await _audit(operator, "destination.create", request, mode=request.mode, maxPending=max_pending, **detail)
-    return CreatedDestination(name, request.mode, request.url, max_pending, secrets)
+    return CreatedDestination(name, request.mode, request.url, unordered, max_pending, secrets)
 
 
 class DestinationChange(DestinationName):
-    """A new URL, a new limit, or both."""
+    """The settings to change."""
 
     url: ReceiverUrl = None
     max_pending: MaxPending = None
+    unordered: Unordered = None
 
     def __post_init__(self) -> None:
-        if self.url is None and self.max_pending is None:
-            raise ValueError("nothing to change: give the receiver's url or the maximum of pending deliveries")
+        if self.url is None and self.max_pending is None and self.unordered is None:
+            raise ValueError(
+                "nothing to change: give the receiver's url, the order or the maximum of pending deliveries"
+            )
 
 
 CHANGE: LiteralString = """
 UPDATE destinations
-SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::bigint, max_pending)
+SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::bigint, max_pending),
+    unordered = coalesce(%(unordered)s::boolean, unordered)
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
@@ -339,7 +360,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
     show=_summary,
 )
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
-    """Change a destination's URL or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
+    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
     if request.url:
         _check_url(operator, request.url)
     row = await _find(operator, request, lock=True, push_only=bool(request.url))
@@ -348,7 +369,8 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
         await pending.send_now(operator.connection, operator.tenant, row.stream, through=row.highest)
     changed = await _describe(operator, row.stream)
     # A URL can contain a token, so the audit event only says whether it changed.
-    await _audit(operator, "destination.change", request, newUrl=changed.url != row.url, maxPending=changed.max_pending)
+    detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
+    await _audit(operator, "destination.change", request, **detail)
     return changed
 
 

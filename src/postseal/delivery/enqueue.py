@@ -4,7 +4,7 @@ One transaction locks the destinations, looks up the idempotency keys, gives eac
 it, and inserts it with its audit event. A rejected or repeated request uses no sequence, so a stream has no gaps.
 
 Destinations are locked first and in stream order. The inserted rows cannot conflict with those of another transaction,
-so the transaction waits for no further lock.
+so the transaction waits for no further lock, except those of the queued deliveries that it replaces.
 """
 
 import dataclasses
@@ -30,6 +30,7 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.delivery.groups import Groups
+from postseal.delivery.queue import expire_replaced
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
 from postseal.limits import TimeSlice
 from postseal.registry import signing_keys
@@ -68,6 +69,7 @@ GROUP_BUDGET_S: Final = 1.0
 SET_GROUP_LOCK_TIMEOUT: LiteralString = "SET LOCAL lock_timeout = '500ms'"
 
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
+_NO_DEVICE = "the project has no such device: see `postseal device list`"
 _RETIRED = "the destination's device is retired"
 _NO_KEY = "the tenant's signing key is missing or cannot be used: run `postseal key create`, or check its file"
 _BEHIND = "an earlier broadcast to this destination is not signed yet; send the delivery again"
@@ -97,6 +99,11 @@ class DeliveryRequest(Struct, frozen=True, kw_only=True):
     idempotency_key: str
     attempt_limit: int | None = None
     expires_at_ms: int | None = None
+    expires_in_s: int | None = None
+    """An alternative to `expires_at_ms` that is counted on the database's clock."""
+    replace_key: str | None = None
+    is_command: bool = False
+    """Whether the destination must be a device."""
     delivery: UUID = field(default_factory=new_id)
 
     def __repr__(self) -> str:
@@ -179,6 +186,7 @@ class DeliveryRow(Struct, frozen=True, gc=False):
     project: str
     account: str
     correlation_id: UUID = field(default_factory=new_id)
+    replace_key: str | None = None
 
     def __repr__(self) -> str:
         return f"DeliveryRow({self.event_identity.hex()})"  # keeps the payload out of logs
@@ -478,8 +486,9 @@ class _Batch:
     async def add(self, project: str, account: str, request: DeliveryRequest) -> Enqueued | NotEnqueued:
         delivery, key = request.delivery, request.idempotency_key
         destination = self.locked.destinations.get((project, request.destination))
-        if destination is None:
-            return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _NO_DESTINATION)
+        if destination is None or (request.is_command and destination.mode != "pull"):
+            detail = _NO_DEVICE if request.is_command else _NO_DESTINATION
+            return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, detail)
         try:
             content_hash = check_and_hash(request)
         except ValueError as error:
@@ -510,7 +519,9 @@ class _Batch:
             payload = encode_payload(event, self.kinds, self.outbox.max_payload_bytes)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
-        if request.expires_at_ms is not None and request.expires_at_ms <= self.locked.now_ms:
+        lifetime_s = request.expires_in_s
+        expires_at_ms = request.expires_at_ms if lifetime_s is None else self.locked.now_ms + 1000 * lifetime_s
+        if expires_at_ms is not None and expires_at_ms <= self.locked.now_ms:
             return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)
         if destination.pending >= destination.max_pending:
             full = DestinationFull(destination.max_pending)
@@ -532,7 +543,8 @@ class _Batch:
             signature=envelope.signature,
             mode=destination.mode,
             attempt_limit=request.attempt_limit or self.outbox.attempt_limit,
-            expires_at_ms=request.expires_at_ms,
+            expires_at_ms=expires_at_ms,
+            replace_key=request.replace_key,
             project=project,
             account=account,
         )
@@ -772,13 +784,14 @@ async def find_existing(
 INSERT_DELIVERIES: LiteralString = """
 WITH inserted AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
-                            event_identity, keyid, sealed_at, expires_at)
+                            event_identity, keyid, sealed_at, expires_at, replace_key)
     SELECT %(tenant)s, n.stream, n.sequence, n.delivery, n.event_id, n.idempotency_key, n.content_hash,
-           n.event_identity, n.keyid, clock_timestamp(), n.expires_at
+           n.event_identity, n.keyid, clock_timestamp(), n.expires_at, n.replace_key
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(delivery)s::uuid[], %(event_id)s::uuid[],
                 %(idempotency_key)s::text[], %(content_hash)s::bytea[], %(event_identity)s::bytea[],
-                %(keyid)s::text[], %(expires_at)s::timestamptz[])
-         AS n (stream, sequence, delivery, event_id, idempotency_key, content_hash, event_identity, keyid, expires_at)
+                %(keyid)s::text[], %(expires_at)s::timestamptz[], %(replace_key)s::text[])
+         AS n (stream, sequence, delivery, event_id, idempotency_key, content_hash, event_identity, keyid, expires_at,
+               replace_key)
 ), stored AS (
     INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid)
     SELECT %(tenant)s, n.*
@@ -831,6 +844,7 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         "mode": arrays.texts([row.mode for row in rows]),
         "attempt_limit": arrays.int8s([row.attempt_limit for row in rows]),
         "expires_at": arrays.timestamps([from_milliseconds(row.expires_at_ms) for row in rows]),
+        "replace_key": arrays.texts([row.replace_key for row in rows]),
         "project": arrays.texts([row.project for row in rows]),
         "account": arrays.texts([row.account for row in rows]),
         "correlation_id": arrays.uuids([row.correlation_id.bytes for row in rows]),
@@ -838,6 +852,8 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
     updated = (await connection.execute(INSERT_DELIVERIES, parameters)).rowcount
     if updated != len({row.stream for row in rows}):
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
+    if replacing := {(row.stream, row.sequence): row.replace_key for row in rows if row.replace_key}:
+        await expire_replaced(connection, tenant, replacing)
 
 
 def outbox_of(settings: Settings, database: Database, keys: SigningKeys | None = None) -> Outbox:

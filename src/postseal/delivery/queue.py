@@ -49,6 +49,12 @@ _ONGOING_SINCE: LiteralString = (
     "CASE WHEN h.last_failure_at > statement_timestamp() - interval '3 hours' THEN h.failing_since END"
 )
 
+HEAD: LiteralString = """
+    SELECT q.sequence, q.stage, q.due_at FROM queue q
+    WHERE NOT d.unordered AND q.tenant = d.tenant AND q.stream = d.stream ORDER BY q.sequence LIMIT 1
+"""
+"""The only delivery that an ordered destination `d` may send now. An unordered destination has no head."""
+
 
 class Lease(Struct, frozen=True, gc=False):
     """A delivery that belongs to the caller until `lease_ends`."""
@@ -70,6 +76,8 @@ class Lease(Struct, frozen=True, gc=False):
     """Whether the destination has been failing for three days."""
     token: UUID
     lease_ends: datetime
+    is_ordered: bool = False
+    """Whether the destination's next delivery waits for this one."""
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
@@ -112,18 +120,20 @@ class Claimed(Struct, frozen=True):
 # A worker that dies with a lease is our fault, so that attempt is free. The bound of 5,000 (over three days of leases)
 # ends a delivery that itself crashes workers. A device's expired lease counts as an attempt. From the tenth
 # attempt on it waits an hour, as a retry does, so that a crashing handler has three days too.
+#
+# The head of an ordered destination is found first and locked afterwards, so that SKIP LOCKED cannot pass over it.
 _CLAIM: LiteralString = """
 WITH limits AS MATERIALIZED (
     SELECT w.*
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
                 %(from_ms)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_ms)
 ), picked AS MATERIALIZED (
-    SELECT w.tenant, w.stream, d.project, d.destination, h.failing_long, q.*,
+    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, h.failing_long, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
            q.expires_at <= statement_timestamp() IS TRUE OR q.attempt >= q.attempt_limit AS ends
     FROM limits w
     CROSS JOIN LATERAL (
-        SELECT d.project, d.destination FROM destinations d
+        SELECT d.tenant, d.stream, d.project, d.destination, d.mode, d.unordered FROM destinations d
         WHERE d.tenant = w.tenant AND d.stream BETWEEN w.stream AND w.stream AND d.disabled_at IS NULL
         ORDER BY d.stream LIMIT 1
     ) AS d
@@ -136,25 +146,26 @@ WITH limits AS MATERIALIZED (
     ) AS h
     CROSS JOIN LATERAL (
         SELECT * FROM (
-            SELECT q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt,
-                   q.attempt_limit + ({free} AND q.attempt < 5000)::integer AS attempt_limit, q.expires_at,
-                   q.schedule_attempt + ({free} AND q.attempt < 5000)::integer AS schedule_attempt
-            FROM queue q
+            SELECT {columns} FROM queue q
             WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.mode = '{mode}' AND q.stage = 'leased'
-              AND q.due_at <= statement_timestamp() AND w.stage = 'retry'
-              AND ({free} OR q.attempt - q.schedule_attempt < 10
-                   OR q.due_at + interval '1 hour' <= statement_timestamp())
+              AND d.unordered AND q.due_at <= statement_timestamp() AND w.stage = 'retry' AND {may_reclaim}
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS expired_leases
         UNION ALL
         SELECT * FROM (
-            SELECT q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt, q.attempt_limit, q.expires_at,
-                   q.schedule_attempt
-            FROM queue q
+            SELECT {columns} FROM queue q
             WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.mode = '{mode}' AND q.stage = w.stage
-              AND q.due_at BETWEEN to_timestamp(w.from_ms / 1000.0) AND statement_timestamp()
+              AND d.unordered AND q.due_at BETWEEN to_timestamp(w.from_ms / 1000.0) AND statement_timestamp()
             ORDER BY q.due_at LIMIT w.max_rows FOR UPDATE SKIP LOCKED
         ) AS others
+        UNION ALL
+        SELECT q.* FROM ({head}) AS head CROSS JOIN LATERAL (
+            SELECT {columns} FROM queue q
+            WHERE q.tenant = w.tenant AND q.stream = w.stream AND q.sequence = head.sequence AND q.stage = head.stage
+              AND d.mode = '{mode}' AND (q.stage = 'fresh') = (w.stage = 'fresh')
+              AND q.due_at <= statement_timestamp() AND (q.stage <> 'leased' OR {may_reclaim})
+            FOR UPDATE SKIP LOCKED
+        ) AS q
         LIMIT w.max_rows
     ) AS q
     LIMIT %(total)s::bigint
@@ -204,16 +215,26 @@ WITH limits AS MATERIALIZED (
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
-       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long
+       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
-""".replace("{ongoing_since}", _ONGOING_SINCE)
+"""
+_CLAIMED_COLUMNS: LiteralString = """
+    q.ctid AS row_id, q.sequence, q.stage, q.due_at, q.attempt, q.expires_at,
+    q.attempt_limit + ({free} AND q.stage = 'leased' AND q.attempt < 5000)::integer AS attempt_limit,
+    q.schedule_attempt + ({free} AND q.stage = 'leased' AND q.attempt < 5000)::integer AS schedule_attempt
+"""
+_MAY_RECLAIM: LiteralString = (
+    "({free} OR q.attempt - q.schedule_attempt < 10 OR q.due_at + interval '1 hour' <= statement_timestamp())"
+)
 CLAIM: dict[Mode, LiteralString] = {
-    "push": _CLAIM.replace("{mode}", "push").replace("{free}", "true"),
-    "pull": _CLAIM.replace("{mode}", "pull").replace("{free}", "false"),
+    mode: _CLAIM.format(
+        mode=mode, head=HEAD, columns=_CLAIMED_COLUMNS, may_reclaim=_MAY_RECLAIM, ongoing_since=_ONGOING_SINCE
+    ).format(free="true" if mode == "push" else "false")
+    for mode in ("push", "pull")
 }
 
 
@@ -251,7 +272,7 @@ async def claim(
         "token": arrays.uuid(token.bytes),
     }
     rows = await _execute(connection, CLAIM[mode], parameters, commit=commit)
-    leases = [Lease(tenant, *row[3:], token=token, lease_ends=row[1]) for row in rows if row[1] is not None]
+    leases = [Lease(tenant, *row[3:-1], token=token, lease_ends=row[1], is_ordered=row[-1]) for row in rows if row[1]]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
 
@@ -495,6 +516,44 @@ async def bring_forward(
     for mode in ("push", "pull"):  # Each has its own partial index.
         moved += len(await _execute(connection, _BRING_FORWARD.replace("{mode}", mode), parameters | {"once": once}))
     return moved
+
+
+# Each delivery replaces only its predecessor, which has replaced the ones before. A lease keeps its end: the attempt in
+# flight may succeed, but it is not retried.
+EXPIRE_REPLACED: LiteralString = """
+WITH replaced AS MATERIALIZED (
+    SELECT q.tenant, q.stream, q.sequence
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(key)s::text[])
+         AS n (tenant, stream, sequence, key)
+    CROSS JOIN LATERAL (
+        SELECT v.sequence FROM deliveries v
+        WHERE v.tenant = n.tenant AND v.stream = n.stream AND v.replace_key BETWEEN n.key AND n.key
+          AND v.sequence < n.sequence
+        ORDER BY v.replace_key DESC, v.sequence DESC LIMIT 1
+    ) AS v
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (n.tenant, n.stream, v.sequence) AND (n.tenant, n.stream, v.sequence)
+    ORDER BY q.stream, q.sequence
+    FOR NO KEY UPDATE OF q
+)
+UPDATE queue q
+SET expires_at = least(q.expires_at, statement_timestamp()),
+    due_at = CASE q.stage WHEN 'leased' THEN q.due_at ELSE least(q.due_at, statement_timestamp()) END
+FROM replaced r
+WHERE (q.tenant, q.stream, q.sequence) BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+RETURNING q.sequence
+"""
+
+
+async def expire_replaced(connection: Connection, tenant: str, new: dict[QueueKey, str]) -> None:
+    """Make the deliveries expire that are replaced by new ones, which are given with their replace keys."""
+    parameters = {
+        "tenant": arrays.repeated(tenant, len(new)),
+        "stream": arrays.int8s([stream for stream, _ in new]),
+        "sequence": arrays.int8s([sequence for _, sequence in new]),
+        "key": arrays.texts(list(new.values())),
+    }
+    await _execute(connection, EXPIRE_REPLACED, parameters)
 
 
 def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from postseal.database.pool import Connection, Database
 from postseal.delivery.pending import execute_indexed
+from postseal.delivery.queue import HEAD
 from postseal.rules.delivery import Flow
 
 STREAMS_PER_BATCH = 100
@@ -50,6 +51,20 @@ class Due(Struct, frozen=True, gc=False):
     """
 
 
+DUE_PUSHES: LiteralString = """
+    SELECT g.stage, q.due_at
+    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
+    CROSS JOIN LATERAL (
+        SELECT q.due_at FROM queue q
+        WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = 'push' AND q.stage = g.stage
+          AND d.unordered AND d.disabled_at IS NULL AND q.due_at <= statement_timestamp()
+        ORDER BY q.due_at LIMIT 1
+    ) AS q
+    UNION ALL
+    SELECT stage, due_at FROM ({head}) AS head WHERE due_at <= statement_timestamp()
+""".replace("{head}", HEAD)
+"""For each stage, the oldest delivery that a worker could claim from the push destination `d`."""
+
 # A loose index scan: it jumps from one stream to the next, so the size of a stream's backlog does not matter.
 FIND_DUE: LiteralString = """
 WITH RECURSIVE streams AS (
@@ -73,23 +88,18 @@ SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
        coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
 LEFT JOIN LATERAL (
-    SELECT min(q.due_at) FILTER (WHERE g.stage = 'fresh') AS fresh, bool_or(g.stage <> 'fresh') AS retries
-    FROM unnest(ARRAY['fresh', 'retry', 'leased']) AS g (stage)
-    CROSS JOIN LATERAL (
-        SELECT q.due_at FROM queue q
-        WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.mode = 'push' AND q.stage = g.stage
-          AND q.due_at <= statement_timestamp()
-        ORDER BY q.due_at LIMIT 1
-    ) AS q
-    WHERE (
-        SELECT d.disabled_at IS NULL FROM destinations d
+    SELECT min(q.due_at) FILTER (WHERE q.stage = 'fresh') AS fresh, bool_or(q.stage <> 'fresh') AS retries
+    FROM (
+        SELECT d.tenant, d.stream, d.unordered, d.disabled_at FROM destinations d
         WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream ORDER BY d.stream LIMIT 1
-    ) AND (
+    ) AS d
+    CROSS JOIN LATERAL ({due_pushes}) AS q
+    WHERE d.disabled_at IS NULL AND (
         SELECT h.paused_until > statement_timestamp() IS NOT TRUE FROM destination_health h
         WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
     )
 ) AS due ON true
-"""
+""".replace("{due_pushes}", DUE_PUSHES)
 
 
 async def find_due(connection: Connection, *, after: Position, through: Position = END, limit: int) -> list[Due]:
@@ -114,7 +124,7 @@ class TenantScheduler(Protocol):
         ...
 
     def done(self, again: Iterable[Due], /) -> None:
-        """Called after the batch's claim. `again` lists the destinations that may have more deliveries due."""
+        """Take the destinations that may have more due: after a claim, and after ordered deliveries are settled."""
         ...
 
 

@@ -405,6 +405,9 @@ class Worker:
         else:
             batch.unsettled.difference_update(results)
             self._record(batch, results, settled)
+            if ordered := [push.lease.stream for push in results if push.lease.is_ordered]:
+                self._scheduler.done([Due(batch.tenant, each, fresh_due=True, retries_due=False) for each in ordered])
+                self.wake()
 
     def _decide(self, push: _Push) -> Settlement:
         lease = push.lease

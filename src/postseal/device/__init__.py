@@ -1,13 +1,15 @@
-"""The device client: a durable outbox for events, and verified deliveries. It imports nothing from the server."""
+"""The device client: a durable outbox for events, and verified commands. It imports nothing from the server."""
 
 from postseal.device.client import Device, Status
+from postseal.device.commands import Command, Reject
 from postseal.device.home import Condition
 from postseal.device.outbox import Event, Sent
-from postseal.device.receive import Received, ReceiveReport, Reject
+from postseal.device.receive import ReceiveReport
 from postseal.device.sync import SyncReport
 from postseal.errors import DeviceError, EventConflict, EventInvalid, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 
 __all__ = [
+    "Command",
     "Condition",
     "Device",
     "DeviceError",
@@ -18,7 +20,6 @@ __all__ = [
     "NotEnrolled",
     "OutboxFull",
     "ReceiveReport",
-    "Received",
     "Reject",
     "Sent",
     "Status",

@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any, Final, Self
 from weakref import WeakSet
 
+from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.home import Condition, Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
 from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
-from postseal.device.receive import MAX_WAIT_S, Handler, Received, Receiver, ReceiveReport
+from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter
 from postseal.device.store import Store
@@ -66,7 +67,8 @@ class Device:
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         self._reporter = Reporter(self._home, store, self.outbox, self._up)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
-        self._receiver = Receiver(self._home, store, self._down, Renewer(self._home, store, keys, self._down))
+        renewer = Renewer(self._home, store, keys, self._down)
+        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._wake_sender)
         with _devices_lock:
             _devices.add(self)
 
@@ -103,8 +105,11 @@ class Device:
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
-        self._wakeup.set()
+        self._wake_sender()
         return sent
+
+    def _wake_sender(self) -> None:
+        self._wakeup.set()
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send all pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
@@ -123,16 +128,21 @@ class Device:
             self._reporter.send_if_due()
         return result
 
-    def receive(self, handler: Handler, *, wait_s: int = 0) -> ReceiveReport:
-        """Claim deliveries and call `handler` for each. Wait up to `wait_s` seconds (at most 30) for the first.
+    def receive(self, handler: Handlers, *, wait_s: int = 0) -> ReceiveReport:
+        """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
 
-        A delivery is complete when the handler returns. Reject refuses it permanently, and any other exception causes
-        a later retry. Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
+        `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
+        as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
+        Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        return self._receiver.receive(handler, wait_s=wait_s, stop=threading.Event())
+        report = self._receiver.receive(handler, wait_s=wait_s, stop=threading.Event())
+        if report.claimed > report.deferred:
+            with suppress(DeviceError):  # The results stay in the outbox.
+                self.sync(retry_for_s=0.0)
+        return report
 
-    def connected(self, handler: Handler | None = None) -> AbstractContextManager[object]:
-        """Send in a background thread during the block. With `handler`, also receive in a second thread.
+    def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
+        """Send in a background thread during the block. With `handler`, also handle commands in a second thread.
 
         Leaving the block waits for the handler, and a few seconds for pending events. Forked children get no threads.
         """
@@ -207,6 +217,7 @@ class _Background:
     def __init__(self, wakeup: threading.Event) -> None:
         self._wakeup = wakeup
         self._draining = threading.Event()  # Start no new work.
+        self._flushing = threading.Event()  # No handler is running, so no more results follow.
         self._aborting = threading.Event()  # Abandon the work in flight.
         self._threads: dict[threading.Thread, HttpClient] = {}
 
@@ -219,16 +230,22 @@ class _Background:
 
     def __exit__(self, *error: object) -> None:
         self._draining.set()
+        sender, *receivers = self._threads
+        for receiver in receivers:
+            self._join(receiver)
+        self._flushing.set()
         self._wakeup.set()
-        deadline_s = time.monotonic() + SHUTDOWN_GRACE_S
-        for thread, http in self._threads.items():
-            while thread.is_alive():
-                if time.monotonic() > deadline_s:
-                    self._aborting.set()
-                    if http.is_connecting:
-                        break  # Connecting cannot be aborted. The thread exits by itself afterwards.
-                http.abort(only_long_poll=not self._aborting.is_set())
-                thread.join(0.05)
+        self._join(sender, on_timeout=self._aborting.set)
+
+    def _join(self, thread: threading.Thread, on_timeout: Callable[[], None] = lambda: None) -> None:
+        http, deadline_s = self._threads[thread], time.monotonic() + SHUTDOWN_GRACE_S
+        while thread.is_alive():
+            if is_late := time.monotonic() > deadline_s:
+                on_timeout()
+                if http.is_connecting:
+                    break  # Connecting cannot be aborted. The thread exits by itself afterwards.
+            http.abort(only_long_poll=not is_late)
+            thread.join(0.05)
 
     def _run(self, step: Callable[[], bool]) -> None:
         backoff, has_work = Backoff(), True
@@ -249,15 +266,15 @@ class _Background:
             if not batcher.is_partial:
                 raise
         until_s = time.monotonic() + IDLE_SYNC_S
-        while not (self._draining.is_set() or batcher.has_due() or time.monotonic() > until_s):
+        while not (self._flushing.is_set() or batcher.has_due() or time.monotonic() > until_s):
             self._wakeup.wait(POLL_S)
             self._wakeup.clear()
-        return batcher.has_due()
+        return not self._flushing.is_set() or batcher.has_due()
 
-    def receive(self, receiver: Receiver, handler: Handler) -> bool:
-        def handle(event: Received) -> object:
+    def receive(self, receiver: Receiver, handler: Handlers) -> bool:
+        def handle(command: Command) -> object:
             try:
-                return handler(event)
+                return dispatch(handler, command)
             except Exception:
                 raise
             except BaseException as error:  # SystemExit would end only this thread, not the program.

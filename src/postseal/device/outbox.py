@@ -10,9 +10,10 @@ Acknowledged events are retained for a while, so that they can be resent to a se
 
 import hashlib
 import sqlite3
+import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Any, Final, Literal, get_args
@@ -184,6 +185,15 @@ class Outbox:
         with self._store.growing() as database:
             writer = _Writer(database, self._keys)
             return [writer.add(event, self._max_pending) for event in events]
+
+    @contextmanager
+    def adding_result(self, result: Event) -> Generator[sqlite3.Connection]:
+        """Store a command's result in one transaction with the block. `max_pending` does not apply."""
+        self._make_room(_estimate_pages(result))
+        with self._store.growing() as database:
+            with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
+                _Writer(database, self._keys).add(result, sys.maxsize)
+            yield database
 
     def _make_room(self, count: int) -> None:
         """If the disk has no room for `count` pages, delete acknowledged events until the database has them free."""

@@ -1,7 +1,8 @@
-"""Receiving deliveries: claim, verify, skip duplicates, run the handler, record the event, settle.
+"""Receiving commands: claim, verify, skip duplicates, run the handler, record the result, settle.
 
-If the process crashes between the handler and the record, the handler sees the event again. Duplicates are detected by
-event identity, not only by sequence, because a restored service reuses sequences. One process receives at a time.
+One transaction marks a command as handled and puts its result into the outbox. The handler sees a command again only if
+the process crashes before that commit. Duplicates are detected by event identity, not only by sequence, because a
+restored service reuses sequences. One process receives at a time.
 """
 
 import logging
@@ -9,19 +10,31 @@ import math
 import os
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from collections import deque
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
+from postseal.device.commands import Command, Handlers, run_handler
 from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Response
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
-from postseal.device.outbox import ANY_KIND, decode_payload
+from postseal.device.outbox import ANY_KIND, Event, Outbox, decode_payload
 from postseal.device.store import Store, retry_repaired
-from postseal.errors import HomeUnusable, NotEnrolled, OutboxFull, Reason, Refused, RequestLost, Unreachable
+from postseal.errors import (
+    DeviceError,
+    HomeUnusable,
+    NotEnrolled,
+    OutboxFull,
+    Reason,
+    Refused,
+    RequestLost,
+    Unreachable,
+)
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import MAX_INTEGER, unwrap
 from postseal.wire.payload import open_delivery
@@ -29,39 +42,24 @@ from postseal.wire.payload import open_delivery
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
+MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
+MAX_UNSAVED_RESULTS: Final = 1_000
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
 
+_Handled = tuple[str, int, bytes, bool]  # The values of _MARK_HANDLED.
+_MARK_HANDLED: Final = """
+    INSERT OR IGNORE INTO received (project, sequence, event_identity, is_rejected) VALUES (?, ?, ?, ?)"""
+
 _log = logging.getLogger("postseal.device")
-
-
-class Reject(Exception):
-    """Raised by a handler to refuse a delivery permanently. The service dead-letters it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Received:
-    """A verified event for this device that no handler has completed yet. `data` excludes `kind`."""
-
-    project: str
-    sequence: int
-    event_id: str
-    event_identity: str
-    idempotency_key: str
-    issued_at_ms: int
-    kind: str
-    data: dict[str, Any] = field(repr=False)
-
-
-Handler = Callable[[Received], object]
 
 
 @dataclass(slots=True)
 class ReceiveReport:
-    """The result of one claim, in numbers of deliveries. The service offers deferred deliveries again."""
+    """The result of one call, in numbers of commands. The service offers deferred commands again."""
 
     handled: int = 0
     duplicates: int = 0
@@ -75,11 +73,13 @@ class ReceiveReport:
 
 
 class _Delivery(msgspec.Struct, frozen=True):
+    delivery: UUID
     project: str
     sequence: int
     attempt: int
     token: str
     envelope: msgspec.Raw
+    ordered: bool = False
 
 
 class _Claim(msgspec.Struct, frozen=True, rename="camel"):
@@ -115,9 +115,18 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
 
 
 class Receiver:
-    """Receives the deliveries of one device."""
+    """Receives the commands of one device. `on_result` is called when a result enters the outbox."""
 
-    def __init__(self, home: Home, store: Store, http: HttpClient, renewer: Renewer) -> None:
+    def __init__(
+        self,
+        home: Home,
+        store: Store,
+        outbox: Outbox,
+        http: HttpClient,
+        renewer: Renewer,
+        on_result: Callable[[], None],
+    ) -> None:
+        self._outbox, self._on_result = outbox, on_result
         self._home, self._store, self._http, self._renewer = home, store, http, renewer
         self._conditions = home.conditions
         self._keyset_fetched_s = -math.inf
@@ -126,9 +135,10 @@ class Receiver:
         self._claim_number = 0
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: list[dict[str, object]] = []
+        self._unsaved = deque[tuple[_Handled, Event]](maxlen=MAX_UNSAVED_RESULTS)  # Results that the disk has refused.
 
-    def receive(self, handler: Handler, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
-        """Claim once, and handle the deliveries until `stop` is set. See `Device.receive`."""
+    def receive(self, handler: Handlers, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
+        """Claim and handle commands, unless `stop` is set. See `Device.receive`."""
         report = ReceiveReport()
         with self._conditions.watch("receiving", stop):
             self._renewer.renew_if_due()
@@ -137,14 +147,23 @@ class Receiver:
             with self._home.lock("receiving", stop) as is_locked:
                 if is_locked:
                     self._store.require_writable()  # Otherwise each event would be handled again and again.
-                    claim, received_s = self._claim(min(wait_s, self._max_wait_s))
-                    if claim.items:
-                        self._handle_claim(claim, received_s, handler, report, stop)
-                    elif self._home.idle_s("handling") > 2 * claim.lease_s:  # The crashed process's delivery is over.
-                        self._end_handling()
+                    self._save_results()
+                    self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
             if not stop.is_set():
                 self._renewer.renew_if_due()  # After a long absence, the device has only now learned the time.
         return report
+
+    def _claim_and_handle(self, handler: Handlers, wait_s: int, report: ReceiveReport, stop: threading.Event) -> None:
+        """Claim again for as long as a settlement may have freed the next command."""
+        for _ in range(MAX_CLAIMS):
+            claim, received_s = self._claim(0 if report.claimed else wait_s)
+            if claim.items:
+                self._handle_claim(claim, received_s, handler, report, stop)
+            elif self._home.idle_s("handling") > 2 * claim.lease_s:  # The crashed process's delivery is over.
+                self._end_handling()
+            if stop.is_set() or report.deferred or not any(item.ordered for item in claim.items):
+                return
+            self._refresh_keyset(KEYSET_MAX_AGE_S)
 
     def _refresh_keyset(self, max_age_s: float) -> None:
         if time.monotonic() - self._keyset_fetched_s < max_age_s:
@@ -175,7 +194,7 @@ class Receiver:
         if self._home.handling.exists():
             self._claim_size = 1  # A delivery that kills the process must not use up the attempts of others.
             advice = "The service sends it again. If this repeats, look for a crash in the application's log."
-            self._conditions.report("handling", "handler_died", "a process ended while it handled a delivery", advice)
+            self._conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
         if self._unconfirmed:
             with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
                 self._settle([])
@@ -216,7 +235,7 @@ class Receiver:
         return response
 
     def _handle_claim(
-        self, claim: _Claim, received_s: float, handler: Handler, report: ReceiveReport, stop: threading.Event
+        self, claim: _Claim, received_s: float, handler: Handlers, report: ReceiveReport, stop: threading.Event
     ) -> None:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
         settlements, released = list[dict[str, object]](), 0
@@ -265,50 +284,69 @@ class Receiver:
         with suppress(OSError):
             self._home.handling.unlink()
 
-    def _handle(self, delivery: _Delivery, handler: Handler, report: ReceiveReport) -> str:
+    def _handle(self, delivery: _Delivery, handler: Handlers, report: ReceiveReport) -> str:
         """Process one delivery and return its verdict."""
-        name = f"{delivery.project}/{delivery.sequence}"
         try:
-            event = self._verify(delivery)
+            command = self._verify(delivery)
         except Refused as refused:
-            _log.warning("delivery %s failed verification: %s", name, refused)
+            _log.warning("command %s failed verification: %s", delivery.delivery, refused)
             if refused.reason is not Reason.KEY_UNKNOWN:
                 report.rejected += 1
                 return "reject"
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
-                problem = "a delivery is signed by a key that this device does not trust"
-                advice = "If the key was revoked, ask an operator to cancel the delivery and enqueue it again."
+                problem = "a command is signed by a key that this device does not trust"
+                advice = "If the key was revoked, ask an operator to cancel the command and send it again."
                 self._conditions.report("delivery", "delivery_untrusted", problem, advice)
             report.deferred += 1  # A later key set may include the key.
             return "untrusted"
         self._conditions.clear("delivery")
-        key = (event.project, event.sequence, bytes.fromhex(event.event_identity))
-        select = "SELECT 1 FROM received WHERE (project, sequence, event_identity) = (?, ?, ?)"
-        if retry_repaired(self._store.query)(select, *key):
+        key = (command.project, command.sequence, bytes.fromhex(command.event_identity))
+        select = "SELECT is_rejected FROM received WHERE (project, sequence, event_identity) = (?, ?, ?)"
+        if rows := retry_repaired(self._store.query)(select, *key):
             report.duplicates += 1
-            return "delivered"
+            return "reject" if rows[0][0] else "delivered"
         try:
-            _run_handler(handler, event)
-        except Reject as error:
-            self._conditions.clear("handler")
-            _log.warning("delivery %s is rejected: %s", name, error)
-            report.rejected += 1
-            return "reject"
+            result = run_handler(handler, command)
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
-            _log.exception("delivery %s failed and will be retried", name)
+            _log.exception("command %s failed and will be retried", command.id)
             problem = f"the application's handler fails ({type(error).__name__})"
-            advice = "The service retries the deliveries. See the application's log."
+            advice = "The service retries the command. See the application's log."
             self._conditions.report("handler", "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
         self._conditions.clear("handler")
-        with suppress(OutboxFull, HomeUnusable):  # The settlement still prevents a redelivery.
-            insert = "INSERT INTO received (project, sequence, event_identity) VALUES (?, ?, ?)"
-            retry_repaired(self._store.write)(insert, *key)
-        report.handled += 1
-        return "delivered"
+        is_rejected = result.data["status"] == "rejected"
+        self._unsaved.append(((*key, is_rejected), result))
+        self._save_results()
+        if self._unsaved:
+            with suppress(OutboxFull, HomeUnusable):  # The settlement still prevents a redelivery.
+                retry_repaired(self._store.write)(_MARK_HANDLED, *key, is_rejected)
+        report.rejected += is_rejected
+        report.handled += not is_rejected
+        return "reject" if is_rejected else "delivered"
 
-    def _verify(self, delivery: _Delivery) -> Received:
+    def _save_results(self) -> None:
+        """Store the results that the disk has room for. A full disk must not block a command that frees space."""
+
+        @retry_repaired
+        def save(row: _Handled, result: Event) -> None:
+            with self._outbox.adding_result(result) as database:
+                database.execute(_MARK_HANDLED, row)
+
+        for entry in list(self._unsaved):
+            try:
+                save(*entry)
+            except DeviceError as error:
+                self._conditions.report(
+                    "results", error.code, f"results are kept only in memory: {error.problem}", error.advice
+                )
+            else:
+                self._unsaved.remove(entry)
+                self._on_result()
+        if not self._unsaved:
+            self._conditions.clear("results")
+
+    def _verify(self, delivery: _Delivery) -> Command:
         envelope = unwrap(bytes(delivery.envelope))
         if self._keys_replaced or envelope.keyid not in read_identity(self._store).trusted:
             self._refresh_keyset(KEYSET_RETRY_S)
@@ -322,7 +360,8 @@ class Receiver:
         route = {"tenant": own.tenant, "project": delivery.project, "producer": "controlplane", "audience": own.device}
         if payload["route"] != route or payload["sequence"] != delivery.sequence:
             raise Refused(Reason.ROUTE_MISMATCH, "the signed route or sequence does not match this delivery")
-        return Received(
+        return Command(
+            id=str(delivery.delivery),
             project=delivery.project,
             sequence=delivery.sequence,
             event_id=payload["eventId"],
@@ -332,12 +371,3 @@ class Receiver:
             kind=payload["data"].pop("kind"),
             data=payload["data"],
         )
-
-
-def _run_handler(handler: Handler, event: Received) -> None:
-    """Raise TypeError if the call only created a coroutine or generator: the event was not handled then."""
-    result = handler(event)
-    if isinstance(result, Coroutine | Generator):
-        result.close()
-    if isinstance(result, Coroutine | Generator | AsyncGenerator):
-        raise TypeError("the handler must be a plain function; wrap an async one: lambda e: asyncio.run(handle(e))")

@@ -19,7 +19,7 @@ from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 3
+VERSION: Final = 4
 BUSY_TIMEOUT_S: Final = 30.0
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
@@ -107,6 +107,7 @@ CREATE TABLE received (
     project text NOT NULL,
     sequence integer NOT NULL,
     event_identity blob NOT NULL,
+    is_rejected integer NOT NULL DEFAULT 0,
     UNIQUE (project, sequence, event_identity)
 );
 """

@@ -4,6 +4,7 @@ A delivery is signed and committed before the response, so a 200 or 201 survives
 """
 
 import re
+import time
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -12,8 +13,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
-from postseal.delivery import broadcasts, deliveries
+from postseal.delivery import broadcasts, commands, deliveries
 from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceList
+from postseal.delivery.commands import Command, CommandList, CommandsQuery, ExpiresIn, ReplaceKey, SentCommand
 from postseal.delivery.deliveries import (
     AttemptLimit,
     DeliveriesQuery,
@@ -47,6 +49,7 @@ from postseal.http.routing import (
 )
 from postseal.limits import TimeSlice
 from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
+from postseal.registry.feed import FeedKey
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
@@ -58,6 +61,8 @@ MAX_BATCH_BYTES = 1024 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
 DEVICES_PER_PERMIT = 10
+FIRST_POLL_S = 0.02
+LONGEST_POLL_S = 1.0
 
 _BATCH_START = re.compile(rb'\s*\{\s*"deliveries"')
 
@@ -72,12 +77,26 @@ class DeliveryContent(Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     data: Annotated[msgspec.Raw, Meta(extra_json_schema={"type": "object"})]
     attempt_limit: AttemptLimit | UnsetType = UNSET
     expires_at_ms: TimeMs | UnsetType = UNSET
+    expires_in_s: ExpiresIn = None
+    replace_key: ReplaceKey = None
 
 
 class NewDelivery(DeliveryContent, frozen=True, kw_only=True):
     """A delivery to enqueue. `data` has the members that its kind defines."""
 
     destination: Id
+
+
+class NewCommand(DeliveryContent, frozen=True, kw_only=True):
+    """A command for one device."""
+
+    device: Id
+
+
+class CommandWait(Struct, frozen=True):
+    """The query of a long poll for a command's result."""
+
+    wait: Annotated[int, Meta(ge=0, le=30, description="Seconds to wait until the command is done.")] = 0
 
 
 class NewBroadcast(DeliveryContent, frozen=True, kw_only=True):
@@ -99,7 +118,7 @@ class NewDeliveries(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EnqueueHeaders(Struct, frozen=True):
-    """A single JSON delivery and a broadcast require an idempotency key."""
+    """A single JSON delivery, a command and a broadcast require an idempotency key."""
 
     idempotency_key: IdempotencyKey | UnsetType = field(default=UNSET, name="Idempotency-Key")
 
@@ -146,6 +165,7 @@ class SenderEndpoints:
         path, senders = "/v1/projects/{project}/deliveries", (Role.SENDER,)
         next_sequence = "/v1/projects/{project}/destinations/{destination}/next-sequence"
         broadcast = "/v1/projects/{project}/broadcasts"
+        command = "/v1/projects/{project}/commands"
         bodies: list[Body[Any]] = [
             Body(Content(JSON, (NewDelivery, NewDeliveries)), _decode_deliveries, MAX_BATCH_BYTES),
             Body(Content(ENVELOPE_MEDIA_TYPE, ENVELOPE_SCHEMA), bytes, MAX_ENVELOPE_BYTES),
@@ -173,6 +193,26 @@ class SenderEndpoints:
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *broadcasts.REASONS),
             ),
             router.route("GET", broadcast + "/{broadcast}", self.show_broadcast, senders, {200: Broadcast}),
+            router.route(
+                "POST",
+                command,
+                self.send_command,
+                senders,
+                {200: SentCommand, 201: SentCommand},
+                headers=EnqueueHeaders,
+                bodies=[json_body(NewCommand, MAX_BATCH_BYTES)],
+                reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *commands.SEND_REASONS),
+            ),
+            router.route("GET", command, self.list_commands, senders, {200: CommandList}, query=CommandsQuery),
+            router.route("GET", command + "/{command}", self.show_command, senders, {200: Command}, query=CommandWait),
+            router.route(
+                "POST",
+                command + "/{command}/cancel",
+                self.cancel_command,
+                senders,
+                {200: Command},
+                reasons=(Reason.CONFLICT,),
+            ),
             router.route("GET", next_sequence, self.next_sequence, senders, {200: NextSequence}),
             router.route("GET", path, self.list_page, senders, {200: DeliveryList}, query=DeliveriesQuery),
             router.route("GET", path + "/{delivery}", self.show, senders, {200: Delivery}),
@@ -197,6 +237,52 @@ class SenderEndpoints:
         else:
             result = await self._enqueue_single(request, project, body)
         return json_response(_describe_enqueued(result), 201 if result.new else 200)
+
+    async def send_command(self, request: ApiRequest[Nothing, NewCommand]) -> Response:
+        """Send a command to a device."""
+        result = await self._enqueue_single(request, _require_project(request), request.body)
+        return json_response(SentCommand.of(result), 201 if result.new else 200)
+
+    async def list_commands(self, request: ApiRequest[CommandsQuery, Nothing]) -> CommandList:
+        """List commands with their results, by device and oldest first."""
+        tenant, project = request.caller.tenant, _require_project(request)
+        return await self._service.admin.transact(
+            lambda connection: commands.find_page(connection, tenant, project, request.query), tenant=tenant
+        )
+
+    async def show_command(self, request: ApiRequest[CommandWait, Nothing]) -> Command:
+        """Get a command's state and the device's result. Set `wait` to long-poll."""
+        deadline_s, pause_s = time.monotonic() + request.query.wait, FIRST_POLL_S
+        command = await self._find_command(request)
+        if command.done or not request.query.wait:
+            return command
+        # No event announces an expiry or a cancellation, so this polls. The registration applies the limit on long
+        # polls. No feed reaches its position, so only a shutdown wakes it.
+        with self._service.waiting.register(
+            FeedKey(request.caller.tenant, request.path["project"]), MAX_INTEGER
+        ) as poll:
+            while poll and not command.done and (remaining_s := deadline_s - time.monotonic()) > 0:
+                if await poll.wait(min(pause_s, remaining_s)):
+                    break
+                self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
+                command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
+        await request.authenticate()  # The credential may have been revoked during the wait.
+        return command
+
+    async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
+        """Cancel a pending command."""
+        caller, project, command = request.caller, _require_project(request), request.path["command"]
+        await self._service.admin.transact(
+            lambda connection: commands.cancel_as(connection, caller.account, caller.tenant, project, command),
+            tenant=caller.tenant,
+        )
+        return await self._find_command(request)
+
+    async def _find_command(self, request: ApiRequest[Any, Nothing]) -> Command:
+        tenant, project, command = request.caller.tenant, _require_project(request), request.path["command"]
+        return await self._service.admin.transact(
+            lambda connection: commands.find_command(connection, tenant, project, command), tenant=tenant
+        )
 
     async def broadcast(self, request: ApiRequest[Nothing, NewBroadcast]) -> Response:
         """Send one command to many devices."""
@@ -244,7 +330,7 @@ class SenderEndpoints:
             tenant=caller.tenant,
         )
 
-    async def _enqueue_single(self, request: EnqueueRequest, project: str, item: NewDelivery) -> Enqueued:
+    async def _enqueue_single(self, request: ApiRequest[Any, Any], project: str, item: DeliveryContent) -> Enqueued:
         [result] = await self._enqueue(
             request.caller, project, [self._parse(request.caller, item, _require_key(request))]
         )
@@ -305,12 +391,22 @@ class SenderEndpoints:
             raise Refused(Reason.PAYLOAD_INVALID, detail)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
+        if item.expires_in_s and item.expires_at_ms is not UNSET:
+            raise Refused(Reason.REQUEST_INVALID, "give either expiresInS or expiresAtMs")
+        match item:
+            case NewDelivery(destination=name) | NewCommand(device=name):
+                destination = name
+            case _:
+                destination = ""
         return DeliveryRequest(
-            destination=item.destination if isinstance(item, NewDelivery) else "",
+            destination=destination,
             data=data,
             idempotency_key=idempotency_key,
             attempt_limit=_or_none(item.attempt_limit),
             expires_at_ms=_or_none(item.expires_at_ms),
+            expires_in_s=item.expires_in_s,
+            replace_key=item.replace_key,
+            is_command=isinstance(item, NewCommand),
         )
 
 
@@ -370,6 +466,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
     lease_ends_ms: int
     event_identity: str
     envelope: RawEnvelope
+    ordered: Annotated[bool, Meta(description="The project's next delivery waits until this one is settled.")]
 
 
 class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
@@ -479,4 +576,5 @@ def _describe_lease(lease: Lease) -> ClaimedDelivery:
         milliseconds(lease.lease_ends),
         lease.event_identity.hex(),
         msgspec.Raw(wrap(lease.payload, lease.keyid, lease.signature)),
+        lease.is_ordered,
     )

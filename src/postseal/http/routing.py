@@ -44,6 +44,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
     "credential": Uuid,
     "delivery": Uuid,
     "broadcast": Uuid,
+    "command": Uuid,
     "hold": Id,
     "subscription": Id,
     "kind": Id,

@@ -26,7 +26,7 @@ from postseal.correlation import new_correlation_id
 from postseal.database.pool import Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
-from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry
+from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
 from postseal.limits import Cache, Lookups, Rate, RateLimiter, TimeSlice
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
@@ -34,11 +34,12 @@ from postseal.registry.kinds import TenantKinds
 from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
-from postseal.wire.payload import NO_KINDS, Kinds, open_claims, read_claims
+from postseal.wire.payload import NO_KINDS, CommandResult, Kinds, open_claims, read_claims
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
 BYTES_PER_EXTRA_PERMIT = 8192
+RESULT_PERMITS = 4  # A command's result needs a query of its own.
 UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""
 SIGNER_CACHE_ENTRIES = 50_000
@@ -189,7 +190,9 @@ class Inbox:
             if not self._verify(signer, envelope):
                 raise Refused(Reason.SIGNATURE_INVALID, "the signature does not match the signed bytes")
             kind = claims.custom_kind  # 4
-            open_claims(claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
+            event = open_claims(claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
+            if isinstance(event.data, CommandResult):
+                await self._require_own_command(caller, project, event.data)
         except Refused as refused:
             return AuditOnly(
                 caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail
@@ -239,6 +242,15 @@ class Inbox:
             unknown.add(name)
             self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
         return found
+
+    async def _require_own_command(self, caller: VerifiedIdentity, project: str, result: CommandResult) -> None:
+        """Refuse a result for another device's command. An unknown command passes: a restore may have lost it."""
+        self.limiter.charge(caller_key(caller), RESULT_PERMITS)
+        addressee = await self._database.transact(
+            lambda connection: find_addressee(connection, caller.tenant, result.command), tenant=caller.tenant
+        )
+        if addressee not in (None, (project, caller.device)):
+            raise Refused(Reason.PAYLOAD_INVALID, "$.data.command was not sent to this device")
 
     def _verify(self, signer: Signer, envelope: Envelope) -> bool:
         began_s = time.perf_counter()

@@ -8,6 +8,7 @@ index probes regardless of statistics. A test checks the plans.
 import os
 from collections.abc import Sequence
 from typing import ClassVar, LiteralString
+from uuid import UUID
 
 from msgspec import Struct
 
@@ -18,6 +19,7 @@ from postseal.database.transaction import (
     COMMIT,
     LOCK_TIMEOUT,
     SET_BOUNDS_AND_PLANS,
+    SET_PLANS,
     CommitWitness,
     Connection,
 )
@@ -294,3 +296,24 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
     witness.require_commit(committed.tag)
     if ranges:
         group.heads.update({FeedKey(tenant, project): head for tenant, project, head in appended.rows})
+
+
+FIND_ADDRESSEE: LiteralString = """
+SELECT d.project, d.destination
+FROM (
+    SELECT v.tenant, v.stream FROM deliveries v
+    WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(command)s AND %(command)s ORDER BY v.delivery LIMIT 1
+) AS v
+CROSS JOIN LATERAL (
+    SELECT d.project, d.destination FROM destinations d
+    WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream ORDER BY d.stream LIMIT 1
+) AS d
+"""
+
+
+async def find_addressee(connection: Connection, tenant: str, command: UUID) -> tuple[str, str] | None:
+    """Return the project and the device to which a command was sent."""
+    async with connection.pipeline():
+        await connection.execute(f"SELECT {SET_PLANS}")
+        cursor = await connection.execute(FIND_ADDRESSEE, {"tenant": tenant, "command": command})
+    return await cursor.fetchone()

@@ -386,7 +386,8 @@ CROSS JOIN LATERAL (VALUES
     ('delivery_impossible', q.stage NOT IN ('fresh', 'retry', 'leased'), format('stage %s', q.stage)),
     ('delivery_impossible', q.mode <> d.mode,
      format('queued for %s, but the destination mode is %s', q.mode, d.mode)),
-    ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at, 'the expiry differs from the signed one'),
+    ('delivery_impossible', q.expires_at IS DISTINCT FROM v.expires_at AND v.replace_key IS NULL,
+     'the expiry differs from the signed one'),
     ('delivery_impossible', q.stage <> 'leased' AND q.due_at > q.expires_at, 'due after its expiry')
 ) AS f (invariant, broken, detail)
 WHERE f.broken

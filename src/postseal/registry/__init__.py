@@ -17,6 +17,7 @@ OPERATION_MODULES = {
     "postseal.registry.audit": ("audit",),
     "postseal.delivery.deliveries": ("delivery",),
     "postseal.delivery.broadcasts": ("broadcast",),
+    "postseal.delivery.commands": ("command",),
     "postseal.delivery.relay": ("intent",),
     "postseal.delivery.pending": ("delivery",),
     "postseal.delivery.dead_letters": ("dead-letter",),

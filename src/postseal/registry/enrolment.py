@@ -72,11 +72,11 @@ INSERT INTO presence (tenant, device, project) SELECT * FROM created
 # An existing destination with the device's name is left alone. A deleted one is revived to continue its sequence.
 INSERT_DESTINATION: LiteralString = """
 WITH created AS (
-    INSERT INTO destinations AS d (tenant, project, destination, mode, max_pending)
-    VALUES (%s, %s, %s, 'pull', %s)
+    INSERT INTO destinations AS d (tenant, project, destination, mode, unordered, max_pending)
+    VALUES (%s, %s, %s, 'pull', false, %s)
     ON CONFLICT (tenant, project, destination) DO UPDATE
-    SET mode = 'pull', url = NULL, max_pending = excluded.max_pending, created_at = clock_timestamp(),
-        disabled_at = NULL, disabled_reason = NULL
+    SET mode = 'pull', url = NULL, unordered = false, max_pending = excluded.max_pending,
+        created_at = clock_timestamp(), disabled_at = NULL, disabled_reason = NULL
     WHERE d.disabled_reason = 'deleted'
     RETURNING tenant, stream
 )

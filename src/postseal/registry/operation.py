@@ -370,6 +370,8 @@ class Operation(Generic[In, Out]):
     """The question that the command asks unless it gets `--yes`."""
     preview: "Operation[Any, Any] | None" = None
     """A read whose result the question can use. If that has a `count` of 0, the command changes nothing."""
+    progress: "Operation[Any, Any] | None" = None
+    """A read that `--wait` repeats until its result is `done`. That result is then added to the output."""
     failure: Callable[[Document], str | None] | None = None
     """Returns an error message if the result should make the command fail."""
 

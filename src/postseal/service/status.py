@@ -20,6 +20,7 @@ from postseal.database.pool import Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
+from postseal.delivery.schedule import DUE_PUSHES
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
@@ -167,18 +168,13 @@ SELECT coalesce(greatest(
        ), 0)::float8
 FROM (SELECT * FROM streams LIMIT %(limit)s) AS s
 CROSS JOIN LATERAL (
-    SELECT FROM destinations d
+    SELECT * FROM destinations d
     WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream AND d.disabled_at IS NULL
     ORDER BY d.stream LIMIT 1
-) AS enabled
+) AS d
 JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (s.tenant, s.stream) AND (s.tenant, s.stream)
-CROSS JOIN (VALUES ('fresh'), ('retry'), ('leased')) AS g (stage)
-CROSS JOIN LATERAL (
-    SELECT q.due_at FROM queue q
-    WHERE q.tenant = s.tenant AND q.stream = s.stream AND q.mode = 'push' AND q.stage = g.stage
-    ORDER BY q.due_at LIMIT 1
-) AS first
-"""
+CROSS JOIN LATERAL ({due_pushes}) AS first
+""".replace("{due_pushes}", DUE_PUSHES)
 
 READ_DEAD: LiteralString = """
 SELECT count(*) FROM (

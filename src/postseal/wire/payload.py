@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import resources
-from typing import Annotated, Any, Final, Literal, get_args
+from typing import Annotated, Any, Final, Literal, cast, get_args
 from uuid import UUID
 
 import msgspec
@@ -30,6 +30,10 @@ ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, produc
 IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{1,128}")
 # The name of a custom kind has a dot, so it cannot collide with a built-in kind.
 CUSTOM_KIND: Final = re.compile(r"(?=.{3,63}\Z)[a-z0-9][a-z0-9_-]*(?:\.[a-z0-9][a-z0-9_-]*)+")
+RESULT_CODE: Final = re.compile("[a-z0-9_]{1,40}")
+MAX_RESULT_TEXT: Final = 500
+MAX_VALUE_BYTES: Final = 16 * 1024
+MAX_VALUE_DEPTH: Final = 32
 
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
@@ -122,7 +126,42 @@ class AlertNotice(Closed, frozen=True, tag_field="kind", tag="alert"):
     project: Id | UnsetType = UNSET
 
 
-Data = Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat | OutboxRetry | AlertNotice
+class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result"):
+    """A device's answer to a command: the handler's return value, or the code and text of its refusal."""
+
+    command: UUID
+    status: Literal["succeeded", "rejected"]
+    value: dict[str, Any] | UnsetType = UNSET
+    code: Annotated[str, Meta(pattern=rf"^{RESULT_CODE.pattern}\Z")] | UnsetType = UNSET
+    text: Annotated[str, Meta(max_length=MAX_RESULT_TEXT)] | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        if self.value is not UNSET:
+            encode_value(self.value)
+
+
+def encode_value(value: object) -> bytes:
+    """Return the canonical JSON of a result's value. Raises ValueError.
+
+    No schema bounds a value. Without these limits, one device could exhaust the stack of every reader of the feed.
+    """
+    raw = canonical_json(value)
+    if not raw.startswith(b"{") or len(raw) > MAX_VALUE_BYTES or _is_deeper(value, MAX_VALUE_DEPTH):
+        raise ValueError(f"expected an object of at most {MAX_VALUE_BYTES} bytes and {MAX_VALUE_DEPTH} levels")
+    return raw
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    if isinstance(value, dict):
+        value = list(cast("dict[str, object]", value).values())
+    if not isinstance(value, list):
+        return False
+    return levels == 0 or any(_is_deeper(item, levels - 1) for item in cast("list[object]", value))
+
+
+Data = (
+    Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat | CommandResult | OutboxRetry | AlertNotice
+)
 BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
 
 
@@ -291,6 +330,8 @@ def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
 def _encode(event: Payload | CustomPayload | dict[str, Any]) -> bytes:
     if isinstance(event, CustomPayload):  # `canonical_json` does not look inside a Struct.
         event = msgspec.structs.replace(event, data=msgspec.Raw(canonical_json(event.data)))
+    elif isinstance(event, Payload) and isinstance(event.data, CommandResult):
+        event = msgspec.structs.replace(event, data=msgspec.Raw(canonical_json(msgspec.to_builtins(event.data))))
     return canonical_json(event)
 
 

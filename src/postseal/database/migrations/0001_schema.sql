@@ -382,6 +382,8 @@ CREATE TABLE destinations (
     mode            text NOT NULL CHECK (mode IN ('push', 'pull')),
     url             text CHECK (length(url) <= 2048),
     max_pending     bigint NOT NULL CHECK (max_pending > 0),
+    -- If false, a delivery waits until all earlier ones are settled. Destinations of devices are created that way.
+    unordered       boolean NOT NULL DEFAULT true,
     disabled_at     timestamptz,
     disabled_reason text CHECK (disabled_reason IN ('operator', 'gone', 'retired', 'deleted')),
     created_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -395,9 +397,10 @@ CREATE TABLE destinations (
     CHECK ((disabled_at IS NULL) = (disabled_reason IS NULL))
 ) WITH (fillfactor = 50);
 ALTER TABLE destinations ADD PRIMARY KEY (tenant, stream);
-GRANT SELECT, INSERT, UPDATE (mode, url, max_pending, disabled_at, disabled_reason, created_at, highest)
+GRANT SELECT, INSERT, UPDATE (mode, url, max_pending, unordered, disabled_at, disabled_reason, created_at, highest)
     ON destinations TO {prefix}_admin;
 GRANT SELECT, UPDATE (disabled_at, disabled_reason, highest, timeline) ON destinations TO {prefix}_delivery;
+GRANT SELECT (tenant, stream, project, destination) ON destinations TO {prefix}_ingest;
 
 -- Transactions update this table last, in stream order. Assigning sequences never locks it.
 CREATE TABLE destination_health (
@@ -564,13 +567,53 @@ CREATE TABLE deliveries (
     sealed_at       timestamptz NOT NULL,
     -- Set by the sender. It still applies after a redrive.
     expires_at      timestamptz,
+    -- The next delivery with the same key makes this one expire in the queue.
+    replace_key     text COLLATE "C",
     UNIQUE (tenant, delivery),
     UNIQUE (tenant, stream, idempotency_key),
     UNIQUE (tenant, stream, event_id)
 );
+CREATE INDEX deliveries_by_replace_key ON deliveries (tenant, stream, replace_key, sequence)
+    WHERE replace_key IS NOT NULL;
 ALTER TABLE deliveries ADD PRIMARY KEY (tenant, stream, sequence);
 GRANT SELECT ON deliveries TO {prefix}_admin;
 GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
+-- Ingest checks that a result does not name the command of another device.
+GRANT SELECT (tenant, stream, delivery) ON deliveries TO {prefix}_ingest;
+
+-- The admin role cannot read payloads. This function shows it two things only: the kind of a command, and the event of
+-- the device whose idempotency key marks it as the result. PostgreSQL's JSON operators refuse an escaped NUL.
+CREATE FUNCTION read_command(
+    wanted_tenant text, wanted_project text, wanted_device text, wanted_stream bigint, wanted_sequence bigint,
+    wanted_identity bytea, OUT kind text, OUT answered_at timestamptz, OUT result bytea
+) LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = postseal, pg_temp AS $$
+DECLARE
+    result_key bytea := convert_to('result:' || encode(wanted_identity, 'hex'), 'UTF8');
+    key_hash uuid := encode(substr(sha256(result_key), 1, 16), 'hex');
+BEGIN
+    SELECT replace(convert_from(p.payload, 'UTF8'), E'\\u0000', E'\\u0020')::json #>> ARRAY['data', 'kind'] INTO kind
+    FROM payloads p
+    WHERE p.tenant = wanted_tenant AND p.stream = wanted_stream AND p.sequence = wanted_sequence
+      AND p.delivery IS NOT NULL;
+
+    SELECT i.accepted_at, p.payload INTO answered_at, result
+    FROM (
+        SELECT s.tenant, s.stream FROM streams s
+        WHERE s.tenant = wanted_tenant AND s.project = wanted_project
+          AND s.producer BETWEEN wanted_device AND wanted_device
+        ORDER BY s.producer LIMIT 1
+    ) AS s
+    CROSS JOIN LATERAL (
+        SELECT * FROM identities i
+        WHERE i.tenant = s.tenant AND i.stream = s.stream AND i.idempotency_hash BETWEEN key_hash AND key_hash
+        ORDER BY i.idempotency_hash LIMIT 1
+    ) AS i
+    LEFT JOIN payloads p
+        ON (p.tenant, p.stream, p.sequence) BETWEEN (i.tenant, i.stream, i.sequence) AND (i.tenant, i.stream, i.sequence)
+       AND (p.expires_at <= now() IS NOT TRUE OR EXISTS (SELECT FROM holds h WHERE h.tenant = wanted_tenant));
+END $$;
+REVOKE ALL ON FUNCTION read_command FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION read_command(text, text, text, bigint, bigint, bytea) TO {prefix}_admin;
 
 -- Deliveries that are pending or in flight.
 CREATE TABLE queue (
@@ -603,8 +646,8 @@ CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE mode = 'p
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
 GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, code, schedule_attempt, expedited), DELETE
-    ON queue TO {prefix}_delivery;
+GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, expires_at, code, schedule_attempt,
+    expedited), DELETE ON queue TO {prefix}_delivery;
 
 -- The highest claim number that a device key has signed. A claim with a lower number is a replay. Each key counts
 -- separately, so a new key helps a device whose numbers are used up.

@@ -1,0 +1,250 @@
+"""Sending commands to devices and waiting for their results."""
+
+import math
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial, wraps
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
+from uuid import uuid4
+
+from msgspec import Struct
+
+from postseal.consumer.transport import Transport, run_in_thread
+from postseal.errors import PostsealError, Unavailable
+
+MAX_WAIT_S: Final = 25
+MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Data = Mapping[str, Any] | None
+
+
+class CommandOptions(TypedDict, total=False):
+    """The options of all methods that send."""
+
+    expires_in: float | None
+    """Seconds after which the command is no longer delivered. By default it waits for the device indefinitely."""
+    replace_key: str | None
+    """The command replaces the device's pending commands that have this key."""
+    idempotency_key: str | None
+    """Repeating a key returns the earlier command. The default is random, and covers the client's own retries."""
+
+
+class CommandStatus(Struct, frozen=True, rename="camel"):
+    """The state of a command, and the device's result. `done` is false while either is on its way."""
+
+    command: str
+    device: str
+    state: str
+    done: bool
+    value: dict[str, Any] | None
+    code: str | None
+    text: str | None
+
+
+class Broadcast(Struct, frozen=True, rename="camel"):
+    """A command that was accepted for a number of devices."""
+
+    broadcast: str
+    idempotency_key: str
+    devices: int
+
+
+class _Sent(Struct):
+    command: str
+
+
+class _Page(Struct):
+    items: list[CommandStatus]
+    next: str | None
+
+
+class CommandError(PostsealError):
+    """A command has not returned a value. The attributes are those of its CommandStatus."""
+
+    def __init__(self, status: CommandStatus) -> None:
+        super().__init__(status)
+        self.command, self.state, self.code, self.text = status.command, status.state, status.code, status.text
+
+    def __str__(self) -> str:
+        return ": ".join(filter(None, (f"command {self.command} is {self.state}", self.code, self.text)))
+
+
+class CommandRejected(CommandError):
+    """The device's handler refused the command with `code` and `text`."""
+
+
+class CommandFailed(CommandError):
+    """No result will come: the command expired, was replaced, cancelled or dead-lettered, or its result has expired."""
+
+
+class CommandTimeout(CommandError, TimeoutError):
+    """The device has not answered yet, and may still run the command. Pass `command` to `result` or `cancel`."""
+
+
+class Commands:
+    """Sends commands with a sender's credential. Threads may share it.
+
+    All methods raise Refused if a retry cannot help, and Unavailable after retrying for `retry_for_s` seconds.
+
+    Example:
+        with Commands(url, credential, project="apollo") as commands:
+            print(commands.call("agent-1", "job.cancel", {"job": 5}))
+
+    """
+
+    def __init__(
+        self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
+    ) -> None:
+        self._connect = partial(Transport, url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
+        self._transports = [self._connect()]
+        self._idle = list(self._transports)
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close all connections. Calls in other threads raise Unavailable."""
+        with self._lock:
+            self._closed.set()
+        for transport in self._transports:
+            transport.close()
+
+    def call(
+        self, device: str, kind: str, data: Data = None, *, timeout: float = 30.0, **options: Unpack[CommandOptions]
+    ) -> dict[str, Any] | None:
+        """Send a command and return the value of the device's handler. See `result` for the errors."""
+        return self.result(self.send(device, kind, data, **options), timeout=timeout)
+
+    def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
+        """Store a command durably on the service, and return its id."""
+        return self._post("/commands", _Sent, {"device": device, "kind": kind}, data, **options).command
+
+    def send_many(
+        self, devices: Iterable[str], kind: str, data: Data = None, **options: Unpack[CommandOptions]
+    ) -> Broadcast:
+        """Send a command to each of these devices in one request."""
+        names = [devices] if isinstance(devices, str) else list(devices)
+        return self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
+
+    def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:
+        """Send a command to every device of the project."""
+        return self._post("/broadcasts", Broadcast, {"devices": "all", "kind": kind}, data, **options)
+
+    def result(self, command: str, *, timeout: float = 30.0) -> dict[str, Any] | None:
+        """Wait up to `timeout` seconds, rounded up, and return the value of the device's handler.
+
+        Raises CommandRejected, CommandFailed and CommandTimeout.
+        """
+        status = self.status(command, timeout=timeout)
+        if status.state == "succeeded":
+            return status.value
+        if status.state == "rejected":
+            raise CommandRejected(status)
+        raise CommandFailed(status) if status.done else CommandTimeout(status)
+
+    def status(self, command: str, *, timeout: float = 0.0) -> CommandStatus:
+        """Return a command's status once it is done, or after `timeout` seconds."""
+        deadline_s = time.monotonic() + timeout
+        while True:
+            began_s = time.monotonic()
+            wait_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
+            status = self._request("GET", f"/commands/{command}", CommandStatus, query={"wait": wait_s}, wait_s=wait_s)
+            if status.done or time.monotonic() >= deadline_s:
+                return status
+            self._closed.wait(began_s + MIN_POLL_S - time.monotonic())
+
+    def results(self, broadcast: Broadcast, *, timeout: float = 30.0) -> dict[str, CommandStatus]:
+        """Return a broadcast's statuses by device, once all are done or after `timeout` seconds.
+
+        A device is missing if the service has not queued its command.
+        """
+        deadline_s, statuses, after = time.monotonic() + timeout, dict[str, CommandStatus](), None
+        while True:
+            query = {"idempotencyKey": broadcast.idempotency_key, "after": after}
+            page = self._request("GET", "/commands", _Page, query=query)
+            statuses.update((status.device, status) for status in page.items)
+            if (after := page.next) is None:
+                done = sum(status.done for status in statuses.values())
+                if done >= broadcast.devices or time.monotonic() >= deadline_s:
+                    return statuses
+                self._closed.wait(MIN_POLL_S)
+
+    def cancel(self, command: str) -> None:
+        """Cancel a pending command. Raises Refused (`conflict`) if the device is handling it or has handled it."""
+        self._request("POST", f"/commands/{command}/cancel", CommandStatus)
+
+    def _post(
+        self,
+        path: str,
+        schema: type[T],
+        members: dict[str, Any],
+        data: Data,
+        *,
+        expires_in: float | None = None,
+        replace_key: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> T:
+        document = members | {"data": dict(data or {})}
+        if expires_in is not None:
+            document["expiresInS"] = math.ceil(expires_in)
+        if replace_key is not None:
+            document["replaceKey"] = replace_key
+        headers = {"Idempotency-Key": idempotency_key or str(uuid4())}
+        return self._request("POST", path, schema, document=document, headers=headers)
+
+    def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
+        """Use an idle connection, so that a long poll does not delay other threads."""
+        with self._lock:
+            if self._closed.is_set():
+                raise Unavailable("The client is closed. Create a new one.")
+            if not self._idle:
+                self._transports.append(self._connect())
+                self._idle.append(self._transports[-1])
+            transport = self._idle.pop()
+        try:
+            return transport.call(method, path, schema, **arguments)
+        finally:
+            self._idle.append(transport)
+
+
+def _in_thread(
+    method: Callable[Concatenate[Commands, P], T],
+) -> Callable[Concatenate["AsyncCommands", P], Coroutine[Any, Any, T]]:
+    @wraps(method)
+    async def run(self: "AsyncCommands", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await run_in_thread(lambda: method(self.blocking, *args, **kwargs))
+
+    return run
+
+
+class AsyncCommands:
+    """`Commands` for asyncio. Each running call uses a thread. Cancelling a call does not take its command back."""
+
+    def __init__(
+        self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
+    ) -> None:
+        self.blocking = Commands(url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+    close = _in_thread(Commands.close)
+    call = _in_thread(Commands.call)
+    send = _in_thread(Commands.send)
+    send_many = _in_thread(Commands.send_many)
+    send_all = _in_thread(Commands.send_all)
+    result = _in_thread(Commands.result)
+    status = _in_thread(Commands.status)
+    results = _in_thread(Commands.results)
+    cancel = _in_thread(Commands.cancel)

@@ -1,0 +1,288 @@
+"""Commands: deliveries to a device, together with the device's result (protocol section 7, "Commands").
+
+A result is an ordinary event in the device's stream, with an idempotency key that names the command. The service stores
+nothing else about it, so a result has the durability and the retention of any event.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, Any, Final, Literal, LiteralString
+from uuid import UUID, uuid4
+
+import msgspec
+from msgspec import UNSET, Meta, Struct
+
+from postseal.database.transaction import Connection
+from postseal.delivery import deliveries
+from postseal.delivery.deliveries import Cursor, DeliveriesQuery, IdempotencyKey, PageLimit, StateName
+from postseal.delivery.enqueue import STATE, DeliveryRequest, Enqueued, NotEnqueued
+from postseal.delivery.pending import execute_indexed
+from postseal.errors import AdminError, Reason
+from postseal.registry.operation import (
+    DeviceFilter,
+    DeviceId,
+    Document,
+    Operator,
+    ProjectId,
+    Request,
+    Result,
+    Uuid,
+    View,
+    decode_rows,
+    doc,
+    operation,
+)
+from postseal.wire.envelope import canonical_json
+from postseal.wire.payload import CommandResult
+
+PATH: Final = "/v1/admin/projects/{project}/commands"
+SEND_REASONS: Final = (
+    Reason.PAYLOAD_INVALID,
+    Reason.IDEMPOTENCY_CONFLICT,
+    Reason.DESTINATION_FULL,
+    Reason.SIGNING_UNAVAILABLE,
+)
+
+KindName = Annotated[str, Meta(min_length=1, max_length=63), doc("The command's kind.")]
+ExpiresIn = Annotated[
+    Annotated[int, Meta(ge=1, le=366 * 86_400)] | None,
+    doc("Do not deliver the command after this many seconds.", option="--expires-in", metavar="SECONDS"),
+]
+ReplaceKey = Annotated[
+    Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:-]{1,128}\Z", max_length=128)] | None,
+    doc("Replace the device's pending commands that have this key.", metavar="KEY"),
+]
+
+
+class Command(Result):
+    """A command and its result. `done` is false while the command or its result is on the way.
+
+    `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
+    the cause of the last failed attempt. `kind` and the result disappear with their payloads, after the retention.
+    """
+
+    command: str
+    device: str
+    kind: str | None
+    sequence: int
+    state: Literal[StateName, "succeeded", "rejected", "replaced"]
+    code: str | None
+    created_at_ms: int
+    expires_at_ms: int | None
+    answered_at_ms: int | None
+    done: bool = False
+    value: dict[str, Any] | None = None
+    text: str | None = None
+
+
+class _Row(Command):
+    result: bytes | None = None
+    is_replaced: bool = False
+
+
+class _ResultEvent(Struct):
+    data: CommandResult
+
+
+# Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
+READ: LiteralString = """
+SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
+       coalesce(s.code, q.code) AS code, v.sealed_at AS created_at, v.expires_at, c.answered_at, c.result,
+       (
+           SELECT n.sealed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
+           WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
+             AND n.sequence > v.sequence
+           ORDER BY n.replace_key, n.sequence LIMIT 1
+       ) IS TRUE AS is_replaced
+FROM unnest(%(commands)s::uuid[]) AS w (command)
+CROSS JOIN LATERAL (
+    SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
+    ORDER BY v.delivery LIMIT 1
+) AS v
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
+    ORDER BY d.stream LIMIT 1
+) AS d
+LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                     BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
+                           BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+CROSS JOIN LATERAL read_command(v.tenant, d.project, d.destination, v.stream, v.sequence, v.event_identity) AS c
+WHERE d.project = %(project)s AND d.mode = 'pull'
+ORDER BY d.destination, v.sequence
+""".replace("{state}", STATE)
+
+
+async def _read(connection: Connection, tenant: str, project: str, commands: Sequence[str]) -> list[Command]:
+    parameters = {"tenant": tenant, "project": project, "commands": [UUID(each) for each in commands]}
+    return [_describe(row) for row in await decode_rows(await execute_indexed(connection, READ, parameters), _Row)]
+
+
+def _describe(row: _Row) -> Command:
+    """The result outranks the delivery's state: a device can handle a command and crash before it settles."""
+    command = deliveries.narrow(row, Command)
+    if row.state == "expired" and row.is_replaced:
+        command.state = "replaced"
+    expects_result = row.state in ("pending", "delivering", "delivered") or row.code == "rejected"
+    command.done = row.answered_at_ms is not None or not expects_result
+    if row.result is not None:
+        with suppress(ValueError):  # A device can use the key for an event of another kind.
+            result = msgspec.json.decode(row.result, type=_ResultEvent).data
+            command.state, command.code, command.text = result.status, result.code or None, result.text or None
+            command.value = None if result.value is UNSET else result.value
+    return command
+
+
+async def find_command(connection: Connection, tenant: str, project: str, command: str) -> Command:
+    """Return a command of a project. Raises `not_found`."""
+    if found := await _read(connection, tenant, project, [command]):
+        return found[0]
+    raise AdminError(Reason.NOT_FOUND, f"project {project!r} has no such command: see `postseal command list`")
+
+
+class OneCommand(Request):
+    """A command of a project."""
+
+    project: ProjectId
+    command: Annotated[Uuid, doc("The command's id.")]
+
+
+def _view(command: Document) -> View:
+    record = {name: command.get(name) for name in Command.__struct_encode_fields__ if name != "done"}
+    if record["value"] is not None:
+        record["value"] = msgspec.json.encode(record["value"]).decode()
+    return {name: value for name, value in record.items() if value is not None}
+
+
+@operation("GET", PATH + "/{command}", command="command show TENANT PROJECT COMMAND", show=_view)
+async def show_command(operator: Operator, request: OneCommand) -> Command:
+    """Show a command's state and the device's result."""
+    return await find_command(operator.connection, operator.tenant, request.project, request.command)
+
+
+class CommandToSend(Request):
+    """A command for one device. `data` has the members that its kind defines."""
+
+    project: ProjectId
+    device: DeviceId
+    kind: KindName
+    data: Annotated[dict[str, Any] | None, doc("The data.", metavar="JSON", parse=deliveries.parse_data)] = None
+    expires_in_s: ExpiresIn = None
+    replace_key: ReplaceKey = None
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
+
+    def __post_init__(self) -> None:
+        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
+        if self.data and self.data.get("kind", self.kind) != self.kind:
+            raise ValueError("data.kind differs from kind; leave it out")
+
+
+class SentCommand(Result):
+    """A signed and stored command."""
+
+    command: str
+    device: str
+    sequence: int
+
+    @classmethod
+    def of(cls, enqueued: Enqueued) -> "SentCommand":
+        """Describe a delivery to a device."""
+        return cls(str(enqueued.delivery), enqueued.destination, enqueued.sequence)
+
+
+def _failure(command: Document) -> str | None:
+    if command.get("state", "succeeded") == "succeeded":  # Only --wait reads the state.
+        return None
+    if command["done"]:
+        return f"the command did not succeed: it is {command['state']}"
+    return "the device has not answered yet: check later with `postseal command show`"
+
+
+@operation(
+    "POST",
+    PATH,
+    errors=SEND_REASONS,
+    atomic=False,
+    sends=True,
+    command="command send TENANT PROJECT DEVICE KIND [JSON]",
+    show=_view,
+    progress=show_command,
+    failure=_failure,
+)
+async def send_command(operator: Operator, request: CommandToSend) -> SentCommand:
+    """Send a command to a device."""
+    item = DeliveryRequest(
+        destination=request.device,
+        data={**(request.data or {}), "kind": request.kind},
+        idempotency_key=request.idempotency_key or str(uuid4()),
+        expires_in_s=request.expires_in_s,
+        replace_key=request.replace_key,
+        is_command=True,
+    )
+    [result] = await deliveries.operator_outbox(operator).enqueue(
+        operator.tenant, request.project, [item], operator.account
+    )
+    if isinstance(result, NotEnqueued):
+        raise AdminError(result.reason, result.detail)
+    return SentCommand.of(result)
+
+
+class CommandsQuery(Request):
+    """Filters for a page of commands."""
+
+    device: DeviceFilter = None
+    idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
+    after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
+    limit: PageLimit = deliveries.MAX_PAGE_ROWS
+
+
+class ProjectCommandsQuery(CommandsQuery, kw_only=True):
+    """Filters for a page of a project's commands."""
+
+    project: ProjectId
+
+
+class CommandList(Result):
+    """Commands by device and sequence. A short or empty page can still have a `next`."""
+
+    items: list[Command]
+    next: str | None
+
+
+async def find_page(connection: Connection, tenant: str, project: str, query: CommandsQuery) -> CommandList:
+    """Return a page of a project's commands. Raises `not_found` for an unknown device."""
+    filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
+    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True)
+    return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
+
+
+@operation(
+    "GET",
+    PATH,
+    command="command list TENANT PROJECT",
+    paged=True,
+    columns=("command", "device", "sequence", "kind", "state", "code", "createdAtMs"),
+)
+async def list_commands(operator: Operator, request: ProjectCommandsQuery) -> CommandList:
+    """List commands by device, oldest first."""
+    return await find_page(operator.connection, operator.tenant, request.project, request)
+
+
+async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> None:
+    """Cancel a pending command, with an audit event. Raises `not_found`, and `conflict` if it is too late."""
+    if (await find_command(connection, tenant, project, command)).answered_at_ms is not None:
+        raise AdminError(Reason.CONFLICT, "the device has answered the command already: see `postseal command show`")
+    await deliveries.cancel_as(connection, account, tenant, project, UUID(command))
+
+
+@operation(
+    "POST",
+    PATH + "/{command}/cancel",
+    errors=[Reason.CONFLICT],
+    may_do_nothing=True,
+    command="command cancel TENANT PROJECT COMMAND",
+    show="command {command} will not be sent",
+)
+async def cancel_command(operator: Operator, request: OneCommand) -> None:
+    """Cancel a pending command."""
+    await cancel_as(operator.connection, operator.account, operator.tenant, request.project, request.command)

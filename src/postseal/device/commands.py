@@ -1,0 +1,83 @@
+"""Commands as the application sees them: the handler's argument, and the result that its return value becomes."""
+
+import logging
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from postseal.device.outbox import Event
+from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, encode_value
+
+_log = logging.getLogger("postseal.device")
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A verified command that no handler has completed yet. The sender knows it by `id`. `data` excludes `kind`."""
+
+    id: str
+    project: str
+    sequence: int
+    event_id: str
+    event_identity: str
+    idempotency_key: str
+    issued_at_ms: int
+    kind: str
+    data: dict[str, Any] = field(repr=False)
+
+
+class Reject(Exception):
+    """Raised by a handler to refuse a command permanently. The sender gets `code` and 500 characters of `text`.
+
+    A code has 1 to 40 lower-case letters, digits and underscores. Any other first argument becomes part of the text,
+    with the code `rejected`.
+    """
+
+    def __init__(self, code: str = "rejected", text: str = "") -> None:
+        # An error here would turn the refusal into a retry, which blocks the device's later commands.
+        code, text = str(code), str(text)
+        if not RESULT_CODE.fullmatch(code):
+            code, text = "rejected", f"{code}: {text}" if text else code
+        self.code, self.text = code, text[:MAX_RESULT_TEXT].encode(errors="replace").decode()
+        super().__init__(self.code, self.text)
+
+
+Handler = Callable[[Command], object]
+Handlers = Handler | Mapping[str, Handler]
+"""One function for all commands, or a function for each kind."""
+
+
+def dispatch(handlers: Handlers, command: Command) -> object:
+    """Call the handler of the command's kind. Raises Reject if there is none."""
+    handler = handlers if callable(handlers) else handlers.get(command.kind)
+    if handler is None:
+        raise Reject("unknown_kind", f"this device has no handler for {command.kind}")
+    return handler(command)
+
+
+def run_handler(handlers: Handlers, command: Command) -> Event:
+    """Handle a command and return its result event. Any exception means that the command must be retried."""
+    try:
+        result = {"status": "succeeded", **_describe_value(command, dispatch(handlers, command))}
+    except Reject as rejection:
+        _log.warning("command %s is rejected: %s", command.id, rejection.code)
+        result = {"status": "rejected", "code": rejection.code, "text": rejection.text}
+    key = f"result:{command.event_identity}"
+    return Event("command-result", {"command": command.id, **result}, key, command.project)
+
+
+def _describe_value(command: Command, value: Any) -> dict[str, Any]:
+    if value is None:
+        return {}
+    if isinstance(value, Coroutine | Generator):
+        value.close()
+    if isinstance(value, Coroutine | Generator | AsyncGenerator):  # The handler's body has not run.
+        raise TypeError("the handler must be a plain function; wrap an async one: lambda c: asyncio.run(handle(c))")
+    try:
+        return {"value": msgspec.json.decode(encode_value(value))}
+    except ValueError as error:  # The command has taken effect, so an unusable value must not cause a retry.
+        text = f"the handler's return value cannot be sent: {error}"[:MAX_RESULT_TEXT]
+    _log.warning("command %s succeeded, but %s", command.id, text)
+    return {"code": "value_invalid", "text": text}

@@ -1,0 +1,273 @@
+"""Commands from the sender's client to the device's handler, and their results back."""
+
+import asyncio
+import json
+import re
+import signal
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from plane import PROJECT, Opened, Plane, beat, run_program
+
+from fleet import issue
+from outgoing import new_destination
+from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
+from postseal.delivery.commands import ProjectCommandsQuery, list_commands
+from postseal.delivery.deliveries import TenantDelivery, show_delivery
+from postseal.device import Command, Device, OutboxFull, Reject
+from postseal.device.store import Store
+from postseal.registry.kinds import put_kind
+
+
+def credential(plane: Plane, role: str = "sender", project: str = PROJECT) -> str:
+    return issue(plane.access, plane.tenant, None, [project], role).reveal()
+
+
+@pytest.fixture
+def commands(plane: Plane) -> Iterator[Commands]:
+    with Commands(plane.url, credential(plane), PROJECT) as commands:
+        yield commands
+
+
+def send(commands: Commands, number: int = 1, device: str = "sensor", **options: Any) -> str:
+    return commands.send(device, "heartbeat", beat(number), **options)
+
+
+def echo(command: Command) -> dict[str, int]:
+    return {"number": command.data["uptimeMs"]}
+
+
+def states(plane: Plane) -> list[str]:
+    return [command.state for command in plane.operate(list_commands, ProjectCommandsQuery(project=PROJECT)).items]
+
+
+def test_documented_example(
+    plane: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    page = (Path(__file__).parents[2] / "docs/commands.md").read_text()
+    agent, sender = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    members = {"kind": {"const": "job.cancel"}, "job": {"type": "integer", "minimum": 1, "maximum": 9}}
+    schema = {"type": "object", "additionalProperties": False, "required": list(members), "properties": members}
+    plane.operate(put_kind, put_kind.request_type(schema))
+    plane.enrol(tmp_path / "home", "agent-1")
+    monkeypatch.setenv("POSTSEAL_DEVICE_HOME", str(tmp_path / "home"))
+    names = {"url": plane.url, "credential": credential(plane)}
+    exec(agent, {"jobs": {5: 0.4}, "run_jobs": lambda: exec(sender, names)})  # noqa: S102
+    assert "{'progress': 0.4}" in capsys.readouterr().out
+
+
+def test_value_reaches_the_sender_and_the_feed(plane: Plane, device: Device, commands: Commands):
+    value = {"z": [None, True, 21.5, 1e-6, 1e21, "\0é"], "kind": "job.done", "a": {"job": 5}}
+    with device.connected({"heartbeat": lambda _: value}):
+        assert commands.call("sensor", "heartbeat", beat(5), idempotency_key="cancel:5") == value
+    command = send(commands, 5, idempotency_key="cancel:5")
+    with Feed(plane.url, credential(plane, "consumer"), project=PROJECT, subscription="results") as feed:
+        event = next(feed)
+    assert (event.device, event.kind) == ("sensor", "command-result")
+    assert event.data == {"kind": "command-result", "command": command, "status": "succeeded", "value": value}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        (["unknown_job", "no job 5"], "unknown_job", "no job 5"),
+        (["Not a code"], "rejected", "Not a code"),
+        (["long", "\ud800" * 600], "long", "?" * 500),
+    ],
+    ids=["plain", "no code", "long"],
+)
+def test_rejection_reaches_the_sender(device: Device, commands: Commands, arguments: list[str], code: str, text: str):
+    def reject(_command: Command) -> None:
+        raise Reject(*arguments)
+
+    command = send(commands)
+    device.receive(reject)
+    with pytest.raises(CommandRejected) as raised:
+        commands.result(command)
+    assert (raised.value.code, raised.value.text) == (code, text)
+
+
+def test_kind_without_a_handler_is_rejected(device: Device, commands: Commands):
+    command = send(commands)
+    device.receive({})
+    assert commands.status(command).code == "unknown_kind"
+
+
+def test_unusable_value_does_not_repeat_the_command(device: Device, commands: Commands):
+    deep = json.loads('{"a":' * 33 + "1" + "}" * 33)
+    for value in (True, deep, {"a": object()}, {"a": "x" * 20_000}, {"a": "\ud800"}, {"a": float("nan")}):
+        command = send(commands)
+        assert device.receive(lambda _, value=value: value).handled == 1
+        status = commands.status(command)
+        assert (status.state, status.code, status.value) == ("succeeded", "value_invalid", None)
+
+
+def test_failing_command_holds_back_later_ones(plane: Plane, device: Device, commands: Commands):
+    *_, last = (send(commands, number) for number in (1, 2, 3))
+    seen: list[int] = []
+
+    def handle(command: Command) -> None:
+        seen.append(command.sequence)
+        assert seen != [1, 2]
+
+    device.receive(handle)
+    why = plane.operate(show_delivery, TenantDelivery(last)).why
+    assert why is not None
+    assert why.sentence == "Waiting until sequence 2 is settled."
+    plane.make_due()
+    device.receive(handle)
+    assert seen == [1, 2, 2, 3]
+
+
+@pytest.mark.parametrize(("handlers", "state"), [("lambda _: {'job': 5}", "succeeded"), ("{}", "rejected")])
+def test_kill_before_the_settlement_keeps_the_result(
+    plane: Plane, home: Path, opened: Opened, commands: Commands, *, handlers: str, state: str
+):
+    command = send(commands)
+    kill = "device._receiver._settle = lambda _: os.kill(os.getpid(), signal.SIGKILL)"
+    run_program(home, f"device = Device(home)\n{kill}\ndevice.receive({handlers})", -signal.SIGKILL)
+    device = opened(home)
+    device.sync()
+    assert commands.status(command).state == state
+    plane.make_due()
+    with pytest.raises(Refused, match="has answered"):
+        commands.cancel(command)
+    assert device.receive(echo).duplicates == 1
+    assert plane.states("sensor") == ["delivered" if state == "succeeded" else "dead"]
+    assert len(plane.retained("sensor")) == 1
+
+
+def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, commands: Commands):
+    stop, command = threading.Event(), send(commands)
+
+    def shut_down(_command: Command) -> None:
+        stop.set()
+        background._flushing.wait(0.3)  # The sending thread must outlast the handler.
+
+    background: Any = device.connected(shut_down)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 40)
+        with background:
+            assert stop.wait(40)
+    assert commands.status(command).state == "succeeded"
+
+
+def test_result_waits_in_memory_while_the_disk_is_full(device: Device, commands: Commands):
+    def full(_store: Store) -> None:
+        raise OutboxFull("the disk is full")
+
+    command = send(commands, 7)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        assert device.receive(echo).handled == 1
+    assert not commands.status(command).done
+    device.receive(echo)
+    device.sync()
+    assert commands.result(command) == {"number": 7}
+
+
+def test_device_cannot_answer_for_another(
+    plane: Plane, device: Device, commands: Commands, opened: Opened, tmp_path: Path
+):
+    plane.enrol(tmp_path / "other", "other")
+    other, command, own = opened(tmp_path / "other"), send(commands), send(commands, device="other")
+    key = f"result:{plane.operate(show_delivery, TenantDelivery(command)).event_identity}"
+    other.send("command-result", {"command": command, "status": "rejected"})
+    other.send("command-result", {"command": own, "status": "rejected"}, idempotency_key=key)
+    assert other.sync().rejected == 1
+    assert command not in json.dumps(plane.retained("other"))
+    assert not commands.status(command).done
+    device.receive(echo)
+    assert commands.result(command) == {"number": 1}
+
+
+def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: Path):
+    plane, stranger = service.with_tenant(PROJECT, "gemini"), service.with_tenant()
+    plane.enrol(tmp_path / "home", "sensor")
+    new_destination(plane.access, "webhook", tenant=plane.tenant)
+    with Commands(plane.url, credential(plane), PROJECT) as commands:
+        command = send(commands)
+        with pytest.raises(Refused, match="no such device"):
+            send(commands, device="webhook")
+    for secret, project, reason in (
+        (credential(stranger), PROJECT, "not_found"),
+        (credential(plane, project="gemini"), "gemini", "not_found"),
+        (credential(plane, project="gemini"), PROJECT, "not_found"),
+        (credential(plane, "consumer"), PROJECT, "role_forbidden"),
+    ):
+        with Commands(plane.url, secret, project) as other:
+            for call in (other.status, other.cancel, lambda _: send(other)):
+                with pytest.raises(Refused, match=reason):
+                    call(command)
+
+
+def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
+    expiring, cancelled, _ = send(commands, expires_in=1, replace_key="a"), send(commands), send(commands)
+    with pytest.raises(CommandTimeout) as raised:
+        commands.result(cancelled, timeout=0)
+    commands.cancel(raised.value.command)
+    with pytest.raises(CommandFailed, match="is expired"):
+        commands.result(expiring)
+    send(commands, replace_key="a")
+    assert device.receive(echo, wait_s=30).handled == 2
+    assert states(plane) == ["expired", "cancelled", "succeeded", "succeeded"]
+
+
+def test_only_the_newest_command_with_a_key_is_delivered(
+    plane: Plane, device: Device, commands: Commands, tmp_path: Path
+):
+    plane.enrol(tmp_path / "other", "other")
+    send(commands, device="other", replace_key="config")
+    send(commands, replace_key="config", idempotency_key="config:1")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda number: send(commands, number, replace_key="config"), range(4)))
+    send(commands, replace_key="config", idempotency_key="config:1")  # A repeat replaces nothing.
+    send(commands, replace_key="firmware")
+    assert device.receive(echo, wait_s=30).handled == 2
+    assert states(plane) == ["pending", *["replaced"] * 4, "succeeded", "succeeded"]
+
+
+@pytest.mark.parametrize("state", ["succeeded", "replaced"])
+def test_command_replaced_in_flight_may_finish_but_is_not_retried(
+    plane: Plane, device: Device, commands: Commands, state: str
+):
+    def handle(command: Command) -> None:
+        if command.sequence == 1:
+            send(commands, replace_key="config")
+            assert states(plane) == ["delivering", "pending"]
+            assert state == "succeeded"
+
+    send(commands, replace_key="config")
+    if device.receive(handle).deferred:
+        device.receive(handle, wait_s=30)
+    assert states(plane) == [state, "succeeded"]
+
+
+def test_result_ends_with_its_retention(plane: Plane, device: Device, commands: Commands):
+    command = send(commands)
+    device.receive(echo)
+    plane.query("UPDATE payloads SET expires_at = now() WHERE tenant = %s AND delivery IS NULL")
+    status = commands.status(command)
+    assert (status.state, status.done, status.value) == ("delivered", True, None)
+
+
+def test_async_calls_share_one_client(plane: Plane, device: Device):
+    async def call_all() -> list[Any]:
+        async with AsyncCommands(plane.url, credential(plane), PROJECT) as commands:
+            return await asyncio.gather(*(commands.call("sensor", "heartbeat", beat(n)) for n in range(4)))
+
+    with device.connected(echo):
+        assert asyncio.run(call_all()) == [{"number": n} for n in range(4)]
+
+
+def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: Device, commands: Commands):
+    first = commands.send_many(["sensor"], "heartbeat", beat(1), replace_key="config")
+    second = commands.send_all("heartbeat", beat(2), replace_key="config", expires_in=3600)
+    send(commands, 3)  # No worker runs here. A later command has the broadcasts signed first.
+    device.receive(echo, wait_s=30)
+    assert commands.results(first)["sensor"].state == "replaced"
+    assert commands.results(second)["sensor"].value == {"number": 2}
