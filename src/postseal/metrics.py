@@ -114,6 +114,8 @@ class Metrics:
         aborted = counter("worker_batches_aborted_total", "Batches that ended early", "cause")
         self.batches_aborted = _series(aborted, ("rate_limited", "failed", "timed_out"))
         self.in_flight = self._gauge("deliveries_in_flight", "Deliveries that workers have claimed")
+        pushed = counter("webhook_requests_total", "Batches sent to webhooks", "result")
+        self.webhook_requests = _series(pushed, ("delivered", "failed"))
         self.swept = counter("payloads_swept_total", "Expired payloads deleted")
         self.expiries_set = counter("payload_expiries_set_total", "Payloads of settled deliveries given an expiry")
         self.sweeps_failed = counter("sweep_failures_total", "Failed sweep batches")
@@ -140,6 +142,7 @@ class Metrics:
             ),
             "subscription_lag": gauge("subscription_lag", "Most feed positions that a subscription is behind"),
             "subscription_lag_s": gauge("subscription_lag_seconds", "Age of the oldest unacknowledged feed position"),
+            "failing_webhooks": gauge("failing_webhooks", "Webhooks that are behind and whose last attempt failed"),
             "tenants_on_hold": gauge("tenants_on_hold", "Tenants under a legal hold"),
             "expired_payloads": gauge("expired_payloads", "Expired payloads awaiting deletion, excluding legal holds"),
             "expired_age_s": gauge("expired_payload_age_seconds", "Longest wait of an expired payload for deletion"),

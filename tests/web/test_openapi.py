@@ -358,6 +358,15 @@ def feed_requests() -> Iterator[tuple[str, str, dict[str, Any]]]:
     for listing in ("subscriptions", "feed/lag"):
         yield f"GET {admin}/{listing}", "operator", project
         yield f"GET /v1/admin/{listing}", "operator", {}
+    named = {"path_parameters": {"project": "apollo", "subscription": f"pushed-{uuid4()}"}}
+    hook = {"subscription": named["path_parameters"]["subscription"], "url": "https://127.0.0.1:1/"}
+    yield f"POST {admin}/webhooks", "operator", project | {"body": hook}
+    yield f"GET {admin}/webhooks", "operator", project
+    yield "GET /v1/admin/webhooks", "operator", {}
+    yield f"POST {admin}/webhooks/{{subscription}}/change", "operator", named | {"body": {"maxItems": 5}}
+    yield f"POST {admin}/webhooks/{{subscription}}/rotate-secret", "operator", named | {"body": {"overlapS": 0}}
+    for action in ("send-now", "delete"):
+        yield f"POST {admin}/webhooks/{{subscription}}/{action}", "operator", named
     yield f"POST {admin}/subscriptions/{{subscription}}/seek", "operator", named | {"body": {"position": 0}}
     yield f"POST {admin}/subscriptions/{{subscription}}/delete", "operator", named
 

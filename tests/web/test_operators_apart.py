@@ -57,6 +57,9 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/subscriptions": [{"subscription": "mine"}],
     "/projects/{project}/subscriptions/{subscription}/seek": [{"position": "now"}],
     "/projects/{project}/broadcasts": [{"allDevices": True, "data": decision()}],
+    "/projects/{project}/webhooks": [{"subscription": "mine", "url": "https://127.0.0.1:1/"}],
+    "/projects/{project}/webhooks/{subscription}/change": [{"maxItems": 1}],
+    "/projects/{project}/webhooks/{subscription}/rotate-secret": [{}],
     "/intents/cancel": [{}],
     "/projects/{project}/intents/cancel": [{}],
     **{
@@ -106,6 +109,8 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
     with as_owner(site.access) as owner:
         owner.execute("INSERT INTO subscriptions VALUES (%s, %s, 'billing', 1, %s)", [tenant, project, mark])
         owner.execute("INSERT INTO subscription_cursors VALUES (%s, %s, 'billing', 1)", [tenant, project])
+        webhook = "INSERT INTO webhooks VALUES (%s, %s, 'billing', DEFAULT, %s, 'json', false, 9, 9)"
+        owner.execute(webhook, [tenant, project, mark])
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +153,9 @@ class Tables:
                 and row.get("stream") in {None, *streams}
             )
 
-        return {json.dumps(row, sort_keys=True) for row in self.rows if not is_own(row)}
+        # The service records its clock in the background, and the key's fingerprint with the first secret.
+        rows = [row for row in self.rows if row["table"] not in ("timelines", "deployment_key")]
+        return {json.dumps(row, sort_keys=True) for row in rows if not is_own(row)}
 
 
 def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: Path) -> None:

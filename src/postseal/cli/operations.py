@@ -113,7 +113,8 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         **parameters: Any,
     ) -> None:
         given = {name: value for name, value in parameters.items() if value not in (None, [])}
-        usage = next((usage for usage in usages if usage.accepts(given)), None)
+        named = given if either_url is None else given | {"url": either_url}
+        usage = next((usage for usage in usages if usage.accepts(named)), None)
         if usage is None:
             raise BadParameter("use " + " or ".join(f"`{usage}`" for usage in usages))
         operation = usage.operation
@@ -155,7 +156,8 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
     """Declare the arguments and options of all usages to Typer. Defaults are left to the request type."""
 
     def declare(name: str, kind: Any, info: Any) -> Parameter:
-        default = Parameter.empty if all(name in usage.required for usage in usages) else None
+        is_required = name != "url" and all(name in usage.required for usage in usages)  # `--url` can stand for it.
+        default = Parameter.empty if is_required else None
         return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
 
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
@@ -238,7 +240,7 @@ def _assign_url(
 ) -> tuple[str | None, str]:
     """Return the URLs of the service and the webhook. `--url` is accepted only if it can mean just one of them."""
     if "url" not in given:
-        if service is not None:
+        if service is not None or operation.fields["url"].is_required:
             return service, url
         try:
             _request(operation, given)

@@ -45,6 +45,7 @@ NOUNS = {
     "feed": "Read a project's events, and show the lag of its readers.",
     "subscription": "Manage the cursors of a feed's readers.",
     "command": "Send commands to devices and read their results.",
+    "webhook": "Push subscriptions to URLs.",
     "destination": "Manage delivery destinations.",
     "delivery": "Enqueue, inspect and cancel deliveries.",
     "broadcast": "Send one command to many devices.",

@@ -274,7 +274,8 @@ def migrate(
     if new_deployment_key and not plan:
         echo(
             f"The deployment key is now {key_file}. Copy it to the other machines, "
-            "then run `postseal destination rotate-secret` for each push destination."
+            "then run `postseal destination rotate-secret` for each push destination "
+            "and `postseal webhook rotate-secret` for each webhook."
         )
 
 

@@ -1,4 +1,4 @@
-"""Storage of the secrets that sign requests to destinations.
+"""Storage of the secrets that sign requests to destinations and webhooks.
 
 Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
 fingerprint, so that a process with the wrong key file notices.
@@ -124,7 +124,9 @@ class TargetRow:
 READ_TARGETS: LiteralString = """
 SELECT d.stream, d.url, d.disabled_at IS NOT NULL, s.scheme, s.encrypted
 FROM unnest(%(streams)s::bigint[]) AS w (stream)
-JOIN destinations d ON d.tenant = %(tenant)s AND d.stream = w.stream
+JOIN (
+    SELECT tenant, stream, url, disabled_at FROM destinations UNION ALL SELECT tenant, stream, url, NULL FROM webhooks
+) AS d ON d.tenant = %(tenant)s AND d.stream = w.stream
 LEFT JOIN destination_secrets s ON s.tenant = d.tenant AND s.stream = d.stream
                                 AND (s.sign_until IS NULL OR clock_timestamp() < s.sign_until)
 ORDER BY d.stream, s.created_at DESC, s.secret
@@ -132,7 +134,7 @@ ORDER BY d.stream, s.created_at DESC, s.secret
 
 
 async def read_targets(connection: Connection, tenant: str, streams: Sequence[int]) -> dict[int, TargetRow]:
-    """Read a tenant's destinations by stream. Needs the delivery role."""
+    """Read a tenant's destinations and webhooks by stream. Needs the delivery role."""
     cursor = await connection.execute(READ_TARGETS, {"tenant": tenant, "streams": list(streams)})
     targets: dict[int, TargetRow] = {}
     for stream, url, disabled, scheme, encrypted in await cursor.fetchall():

@@ -281,7 +281,8 @@ def _order_detail(unordered: bool | None) -> Document:
     return {} if unordered is None else {"unordered": unordered}
 
 
-def _check_url(operator: Operator, url: str) -> None:
+def require_valid_url(operator: Operator, url: str) -> None:
+    """Raise `request_invalid` for a URL that no push may use. The sender vets its addresses at each connection."""
     try:
         check_url(url, allow_http=operator.settings.allow_http)
     except ValueError as error:
@@ -304,7 +305,7 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
     """Create a destination. Its secrets are shown only once."""
     project, name = request.project, request.destination
     if request.url:
-        _check_url(operator, request.url)
+        require_valid_url(operator, request.url)
     else:
         # The lock keeps the device from being retired until this commits.
         device = await streams.lock(operator.connection, operator.tenant, project, name)
@@ -323,8 +324,8 @@ async def create_destination(operator: Operator, request: NewDestination) -> Cre
             Reason.CONFLICT,
             f"project {project!r} has a destination {name!r} already: change it, or choose another name",
         )
-    secrets = await add_secrets(operator, rows[0].stream, _schemes(request.scheme or "v1")) if request.url else []
-    detail: Document = {"secrets": _secret_ids(secrets)} if secrets else {}
+    secrets = await add_secrets(operator, rows[0].stream, expand_schemes(request.scheme or "v1")) if request.url else []
+    detail: Document = {"secrets": secret_ids(secrets)} if secrets else {}
     detail |= _order_detail(request.unordered)
     await _audit(operator, "destination.create", request, mode=request.mode, maxPending=max_pending, **detail)
     return CreatedDestination(name, request.mode, request.url, unordered, max_pending, secrets)
@@ -362,7 +363,7 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
     """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
     if request.url:
-        _check_url(operator, request.url)
+        require_valid_url(operator, request.url)
     row = await _find(operator, request, lock=True, push_only=bool(request.url))
     await operator.execute(CHANGE, request, stream=row.stream)
     if request.url:
@@ -526,11 +527,13 @@ async def skip_sequences(operator: Operator, request: Skip) -> Destination:
     return await _describe(operator, row.stream)
 
 
-def _schemes(choice: Schemes) -> list[Scheme]:
+def expand_schemes(choice: Schemes) -> list[Scheme]:
+    """Return the schemes that a choice stands for."""
     return [Scheme.V1, Scheme.V1A] if choice == "both" else [Scheme(choice)]
 
 
-def _secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
+def secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
+    """Describe secrets for an audit event."""
     return [{"secret": secret.secret, "scheme": secret.scheme} for secret in secrets]
 
 
@@ -540,20 +543,18 @@ def _parse_hours(text: str) -> int:
     return int(text) * 3600
 
 
+Overlap = Annotated[
+    int,
+    Meta(ge=0, le=MAX_OVERLAP_HOURS * 3600),
+    doc("How long old secrets stay valid. Default: a day.", option="--overlap-hours", metavar="N", parse=_parse_hours),
+]
+
+
 class SecretRotation(DestinationName):
     """The secrets to replace."""
 
     scheme: Annotated[Schemes | None, doc("Only this scheme. Default: all that the destination has.")] = None
-    overlap_s: Annotated[
-        int,
-        Meta(ge=0, le=MAX_OVERLAP_HOURS * 3600),
-        doc(
-            "How long old secrets stay valid. Default: a day.",
-            option="--overlap-hours",
-            metavar="N",
-            parse=_parse_hours,
-        ),
-    ] = 86_400
+    overlap_s: Overlap = 86_400
 
 
 class NewSecrets(Result):
@@ -573,7 +574,28 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND sign_until <= clock_timest
 """
 
 
-def _secrets_view(rotated: Document) -> View:
+async def replace_secrets(
+    operator: Operator, stream: int, choice: Schemes | None, overlap_s: int
+) -> list[DestinationSecret]:
+    """Rotate the secrets of a locked destination or webhook, by default in all its schemes. Raises `conflict`."""
+    if choice:
+        schemes = expand_schemes(choice)
+    else:
+        cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
+        schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
+    await operator.execute(SET_EXPIRY, overlap_s=overlap_s, stream=stream, schemes=[scheme.value for scheme in schemes])
+    secrets = await add_secrets(operator, stream, schemes)
+    await operator.execute(DELETE_ENDED, stream=stream)
+    if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"at most {MAX_SECRETS} secrets can be valid at once: wait until old ones expire, or use an overlap of 0",
+        )
+    return secrets
+
+
+def secrets_view(rotated: Document) -> View:
+    """Show new secrets."""
     return Table(rotated["secrets"], ("scheme", "receiver"))
 
 
@@ -582,27 +604,15 @@ def _secrets_view(rotated: Document) -> View:
     PATH + "/{destination}/rotate-secret",
     errors=[Reason.CONFLICT],
     command="destination rotate-secret TENANT PROJECT DESTINATION",
-    show=_secrets_view,
+    show=secrets_view,
 )
 async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecrets:
     """Create new secrets, shown only once. During the overlap, the old secrets also sign each request."""
     # Without the lock, the secret of a concurrent rotation would never expire.
     stream = (await _find(operator, request, lock=True, push_only=True)).stream
-    if request.scheme:
-        schemes = _schemes(request.scheme)
-    else:
-        cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
-        schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
-    await operator.execute(SET_EXPIRY, request, stream=stream, schemes=[scheme.value for scheme in schemes])
-    secrets = await add_secrets(operator, stream, schemes)
-    await operator.execute(DELETE_ENDED, stream=stream)
-    if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
-        raise AdminError(
-            Reason.CONFLICT,
-            f"at most {MAX_SECRETS} secrets can be valid at once: wait until old ones expire, or use an overlap of 0",
-        )
+    secrets = await replace_secrets(operator, stream, request.scheme, request.overlap_s)
     await _audit(
-        operator, "destination.rotate-secret", request, secrets=_secret_ids(secrets), overlapSeconds=request.overlap_s
+        operator, "destination.rotate-secret", request, secrets=secret_ids(secrets), overlapSeconds=request.overlap_s
     )
     return NewSecrets(secrets)
 

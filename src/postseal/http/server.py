@@ -228,6 +228,7 @@ async def run(
         service.sampler.sweeper = sweeper
         if delivery:
             service.sampler.watch(delivery.worker, delivery.database)
+            service.sampler.pusher = delivery.pusher
             service.readiness.watch(delivery.database)
         collect_rarely()
         async with listening(service, listener, is_shared=is_child):

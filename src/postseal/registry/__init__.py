@@ -18,6 +18,7 @@ OPERATION_MODULES = {
     "postseal.delivery.deliveries": ("delivery",),
     "postseal.delivery.broadcasts": ("broadcast",),
     "postseal.delivery.commands": ("command",),
+    "postseal.delivery.webhooks": ("webhook",),
     "postseal.delivery.relay": ("intent",),
     "postseal.delivery.pending": ("delivery",),
     "postseal.delivery.dead_letters": ("dead-letter",),

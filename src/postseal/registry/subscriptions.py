@@ -182,6 +182,7 @@ UPDATE subscription_cursors s SET reader = gen_random_uuid()
 {named} AND partition = %(partition)s
 RETURNING reader::text
 """.replace("{named}", NAMED)
+FIND_WEBHOOK: LiteralString = "SELECT FROM webhooks s"
 ACKNOWLEDGE: LiteralString = """
 UPDATE subscription_cursors s SET position = %(position)s, acknowledged_at = clock_timestamp()
 {named} AND partition = %(partition)s AND position < %(position)s
@@ -207,6 +208,8 @@ async def read_cursor(connection: Connection, partition: Partition, reader: str 
 async def claim(connection: Connection, partition: Partition) -> PartitionClaim:
     """Become the partition's only reader."""
     (reader,) = await (await connection.execute(CLAIM, structs.asdict(partition))).fetchone() or ("",)
+    if (await connection.execute(FIND_WEBHOOK + NAMED, structs.asdict(partition))).rowcount:
+        raise Refused(Reason.CONFLICT, "the subscription is pushed to a webhook: read another subscription")
     position, _ = await read_cursor(connection, partition, reader)
     return PartitionClaim(reader, position)
 
@@ -310,6 +313,12 @@ async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
     return await describe(connection, feed, name)
 
 
+DELETE_WEBHOOK: LiteralString = """
+WITH deleted AS (DELETE FROM webhooks s {named} RETURNING stream)
+DELETE FROM destination_secrets WHERE tenant = %(tenant)s AND stream = (TABLE deleted)
+""".replace("{named}", NAMED)
+
+
 @operation(
     "POST",
     ADMIN_PATH + "/{subscription}/delete",
@@ -318,7 +327,8 @@ async def seek_subscription(operator: Operator, request: Seek) -> Subscription:
     show="subscription {subscription} deleted",
 )
 async def delete_subscription(operator: Operator, request: SubscriptionName) -> None:
-    """Delete a subscription. The feed keeps its events."""
+    """Delete a subscription and its webhook. The feed keeps its events."""
+    await operator.execute(DELETE_WEBHOOK, request)
     if not await operator.execute("DELETE FROM subscriptions s" + NAMED, request):  # noqa: S608 - constants
         raise _not_found(request.subscription)
     await operator.audit("subscription.delete", request.project, subscription=request.subscription)

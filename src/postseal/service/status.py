@@ -20,6 +20,7 @@ from postseal.database.pool import Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
+from postseal.delivery.pusher import Pusher
 from postseal.delivery.schedule import DUE_PUSHES
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
@@ -65,6 +66,7 @@ class Backlog(NamedTuple):
     expired_age_s: float
     subscription_lag: int
     subscription_lag_s: float
+    failing_webhooks: int
 
 
 class OutboundBacklog(NamedTuple):
@@ -119,7 +121,13 @@ FROM of_tenants
 """
 
 READ_LAG: LiteralString = """
-SELECT coalesce(max(lag), 0), coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8
+SELECT coalesce(max(lag), 0), coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8,
+       (
+           SELECT count(*)
+           FROM webhooks w JOIN subscription_cursors c USING (tenant, project, subscription)
+           JOIN feeds f USING (tenant, project)
+           WHERE w.failing_since IS NOT NULL AND c.position < f.head
+       )
 FROM ({subscriptions} LIMIT %(limit)s) AS described
 """.replace("{subscriptions}", subscriptions.DESCRIBE)
 
@@ -211,6 +219,7 @@ class Sampler:
     committer: Committer
     _worker: Worker | None = None
     sweeper: Sweeper | None = None
+    pusher: Pusher | None = None
     _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -227,6 +236,9 @@ class Sampler:
         self._sample_ingest()
         if self._worker is not None:
             self._sample_worker(self._worker)
+        if pusher := self.pusher:
+            for result, total in pusher.totals.items():
+                self._advance(self.metrics.webhook_requests[result], total)
         if sweeper := self.sweeper:
             self._advance(self.metrics.swept, sweeper.counts.swept)
             self._advance(self.metrics.expiries_set, sweeper.counts.expiries_set)

@@ -12,6 +12,7 @@ from postseal.delivery.destination_secrets import deployment_key, deployment_key
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.push.http import Sender, http_sender
 from postseal.delivery.push.secrets import load_deployment_key
+from postseal.delivery.pusher import Pusher
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import PUSHES_PER_BATCH, BatchReport, Targets, Worker, WorkerConfig
@@ -28,20 +29,22 @@ NewScheduler = Callable[[Database], TenantScheduler]
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """The outbox relay and the delivery worker of one process."""
+    """The outbox relay, the delivery worker and the webhook pusher of one process."""
 
     database: Database
     outbox: Outbox
     relay: Relay
     worker: Worker
+    pusher: Pusher
 
     async def once(self) -> BatchReport | None:
-        """Publish pending intents, then run one batch. Returns None if nothing is due.
+        """Run one round of the relay and the pusher, then one batch. Returns None if no delivery is due.
 
         Raises Unavailable, or TimeoutError if the batch times out.
         """
         await self.relay.once()
         await self.relay.serve_broadcasts()
+        await self.pusher.once()
         return await self.worker.run_once()
 
 
@@ -65,16 +68,18 @@ async def composed_worker(
             key = deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
         except Unavailable:  # A process must be able to start during a database outage.
             key = load_deployment_key(key_file, make=False)
+        sender = sender or await stack.enter_async_context(http_sender(settings, push_connections(settings)))
+        targets = Targets(database, key, clock, key_file)
         worker = Worker(
             database,
             scheduler(database) if scheduler else RoundRobin(database, clock),
-            sender or await stack.enter_async_context(http_sender(settings, push_connections(settings))),
-            Targets(database, key, clock, key_file),
+            sender,
+            targets,
             worker_config(settings),
             clock=clock,
         )
         relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake)
-        yield Delivery(database, outbox, relay, worker)
+        yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings))
 
 
 @asynccontextmanager
@@ -93,6 +98,7 @@ async def running_worker(
         settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys
     ) as delivery:
         relaying = asyncio.create_task(delivery.relay.run(stop))
+        pushing = asyncio.create_task(delivery.pusher.run(stop))
         stopping = asyncio.create_task(_stop_with(stop, delivery.worker))
         try:
             async with delivery.worker:
@@ -102,9 +108,10 @@ async def running_worker(
                     stop.set()
         finally:
             try:
-                await asyncio.wait({relaying})
+                await asyncio.wait({relaying, pushing})
             finally:
                 relaying.cancel()  # The wait itself may have been cancelled.
+                pushing.cancel()
                 stopping.cancel()
 
 

@@ -300,6 +300,47 @@ GRANT SELECT, INSERT, UPDATE (position, reader) ON subscription_cursors TO {pref
 GRANT SELECT, INSERT, UPDATE (position, reader, acknowledged_at) ON subscription_cursors TO {prefix}_ingest;
 GRANT SELECT (tenant, project, position) ON subscription_cursors TO {prefix}_sweep;
 
+-- A subscription that the service pushes to a URL.
+CREATE TABLE webhooks (
+    tenant          text COLLATE "C" NOT NULL,
+    project         text COLLATE "C" NOT NULL,
+    subscription    text COLLATE "C" NOT NULL,
+    -- Identifies the webhook's rows in `destination_secrets`.
+    stream          bigint NOT NULL DEFAULT nextval('stream_ids'),
+    url             text NOT NULL CHECK (length(url) <= 2048),
+    format          text NOT NULL CHECK (format IN ('json', 'cloudevents')),
+    envelopes       boolean NOT NULL,
+    max_items       integer NOT NULL,
+    batch_items     integer NOT NULL CHECK (batch_items BETWEEN 1 AND max_items),
+    -- The last lease.
+    token           uuid,
+    claimed_at      timestamptz NOT NULL DEFAULT '-infinity',
+    leased_until    timestamptz,
+    -- The batch that the receiver has not accepted yet, and the feed's head at its first attempt.
+    batch           uuid,
+    batch_end       bigint,
+    retry_at        timestamptz,
+    failures        integer NOT NULL DEFAULT 0,
+    failing_since   timestamptz,
+    last_code       text,
+    last_status     integer,
+    last_success_at timestamptz,
+    PRIMARY KEY (tenant, project, subscription),
+    UNIQUE (tenant, stream),
+    FOREIGN KEY (tenant, project, subscription) REFERENCES subscriptions ON DELETE CASCADE
+) WITH (fillfactor = 50);
+GRANT SELECT, INSERT, UPDATE (url, max_items, batch_items, retry_at), DELETE ON webhooks TO {prefix}_admin;
+GRANT SELECT (tenant, project, subscription, failing_since) ON webhooks TO {prefix}_ingest;
+GRANT SELECT, UPDATE (batch_items, token, claimed_at, leased_until, batch, batch_end, retry_at, failures, failing_since,
+    last_code, last_status, last_success_at) ON webhooks TO {prefix}_delivery;
+-- The pusher reads the feed and moves the cursor.
+GRANT SELECT (tenant, stream, producer) ON streams TO {prefix}_delivery;
+GRANT SELECT ON identities TO {prefix}_delivery;
+GRANT SELECT ON feeds TO {prefix}_delivery;
+GRANT SELECT ON feed_ranges TO {prefix}_delivery;
+GRANT SELECT ON subscriptions TO {prefix}_delivery;
+GRANT SELECT, UPDATE (position, reader, acknowledged_at) ON subscription_cursors TO {prefix}_delivery;
+
 
 -- Payloads and retention
 
@@ -354,7 +395,7 @@ CREATE TABLE holds (
 GRANT SELECT, INSERT, DELETE ON holds TO {prefix}_admin;
 GRANT SELECT (tenant, hold) ON holds TO {prefix}_sweep;
 -- Consumers can read expired payloads that a hold keeps.
-GRANT SELECT (tenant) ON holds TO {prefix}_ingest;
+GRANT SELECT (tenant) ON holds TO {prefix}_ingest, {prefix}_delivery;
 
 
 -- Destinations
@@ -421,6 +462,7 @@ GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_s
     ON destination_health TO {prefix}_admin, {prefix}_delivery;
 
 -- Webhook secrets, encrypted with the deployment key. After a rotation the old secret also signs until `sign_until`.
+-- `stream` belongs to a row of `destinations` or of `webhooks`.
 CREATE TABLE destination_secrets (
     tenant     text COLLATE "C" NOT NULL,
     stream     bigint NOT NULL,
@@ -429,8 +471,7 @@ CREATE TABLE destination_secrets (
     encrypted  bytea NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     sign_until timestamptz,
-    PRIMARY KEY (tenant, stream, secret),
-    FOREIGN KEY (tenant, stream) REFERENCES destinations
+    PRIMARY KEY (tenant, stream, secret)
 );
 GRANT SELECT (tenant, stream, secret, scheme, created_at, sign_until), INSERT, UPDATE (sign_until), DELETE
     ON destination_secrets TO {prefix}_admin;

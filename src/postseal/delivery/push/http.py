@@ -37,10 +37,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
 
-_HEADERS = (
-    f"Accept: */*\r\nAccept-Encoding: identity\r\nContent-Type: {ENVELOPE_MEDIA_TYPE}\r\n"
-    f"User-Agent: postseal/{version('postseal')}\r\n"
-)
+_HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _MIN_UNIX_TIME_S = 1e9
@@ -56,7 +53,10 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.delivery.push")
 
 
 class PushRequest(Struct, frozen=True):
-    """One attempt of a delivery. `body` is sent unchanged and signed with each of `secrets`, newest first."""
+    """One attempt of a delivery. `body` is sent unchanged and signed with each of `secrets`, newest first.
+
+    For a batch of a webhook, `delivery` identifies the batch and `destination` is the subscription.
+    """
 
     delivery: UUID
     tenant: str
@@ -66,6 +66,7 @@ class PushRequest(Struct, frozen=True):
     body: bytes
     secrets: Sequence[Secret]
     attempt: int
+    media_type: str = ENVELOPE_MEDIA_TYPE
 
     def __repr__(self) -> str:
         return f"PushRequest({self.delivery}, attempt {self.attempt})"  # Keeps the URL, body and secrets out of logs.
@@ -162,7 +163,8 @@ class HttpSender:
         self, connection: connections.Connection, request: PushRequest, host: str, path: str
     ) -> AttemptResult:
         signature = sign(request.secrets, request.delivery, request.body, self._now())
-        headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in signature.items()])
+        fields = {"Content-Type": request.media_type} | signature
+        headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in fields.items()])
         is_relayed = self._pool.proxy is not None and not connection.origin.tls
         if is_relayed:
             path = f"http://{connection.origin.authority()}{path}"

@@ -29,7 +29,8 @@ MAX_SIGNATURES = 32
 KEY_BYTES = 32
 RESTORE_KEY = (
     "Restore the original file. If it is lost, run `postseal migrate --new-deployment-key`, "
-    "then `postseal destination rotate-secret` for each push destination."
+    "then `postseal destination rotate-secret` for each push destination "
+    "and `postseal webhook rotate-secret` for each webhook."
 )
 _FORMAT_VERSION = b"\x01"
 PROBE = b'{"probe":true}'

@@ -1,0 +1,281 @@
+"""Pushes the subscriptions that have a webhook: lease, read a batch, send it, settle (protocol section 10).
+
+The lease keeps other processes away. Its token is also the subscription's reader token, so a later lease and an
+operator's seek both fence the pusher. The cursor passes an item only after a 2xx, and there is no attempt limit.
+"""
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+from typing import Final, LiteralString, NamedTuple
+from uuid import UUID, uuid5
+
+import msgspec
+import structlog
+from msgspec import Struct, structs
+
+from postseal.database.pool import Connection, Database
+from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.worker import Targets
+from postseal.logs import where
+from postseal.registry.feed import CLOUDEVENTS, FeedItem, FeedKey, FeedReader, Selection, encode_cloudevents
+from postseal.rules.delivery import AttemptResult, Backoff, Code
+from postseal.settings import Settings
+
+MAX_PUSHES: Final = 64
+MAX_TENANT_PUSHES: Final = 4
+"""Concurrent webhooks per process. Failing webhooks get half of both limits."""
+DRAIN_S: Final = 1.0
+"""How long a webhook with a backlog continues before it competes with the other webhooks again."""
+BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
+MAX_RETRY_AFTER_S: Final = 3600.0
+
+_log = structlog.get_logger("postseal.pusher")
+
+
+class DueWebhook(NamedTuple):
+    """A webhook that is behind its feed, and neither leased nor backing off."""
+
+    tenant: str
+    stream: int
+    is_failing: bool
+
+
+class WebhookLease(Struct, frozen=True):
+    """The right to push up to `batch_items` of the items after `position` and up to `batch_end`."""
+
+    tenant: str
+    stream: int
+    project: str
+    subscription: str
+    token: UUID
+    position: int
+    batch: UUID
+    batch_end: int
+    batch_items: int
+    failures: int
+    url: str
+    format: str
+    envelopes: bool
+    device: str | None
+    kind: str | None
+
+    def __repr__(self) -> str:
+        return f"WebhookLease({self.stream})"  # keeps the URL out of logs
+
+
+class Pusher:
+    """Pushes due webhooks as the delivery role. Any number of pushers can run concurrently."""
+
+    def __init__(self, database: Database, sender: Sender, targets: Targets, settings: Settings) -> None:
+        self._database = database
+        self._sender = sender
+        self._targets = targets
+        self._settings = settings
+        self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
+        self.totals = Counter[str]()
+        """Requests by result: `delivered` or `failed`."""
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until `stop` is set. Batches in flight then get `stop_grace_s`. Errors are logged and retried."""
+        running: dict[asyncio.Task[None], DueWebhook] = {}
+        scheduling = asyncio.create_task(self._schedule(running, stop))
+        try:
+            await stop.wait()
+            scheduling.cancel()
+            await asyncio.wait([scheduling, *running], timeout=self._settings.stop_grace_s)
+        finally:
+            for task in (scheduling, *running):
+                task.cancel()
+            await asyncio.wait([scheduling, *running])
+
+    async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            try:
+                for webhook in choose(await self._database.transact(find_due, tenant=None), running.values()):
+                    task = asyncio.create_task(self._drain(webhook, stop))
+                    running[task] = webhook
+                    task.add_done_callback(running.pop)
+            except Exception as error:  # noqa: BLE001 - the pusher must outlive any error
+                _log.warning("webhooks_not_read", error=type(error).__name__, at=where(error))
+            if running:
+                await asyncio.wait(running, timeout=self._settings.poll_s, return_when=asyncio.FIRST_COMPLETED)
+            else:
+                await asyncio.sleep(self._settings.poll_s)
+
+    async def _drain(self, webhook: DueWebhook, stop: asyncio.Event) -> None:
+        until_s = time.monotonic() + DRAIN_S
+        try:
+            while not stop.is_set() and await self._push(webhook) and time.monotonic() < until_s:
+                pass
+        except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
+            _log.warning("webhook_not_pushed", tenant=webhook.tenant, error=type(error).__name__, at=where(error))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), self._settings.poll_s)
+
+    async def once(self) -> int:
+        """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
+        due = await self._database.transact(find_due, tenant=None)
+        return sum(await asyncio.gather(*map(self._push, choose(due, []))))
+
+    async def _push(self, webhook: DueWebhook) -> bool:
+        """Attempt one batch. Returns False if the webhook is no longer due."""
+        tenant, lease_ends_s = webhook.tenant, asyncio.get_running_loop().time() + self._lease_s
+        lease = await self._database.transact(partial(claim, webhook=webhook, lease_s=self._lease_s), tenant=tenant)
+        if lease is None:
+            return False
+        feed, selection = FeedKey(tenant, lease.project), Selection(lease.device, lease.kind)
+        reader = FeedReader(self._database, feed, selection, with_envelopes=lease.envelopes)
+        try:
+            async with asyncio.timeout_at(lease_ends_s):
+                page = await reader.read(lease.position, limit=lease.batch_items)
+                # A `trimmed` item stands for the positions before its own, so it can end after the batch.
+                items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
+                reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
+                result = await self._send(lease, items) if items else AttemptResult()
+        except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
+            _log.warning("webhook_not_pushed", tenant=tenant, error=type(error).__name__, at=where(error))
+            items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
+        record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
+        await self._database.transact(record, tenant=tenant)
+        return True
+
+    async def _send(self, lease: WebhookLease, items: list[FeedItem]) -> AttemptResult:
+        feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
+        target = (await self._targets.get(feed.tenant, [lease.stream])).get(lease.stream)
+        if target is None or target.fault:
+            return AttemptResult(Code.SECRET_UNUSABLE)
+        if lease.format == "cloudevents":
+            body, media_type = encode_cloudevents(feed, items), CLOUDEVENTS
+        else:
+            body = msgspec.json.encode(feed._asdict() | {"subscription": name, "items": items})
+            media_type = "application/json"
+        # A receiver may drop a repeated id, so a batch that has changed its size must get another id.
+        webhook_id = uuid5(lease.batch, f"{items[0].position}-{items[-1].position}")
+        result = await self._sender.send(
+            PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
+        )
+        self.totals["delivered" if result.delivered else "failed"] += 1
+        return result
+
+
+def choose(due: list[DueWebhook], running: Collection[DueWebhook]) -> list[DueWebhook]:
+    """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second."""
+    active = {each.stream: each for each in running}
+    pushes = Counter(each.tenant for each in running)
+    failing = Counter(each.tenant for each in running if each.is_failing)
+    for share in range(MAX_TENANT_PUSHES):
+        for each in due:
+            if len(active) >= MAX_PUSHES or each.stream in active or pushes[each.tenant] > share:
+                continue
+            if each.is_failing and (2 * failing.total() >= MAX_PUSHES or 2 * failing[each.tenant] >= MAX_TENANT_PUSHES):
+                continue
+            active[each.stream] = each
+            pushes[each.tenant] += 1
+            failing[each.tenant] += each.is_failing
+    return list(active.values())[len(running) :]
+
+
+# A seek replaces the cursor's token, which ends the backoff but not the lease. A claim in the future means that the
+# database's clock was set back.
+IS_DUE: LiteralString = """
+c.position < f.head AND (
+    (w.leased_until > now()) IS NOT TRUE AND (w.retry_at > now() AND c.reader = w.token) IS NOT TRUE
+    OR w.claimed_at > clock_timestamp() + interval '1 minute'
+)
+"""
+FIND_DUE: LiteralString = """
+SELECT tenant, stream, is_failing
+FROM (
+    SELECT tenant, w.stream, w.failures > 0 AS is_failing, w.claimed_at, is_due,
+           max(w.claimed_at) OVER (PARTITION BY tenant) AS tenant_claimed_at,
+           row_number() OVER (PARTITION BY tenant, is_due, w.failures > 0 ORDER BY w.claimed_at) AS place
+    FROM webhooks w
+    JOIN subscription_cursors c USING (tenant, project, subscription)
+    JOIN feeds f USING (tenant, project)
+    CROSS JOIN LATERAL (SELECT {is_due}) AS d (is_due)
+) AS ranked
+WHERE is_due AND place <= %(per_tenant)s
+ORDER BY tenant_claimed_at, claimed_at
+""".replace("{is_due}", IS_DUE)
+
+
+async def find_due(connection: Connection) -> list[DueWebhook]:
+    """Return a few due webhooks of each tenant, starting with the tenant and webhook that have waited longest."""
+    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
+    return [DueWebhook(*row) for row in await cursor.fetchall()]
+
+
+# A batch keeps its id and its end until it is accepted or an operator seeks. A retry therefore has the same items,
+# even after a crash and although the feed has grown. Every transaction locks the webhook before the cursor.
+CLAIM: LiteralString = """
+WITH due AS MATERIALIZED (
+    SELECT tenant, project, subscription, c.position, f.head, s.device, s.kind, gen_random_uuid() AS token,
+           w.batch IS NOT NULL AND c.reader = w.token AS is_retry
+    FROM webhooks w
+    JOIN subscription_cursors c USING (tenant, project, subscription)
+    JOIN subscriptions s USING (tenant, project, subscription)
+    JOIN feeds f USING (tenant, project)
+    WHERE tenant = %(tenant)s AND w.stream = %(stream)s AND {is_due}
+    FOR NO KEY UPDATE OF w, c
+), fenced AS (
+    UPDATE subscription_cursors c SET reader = d.token
+    FROM due d WHERE (c.tenant, c.project, c.subscription) = (d.tenant, d.project, d.subscription)
+)
+UPDATE webhooks w
+SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(secs => %(lease_s)s), retry_at = NULL,
+    batch = CASE WHEN is_retry THEN w.batch ELSE gen_random_uuid() END,
+    batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
+FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
+RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
+          w.failures, w.url, w.format, w.envelopes, d.device, d.kind
+""".replace("{is_due}", IS_DUE)
+
+
+async def claim(connection: Connection, webhook: DueWebhook, lease_s: float) -> WebhookLease | None:
+    """Lease a webhook if it is still due."""
+    row = await (await connection.execute(CLAIM, webhook._asdict() | {"lease_s": lease_s})).fetchone()
+    return WebhookLease(*row) if row else None
+
+
+# A batch size that a 413 has reduced grows again by a tenth with each full batch.
+ADVANCE: LiteralString = """
+WITH released AS (
+    UPDATE webhooks
+    SET leased_until = NULL, batch = NULL, failures = 0, failing_since = NULL, last_code = NULL, last_status = NULL,
+        last_success_at = CASE WHEN %(items)s > 0 THEN now() ELSE last_success_at END,
+        batch_items = least(max_items, greatest(batch_items, %(items)s + 1 + %(items)s / 10))
+    WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+    RETURNING tenant, project, subscription, token
+)
+UPDATE subscription_cursors c SET position = %(reached)s, acknowledged_at = now()
+FROM released r WHERE (c.tenant, c.project, c.subscription, c.reader) = (r.tenant, r.project, r.subscription, r.token)
+"""
+SHRINK: LiteralString = """
+UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+"""
+BACK_OFF: LiteralString = """
+UPDATE webhooks
+SET leased_until = NULL, failures = failures + 1, failing_since = coalesce(failing_since, now()), last_code = %(code)s,
+    last_status = %(status)s, retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+"""
+
+
+async def settle(connection: Connection, lease: WebhookLease, result: AttemptResult, items: int, reached: int) -> None:
+    """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing."""
+    values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
+    if result.delivered:
+        await connection.execute(ADVANCE, values)
+    elif result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
+        await connection.execute(SHRINK, values)
+    else:
+        delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
+        requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
+        await connection.execute(BACK_OFF, values | {"delay_s": max(delay_s, requested_s)})

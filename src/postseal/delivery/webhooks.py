@@ -1,0 +1,211 @@
+"""Webhooks: subscriptions that the service pushes to a URL. `pusher` sends the batches.
+
+A webhook is its subscription's only reader. Its secrets are stored and rotated like those of a destination.
+"""
+
+from typing import Annotated, Final, Literal, LiteralString
+
+from msgspec import Meta, field
+
+from postseal.delivery import destinations
+from postseal.delivery.destination_secrets import add_secrets
+from postseal.delivery.destinations import NewSecrets, Overlap, Schemes, Url
+from postseal.errors import AdminError, Reason
+from postseal.registry import subscriptions
+from postseal.registry.feed import FeedKey, KindFilter
+from postseal.registry.operation import DeviceFilter, Operator, Result, doc, operation
+from postseal.registry.subscriptions import NAMED, SubscriptionName, SubscriptionQuery, SubscriptionSettings, Target
+
+PATH: Final = "/v1/admin/projects/{project}/webhooks"
+
+Format = Literal["json", "cloudevents"]
+BatchSize = Annotated[int, Meta(ge=1, le=1000)]
+
+
+class NewWebhook(SubscriptionName):
+    """A webhook to create. `from` applies only if its subscription does not exist yet."""
+
+    url: Annotated[Url, doc("The receiver's URL.", option="--webhook-url")]
+    start: Target = field(name="from", default="start")
+    device: DeviceFilter = None
+    kind: KindFilter = None
+    format: Annotated[Format, doc("The format of a batch.")] = "json"
+    envelopes: Annotated[bool, doc("Include the signed envelopes.")] = False
+    max_items: Annotated[BatchSize, doc("Maximum items per batch.", metavar="N")] = 100
+    scheme: Annotated[Schemes, doc("Sign with a shared secret (v1) or a key pair (v1a).")] = "v1"
+
+
+INSERT: LiteralString = """
+INSERT INTO webhooks (tenant, project, subscription, url, format, envelopes, max_items, batch_items)
+VALUES (%(tenant)s, %(project)s, %(subscription)s, %(url)s, %(format)s, %(envelopes)s, %(max_items)s, %(max_items)s)
+ON CONFLICT DO NOTHING
+"""
+FENCE_READER: LiteralString = "UPDATE subscription_cursors s SET reader = gen_random_uuid()"
+LOCK: LiteralString = """
+SELECT stream FROM webhooks WHERE tenant = %s AND project = %s AND subscription = %s FOR NO KEY UPDATE
+"""
+
+
+async def _lock(operator: Operator, name: SubscriptionName) -> int:
+    row = await (await operator.connection.execute(LOCK, (operator.tenant, name.project, name.subscription))).fetchone()
+    if row is None:
+        raise AdminError(Reason.NOT_FOUND, f"there is no webhook {name.subscription!r}: see `postseal webhook list`")
+    return row[0]
+
+
+@operation(
+    "POST",
+    PATH,
+    status=201,
+    errors=[Reason.CONFLICT, Reason.POSITION_LOST],
+    command="webhook create TENANT PROJECT SUBSCRIPTION",
+    show=destinations.secrets_view,
+)
+async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
+    """Push a subscription to a URL. The secrets are shown only once.
+
+    An existing subscription must have one partition and the given filters.
+    """
+    destinations.require_valid_url(operator, request.url)
+    feed, name = FeedKey(operator.tenant, request.project), request.subscription
+    settings = SubscriptionSettings(start=request.start, device=request.device, kind=request.kind)
+    await subscriptions.ensure(operator.connection, feed, name, settings, account=operator.account)
+    if not await operator.execute(INSERT, request):
+        raise AdminError(Reason.CONFLICT, f"subscription {name!r} has a webhook: use `postseal webhook change`")
+    await operator.execute(FENCE_READER + NAMED, request)
+    secrets = await add_secrets(operator, await _lock(operator, request), destinations.expand_schemes(request.scheme))
+    # A URL can contain a token, so no audit event has it.
+    await operator.audit("webhook.create", feed.project, subscription=name, secrets=destinations.secret_ids(secrets))
+    return NewSecrets(secrets)
+
+
+class Webhook(Result):
+    """A webhook with its lag and health. The receiver has accepted everything up to `position`.
+
+    `batchItems` is below `maxItems` after a 413. `failures` counts the attempts since the last success.
+    """
+
+    project: str
+    subscription: str
+    url: str
+    format: Format
+    envelopes: bool
+    max_items: int
+    batch_items: int
+    position: int
+    lag: int
+    behind_since_ms: int | None
+    failures: int
+    failing_since_ms: int | None
+    last_code: str | None
+    last_status: int | None
+    retry_at_ms: int | None
+    last_success_at_ms: int | None
+
+
+class WebhookList(Result):
+    """Webhooks, ordered by project and subscription."""
+
+    items: list[Webhook]
+
+
+LIST: LiteralString = """
+SELECT project, subscription, url, format, envelopes, max_items, batch_items, positions[1] AS position, lag,
+       behind_since, failures, failing_since, last_code, last_status, retry_at, last_success_at
+FROM webhooks JOIN ({subscriptions}) AS described USING (project, subscription)
+WHERE tenant = %(tenant)s
+ORDER BY project, subscription
+""".replace("{subscriptions}", subscriptions.LIST)
+
+
+@operation(
+    "GET",
+    PATH,
+    "/v1/admin/webhooks",
+    command="webhook list TENANT [PROJECT]",
+    columns=("project", "subscription", "position", "lag", "failingSinceMs", "lastCode", "lastStatus", "retryAtMs"),
+)
+async def list_webhooks(operator: Operator, request: SubscriptionQuery) -> WebhookList:
+    """List webhooks with their lag and health."""
+    return WebhookList(await operator.fetch(Webhook, LIST, request))
+
+
+class WebhookChange(SubscriptionName):
+    """A new URL, a new batch size, or both."""
+
+    url: Annotated[Url | None, doc("The receiver's URL.", option="--webhook-url")] = None
+    max_items: Annotated[BatchSize | None, doc("Maximum items per batch.", metavar="N")] = None
+
+    def __post_init__(self) -> None:
+        if self.url is None and self.max_items is None:
+            raise ValueError("nothing to change: give the receiver's url or the maximum of items")
+
+
+CHANGE: LiteralString = """
+UPDATE webhooks
+SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::integer, max_items),
+    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
+
+
+@operation(
+    "POST",
+    PATH + "/{subscription}/change",
+    command="webhook change TENANT PROJECT SUBSCRIPTION",
+    show="webhook {subscription} is changed",
+)
+async def change_webhook(operator: Operator, request: WebhookChange) -> None:
+    """Change a webhook's URL or batch size, and retry it now."""
+    if request.url:
+        destinations.require_valid_url(operator, request.url)
+    await operator.execute(CHANGE, request, stream=await _lock(operator, request))
+    detail = {"subscription": request.subscription, "newUrl": bool(request.url), "maxItems": request.max_items}
+    await operator.audit("webhook.change", request.project, **detail)
+
+
+@operation(
+    "POST",
+    PATH + "/{subscription}/send-now",
+    command="webhook send-now TENANT PROJECT SUBSCRIPTION",
+    show="webhook {subscription} is due now",
+)
+async def send_webhook_now(operator: Operator, request: SubscriptionName) -> None:
+    """Retry a failing webhook now."""
+    await operator.execute(CHANGE, stream=await _lock(operator, request), url=None, max_items=None)
+    await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
+
+
+class WebhookRotation(SubscriptionName):
+    """The webhook whose secrets to replace."""
+
+    overlap_s: Overlap = 86_400
+
+
+@operation(
+    "POST",
+    PATH + "/{subscription}/rotate-secret",
+    errors=[Reason.CONFLICT],
+    command="webhook rotate-secret TENANT PROJECT SUBSCRIPTION",
+    show=destinations.secrets_view,
+)
+async def rotate_webhook_secret(operator: Operator, request: WebhookRotation) -> NewSecrets:
+    """Create new secrets, shown only once. During the overlap, the old secrets also sign each request."""
+    secrets = await destinations.replace_secrets(operator, await _lock(operator, request), None, request.overlap_s)
+    detail = {"secrets": destinations.secret_ids(secrets), "overlapSeconds": request.overlap_s}
+    await operator.audit("webhook.rotate-secret", request.project, subscription=request.subscription, **detail)
+    return NewSecrets(secrets)
+
+
+@operation(
+    "POST",
+    PATH + "/{subscription}/delete",
+    command="webhook delete TENANT PROJECT SUBSCRIPTION",
+    confirm="Stop pushing subscription {subscription} and delete its secrets?",
+    show="webhook {subscription} is deleted; the subscription keeps its position",
+)
+async def delete_webhook(operator: Operator, request: SubscriptionName) -> None:
+    """Stop pushing a subscription. The subscription keeps its position, and a consumer can claim it."""
+    await _lock(operator, request)
+    await operator.execute(subscriptions.DELETE_WEBHOOK, request)
+    await operator.audit("webhook.delete", request.project, subscription=request.subscription)

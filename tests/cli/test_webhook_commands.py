@@ -1,0 +1,24 @@
+"""The commands of docs/webhooks.md."""
+
+import re
+from pathlib import Path
+
+import pytest
+from ran import Cli
+
+from fleet import as_owner
+from outgoing import new_tenant
+from postseal.database.access import Access
+from postseal.delivery.push.secrets import load_deployment_key
+
+
+def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    load_deployment_key(tmp_path / "key", make=True)
+    monkeypatch.setenv("POSTSEAL_DEPLOYMENT_KEY_FILE", str(tmp_path / "key"))
+    new_tenant(access)
+    with as_owner(access) as owner:
+        owner.execute("INSERT INTO feeds VALUES ('acme', 'apollo', 2)")
+    page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text()
+    output = "".join(on_database(*line.split()).text for line in re.findall("^postseal (.*)", page, re.MULTILINE))
+    assert output.count("whsec_") == 2
+    assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)

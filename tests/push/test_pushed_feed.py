@@ -1,0 +1,270 @@
+"""A webhook gets every event of its subscription in order, whatever the receiver and the pushers do."""
+
+import asyncio
+import json
+import os
+import re
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from receivers import NO_CONTENT, Receiver, delayed, hang, receiving, response
+from standardwebhooks import Webhook
+
+from fleet import Device, as_owner, enrol
+from outgoing import audited
+from postseal.database.access import Access
+from postseal.delivery import pusher, webhooks
+from postseal.delivery.pusher import DueWebhook, Pusher, choose
+from postseal.errors import AdminError, Refused
+from postseal.registry import subscriptions
+from postseal.registry.operation import Operation, Operator
+from postseal.rules.delivery import AttemptResult, Code
+from postseal.service.compose import Service, running_service
+from postseal.service.status import read_backlog
+from postseal.service.worker import composed_worker, running_worker
+from postseal.settings import Settings
+from until import until_async
+
+pytestmark = pytest.mark.anyio
+
+PASS_TIME = """
+UPDATE webhooks SET retry_at = retry_at - d, leased_until = leased_until - d, claimed_at = claimed_at - d,
+                    failing_since = failing_since - d
+FROM make_interval(secs => %s) AS d
+"""
+
+
+@dataclass
+class Project:
+    """A service and a pusher, with one device and the subscription billing."""
+
+    access: Access
+    service: Service
+    pusher: Pusher
+    device: Device
+
+    async def send(self, *sequences: int) -> None:
+        """Ingest events."""
+        for sequence in sequences:
+            await self.service.inbox.receive(self.device.inbound(self.device.envelope(sequence)))
+
+    async def run(self, operation: Operation[Any, Any], **fields: Any) -> Any:
+        """Run an operation on the subscription."""
+        operator = Operator(self.service.admin, self.service.settings, "ada", self.device.tenant)
+        name = {"subscription": "billing"} if "subscription" in operation.fields else {}
+        return await operation(operator, operation.request_type("apollo", **name, **fields))
+
+    async def create(self, receiver: Receiver, **fields: Any) -> str:
+        """Create the webhook and return its secret."""
+        return (await self.run(webhooks.create_webhook, url=receiver.url, **fields)).secrets[0].receiver
+
+    async def status(self) -> webhooks.Webhook:
+        """Return the webhook's lag and health."""
+        return (await self.run(webhooks.list_webhooks)).items[0]
+
+    async def drain(self) -> None:
+        """Push until nothing is due."""
+        while await self.pusher.once():
+            pass
+
+    def pass_time(self, seconds: float) -> None:
+        """Move the stored times as if the database's clock had advanced."""
+        with as_owner(self.access) as owner:
+            owner.execute(PASS_TIME, [seconds])
+
+
+@pytest.fixture
+async def project(access: Access, tmp_path: Path) -> AsyncIterator[Project]:
+    """A project whose feed has three events."""
+    local = {"allowed_cidrs": ("127.0.0.0/8",), "allow_http": True}
+    settings = Settings(data_dir=str(tmp_path), send_timeout_s=100, stop_grace_s=0, poll_s=0.05, **local)
+    async with running_service(settings, access) as service, composed_worker(settings, access) as delivery:
+        project = Project(access, service, delivery.pusher, enrol(access))
+        await project.send(1, 2, 3)
+        yield project
+
+
+def positions(receiver: Receiver) -> list[list[int]]:
+    return [[item["position"] for item in json.loads(request.body)["items"]] for request in receiver.requests]
+
+
+def ids(receiver: Receiver) -> set[str]:
+    return {request.headers["webhook-id"] for request in receiver.requests}
+
+
+async def test_the_documented_receiver_gets_ordered_batches_under_both_secrets(project: Project):
+    page, example = (Path(__file__).parents[2] / "docs/webhooks.md").read_text(), dict[str, Any]()
+    exec(re.findall("```python(.*?)```", page, re.DOTALL)[0], example)  # noqa: S102
+    async with receiving(NO_CONTENT) as receiver:
+        old = await project.create(receiver, max_items=2)
+        [new] = (await project.run(webhooks.rotate_webhook_secret)).secrets
+        await asyncio.gather(project.drain(), project.drain(), project.drain())
+    assert positions(receiver) == [[1, 2], [3]]
+    with as_owner(project.access) as db:
+        db.execute("CREATE TABLE events (identity text PRIMARY KEY, device text, kind text)")
+        for request in receiver.requests:
+            assert request.headers["content-type"] == "application/json"
+            for secret in (old, new.receiver):
+                example["receive"](request.headers, request.body, secret, db)
+        assert db.execute("SELECT kind FROM events").fetchall() == [("heartbeat",)] * 3
+
+
+async def test_cloudevents_of_one_device(project: Project):
+    project.device = enrol(project.access, "wanted")
+    async with receiving(NO_CONTENT) as receiver:
+        secret = await project.create(receiver, format="cloudevents", device="wanted", envelopes=True)
+        await project.drain()
+        assert (await project.status()).position == 3
+        await project.send(1)
+        await project.drain()
+    [request] = receiver.requests
+    [event] = Webhook(secret).verify(request.body, request.headers)
+    assert request.headers["content-type"] == "application/cloudevents-batch+json"
+    assert (event["specversion"], event["position"], "envelope" in event) == ("1.0", "4", True)
+
+
+async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project):
+    async with receiving(*[response(500), response(410), response(400)] * 8, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        delays: list[float] = []
+        for attempt in range(24):
+            assert await project.pusher.once() == 1
+            await project.send(4 + attempt)
+            with as_owner(project.access) as owner:
+                [(delay,)] = owner.execute("SELECT retry_at - claimed_at FROM webhooks")
+            delays.append(delay.total_seconds())
+            project.pass_time(delays[-1])
+        assert delays[0] < 100 < delays[-1] < 400
+        assert sum(delays) > 3600
+        status = await project.status()
+        assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 400)
+        assert (await project.service.ingest.transact(read_backlog, tenant=None)).failing_webhooks == 1
+        await project.drain()
+    assert positions(receiver) == [[1, 2, 3]] * 25 + [list(range(4, 28))]
+    status = await project.status()
+    assert (len(ids(receiver)), status.lag, status.failing_since_ms) == (2, 0, None)
+    assert project.pusher.totals == {"failed": 24, "delivered": 2}
+
+
+async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Project):
+    async with receiving(response(429, "Retry-After: 2000")) as receiver:
+        await project.create(receiver)
+        for seconds, pushed in ((0, 1), (1000, 0), (1000, 1), (-86_400, 1), (0, 0)):
+            project.pass_time(seconds)
+            assert await project.pusher.once() == pushed
+        await project.run(webhooks.send_webhook_now)
+        assert await project.pusher.once() == 1
+        await project.run(subscriptions.seek_subscription, position=1)
+        await project.drain()
+    assert positions(receiver)[-1] == [2, 3]
+    assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
+
+
+async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
+    await project.send(4)
+    async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        assert [await project.pusher.once() for _ in range(3)] == [1, 1, 1]
+        assert (await project.status()).failures == 1
+        project.pass_time(1)
+        await project.drain()
+    assert positions(receiver) == [[1, 2, 3, 4], [1, 2], [1], [1], [2, 3], [4]]
+    assert len(ids(receiver)) == 5
+
+
+async def test_another_pusher_repeats_the_batch_of_a_killed_process(project: Project, tmp_path: Path):
+    settings = {"DATABASE_URL": project.access.owner, "ROLES_FILE": project.access.passfile, "DATA_DIR": tmp_path}
+    settings |= {"ALLOWED_CIDRS": "127.0.0.0/8", "ALLOW_HTTP": "true", "SEND_TIMEOUT_S": 50}
+    settings |= {"DEPLOYMENT_KEY_FILE": tmp_path / "deployment.key"}
+    environment = os.environ | {f"POSTSEAL_{name}": str(value) for name, value in settings.items()}
+    async with receiving(hang, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        program = Path(sys.executable).with_name("postseal")
+        process = await asyncio.create_subprocess_exec(program, "worker", env=environment)
+        try:
+            await until_async(lambda: bool(receiver.requests))
+        finally:
+            process.kill()
+            await process.wait()
+        await project.send(4)
+        assert await project.pusher.once() == 0
+        project.pass_time(200)
+        await project.drain()
+    assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3], [1, 2, 3], [4]], 2)
+
+
+async def test_a_pusher_that_lost_its_lease_changes_nothing(project: Project):
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    transact = partial(project.service.delivery.transact, tenant=None)
+    [due] = await transact(pusher.find_due)
+    lost = await transact(partial(pusher.claim, webhook=due, lease_s=0))
+    assert lost
+    assert await transact(partial(pusher.claim, webhook=due, lease_s=600))
+    before = await project.status()
+    for result in (AttemptResult(), AttemptResult(Code.STATUS_5XX), AttemptResult(Code.STATUS_4XX, status=413)):
+        await transact(partial(pusher.settle, lease=lost, result=result, items=3, reached=3))
+        assert (await project.status(), await project.pusher.once()) == (before, 0)
+
+
+async def test_a_batch_in_flight_does_not_undo_a_seek(project: Project):
+    respond = asyncio.Event()
+    async with receiving(delayed(b"", respond, NO_CONTENT)) as receiver:
+        await project.create(receiver, start=2)
+        draining = asyncio.create_task(project.drain())
+        await until_async(lambda: bool(receiver.requests))
+        await project.run(subscriptions.seek_subscription, position="start")
+        assert await project.pusher.once() == 0
+        respond.set()
+        await draining
+    assert positions(receiver) == [[3], [1, 2, 3]]
+
+
+async def test_a_consumer_cannot_move_the_cursor_of_a_webhook(project: Project):
+    partition = subscriptions.Partition("acme", "apollo", "billing")
+    claim = partial(subscriptions.claim, partition=partition)
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    for work in (claim, partial(subscriptions.acknowledge, partition=partition, reader=None, position=3)):
+        with pytest.raises(Refused):
+            await project.service.reads.transact(work, tenant=None)
+    await project.run(webhooks.delete_webhook)
+    assert (await project.service.reads.transact(claim, tenant=None)).position == 0
+    await project.create(Receiver(url="http://127.0.0.1:1/"))
+    await project.run(subscriptions.delete_subscription)
+    with as_owner(project.access) as owner:
+        assert not owner.execute("SELECT FROM destination_secrets").rowcount
+
+
+async def test_addresses_are_vetted(project: Project):
+    with pytest.raises(AdminError):
+        await project.create(Receiver(url="file:///etc/passwd"))
+    strict = replace(project.service.settings, allowed_cidrs=())
+    async with receiving(NO_CONTENT) as receiver, composed_worker(strict, project.access) as delivery:
+        await project.create(receiver)
+        await delivery.once()
+    assert (receiver.connections, (await project.status()).last_code) == (0, "address_refused")
+
+
+async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project):
+    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
+        await project.create(stuck)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: bool(stuck.requests))
+            project.device = enrol(project.access, tenant="beta")
+            await project.create(healthy)
+            await project.send(1)
+            await until_async(lambda: bool(healthy.requests))
+    assert (positions(stuck), positions(healthy)) == ([[1, 2, 3]], [[1]])
+
+
+def test_busy_and_failing_tenants_leave_room_for_others():
+    busy = [DueWebhook(f"tenant-{n // 10}", n, is_failing=False) for n in range(200)]
+    failing = [each._replace(is_failing=True) for each in busy]
+    quiet = DueWebhook("quiet", 999, is_failing=False)
+    assert [len(choose(due, [])) for due in (busy, busy[:10], failing, failing[:10])] == [64, 4, 32, 2]
+    assert choose([*busy, quiet], choose(busy, [])[:-1]) == [quiet]
