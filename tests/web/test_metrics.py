@@ -180,7 +180,12 @@ def test_database_gauges_cover_all_tenants(fresh: Site, monkeypatch: pytest.Monk
         owner.execute("UPDATE payloads SET expires_at = now() - interval '7 minutes' WHERE sequence = 1")
         owner.execute("UPDATE payloads SET expires_at = now() + interval '1 hour' WHERE sequence = 5")
         owner.execute("UPDATE identities SET accepted_at = now() - interval '1 hour' WHERE sequence = 5")
+        owner.execute("INSERT INTO subscriptions SELECT tenant, project, 'billing', 1 FROM feeds")
+        owner.execute("INSERT INTO subscription_cursors SELECT tenant, project, 'billing', 1, head - 1 FROM feeds")
+        owner.execute("UPDATE feed_ranges SET appended_at = now() - interval '1 hour'")
     found = scrape(fresh.port)
+    assert found["postseal_subscription_lag"] == 1
+    assert found["postseal_subscription_lag_seconds"] >= 3600
     assert found["postseal_streams_read"] == found["postseal_streams_with_gaps"] == 2
     assert found["postseal_missing_sequences"] == 2 + 3 + 2
     assert found["postseal_expired_payloads"] == 1
