@@ -84,6 +84,7 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
     for device in (stuck, rotated):
         add_key(access, device, ed25519.generate())
     enrol(access, "locked")
+    enrol(access, "gone")
     healthy = """
         INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
         INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
@@ -99,7 +100,8 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
         {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL WHERE device = 'sensor';
         UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
-        UPDATE credentials SET revoked_at = now() WHERE device = 'locked';
+        UPDATE credentials SET revoked_at = now() WHERE device IN ('locked', 'gone');
+        UPDATE devices SET retired_at = now() WHERE device = 'gone';
         UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '1 day'
         WHERE device IS NULL OR device = 'sensor';
         UPDATE keys SET state = 'retiring', accept_until = now() + interval '1 day'

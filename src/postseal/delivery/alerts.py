@@ -82,11 +82,22 @@ DEVICE_DISK_LOW: LiteralString = f"{fleet.SEEN} AND disk_free_bytes < 100 * 1024
 OUTBOX_STALLED: LiteralString = f"""{fleet.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
 """
+# The whole fleet can fall silent at once, so streams are looked up only if the query does not name the project.
+ABOUT_DEVICES: LiteralString = """
+SELECT coalesce(found.project, s.project), 'device/' || found.device, '{detail}'
+FROM ({query}) AS found (device, project)
+CROSS JOIN LATERAL (SELECT retired_at FROM devices WHERE tenant = %(tenant)s AND device = found.device LIMIT 1) AS d
+LEFT JOIN LATERAL (
+    SELECT project FROM streams
+    WHERE found.project IS NULL AND tenant = %(tenant)s AND project = ANY (%(scope)s) AND producer = found.device
+    ORDER BY project, producer
+) AS s ON true
+WHERE d.retired_at IS NULL AND coalesce(found.project, s.project) IS NOT NULL
+"""
 
 
 def _about_devices(detail: LiteralString, *queries: LiteralString) -> LiteralString:
-    found = fleet.IN_SCOPE.replace("{query}", " UNION ALL ".join(queries))
-    return f"SELECT s.project, 'device/' || found.device, '{detail}' {found} WHERE NOT s.retired"
+    return ABOUT_DEVICES.format(detail=detail, query=" UNION ALL ".join(queries))
 
 
 # These queries return a project, a subject and a detail. An empty project stands for the whole tenant.

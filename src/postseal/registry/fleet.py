@@ -102,10 +102,19 @@ QUERIES: Final[dict[DeviceStatus, tuple[LiteralString, ...]]] = {
     DeviceStatus.EXPIRING: (EXPIRING,),
     DeviceStatus.ONLINE: (ONLINE,),
 }
-EVERY_DEVICE: LiteralString = "SELECT device, NULL FROM devices WHERE tenant = %(tenant)s"
+# Each project contributes one page, so that listing a small project does not scan the large ones.
+EVERY_DEVICE: LiteralString = """
+SELECT page.producer, wanted.project FROM unnest(%(scope)s::text[]) AS wanted (project)
+CROSS JOIN LATERAL (
+    SELECT producer FROM streams WHERE tenant = %(tenant)s AND project = wanted.project AND producer > %(after)s
+    ORDER BY producer LIMIT %(limit)s
+) AS page
+ORDER BY page.producer
+"""
 
 # Restricts a query to the projects in `scope`. ORDER BY keeps the lookup on its index if the statistics are stale.
-IN_SCOPE: LiteralString = """
+FIND_PAGE: LiteralString = """
+SELECT DISTINCT found.device
 FROM ({query}) AS found (device, project)
 CROSS JOIN LATERAL (
     SELECT s.project, s.retired FROM streams s
@@ -113,9 +122,6 @@ CROSS JOIN LATERAL (
       AND s.project = coalesce(found.project, s.project)
     ORDER BY s.project, s.producer
 ) AS s
-"""
-FIND_PAGE: LiteralString = f"""
-SELECT DISTINCT found.device {IN_SCOPE}
 WHERE found.device > %(after)s AND (%(with_retired)s OR NOT s.retired) ORDER BY found.device LIMIT %(limit)s
 """
 FIND_AMONG: LiteralString = """
