@@ -5,15 +5,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from plane import PROJECT, Opened, Plane, running_plane, send
+from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 
-from postseal.delivery.rejected_events import list_rejected_events
+from postseal.database.pool import Database, Part
+from postseal.delivery.rejected_events import EventsToRetry, list_rejected_events, retry_rejected_events
 from postseal.device import Device, Reject, client, report
 from postseal.errors import AdminError
-from postseal.registry import fleet, presence
+from postseal.registry import fleet, kinds, presence
 from postseal.registry.devices import DeviceName
 from postseal.registry.fleet import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
+from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.operation import Operator, Request
+from postseal.settings import Settings
 from postseal.wire.report import REPORT_PATH
 from until import until
 
@@ -57,7 +60,7 @@ def test_each_filter_finds_its_devices(plane: Plane, opened: Opened, tmp_path: P
     plane.query("""
         UPDATE credentials SET created_at = now() - interval '80 days', expires_at = now() + interval '10 days'
         WHERE tenant = %s AND device = 'expiring'""")
-    # The service may still write the activity of the enrolment, which cannot be later than that of the others.
+    # Backdating the quiet device would race with the service, which may still write its last request.
     plane.query("UPDATE presence SET last_seen_at = now() + interval '1 hour' WHERE tenant = %s AND device <> 'quiet'")
     plane.query("UPDATE projects SET max_silence = '1 microsecond' WHERE tenant = %s")
 
@@ -93,6 +96,46 @@ def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
     assert seen.disk_free_bytes
     assert [each.kind for each in plane.operate(list_rejected_events, SENSOR).items] == ["acme.unknown"]
     assert "hunter2" not in str(plane.query("SELECT * FROM presence WHERE tenant = %s"))
+
+
+def retry(plane: Plane, number: int | None = None) -> None:
+    async def run(operator: Operator, request: EventsToRetry) -> None:
+        operator.settings = Settings(signing_keys_dir=str(plane.signing))
+        async with Database(plane.access.of(Part.DELIVERY), prepare=False) as operator.delivery_database:
+            await retry_rejected_events(operator, request)
+
+    plane.operate(run, EventsToRetry("sensor", PROJECT, number))
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_an_operator_retries_rejected_events(plane: Plane, device: Device, *, has_handler: bool):
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.note", "text": 1}])))
+    for text in "abc":
+        device.send("acme.note", {"text": text})
+    device.sync()
+    _, second, _ = plane.operate(list_rejected_events, SENSOR).items
+    assert (second.reason, second.detail[:11]) == ("payload_invalid", "$.data.text")
+
+    plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.note", "text": "a"}])))
+    with running_plane(plane.access, plane.signing.parent) as fresh:  # This process has not cached the old schema.
+        set_url(device, fresh.url)
+        for number, left in ((second.number, 2), (None, 0)):
+            retry(plane, number)
+            _ = device.receive(refuse) if has_handler else device.sync()
+            assert shown(plane).rejected_events == left
+    data = [payload["data"] for payload in plane.retained("sensor").values()]
+    assert [each["text"] for each in data if each["kind"] == "acme.note"] == ["b", "a", "c"]
+    assert [each["value"] for each in data if "value" in each] == [{"retried": 1}, {"retried": 2}]
+
+
+def test_a_sync_leaves_other_commands_to_the_application(plane: Plane, device: Device):
+    device.send("acme.unknown", {})
+    retry(plane)
+    plane.deliver("sensor", attempt_limit=1)
+    device.sync()
+    assert plane.states("sensor") == ["delivered", "pending"]
+    plane.make_due()
+    assert device.receive(lambda _: None).handled == 1
 
 
 def test_only_new_problems_are_reported_early(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
@@ -147,6 +190,8 @@ def test_requests_are_written_later_even_without_reports(
         assert plane.query(select) == [(False, 9, 0)]
         assert shown(plane).events_today == 0
     assert plane.query(select) == [(True, 2, 2)]
+    after_midnight = "SELECT FROM presence WHERE tenant = %s AND day < (now() AT TIME ZONE 'UTC')::date"
+    assert shown(plane).events_today == 2 or plane.query(after_midnight)
     assert shown(plane).status == "cloned"
 
 

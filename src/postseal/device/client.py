@@ -69,6 +69,8 @@ class Device:
         self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
         renewer = Renewer(self._home, store, keys, self._down)
         self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._wake_sender)
+        # A sync fetches built-in commands itself, because many applications never receive.
+        self._built_ins = Receiver(self._home, store, self.outbox, self._up, self._renewer, self._wake_sender)
         with _devices_lock:
             _devices.add(self)
 
@@ -116,16 +118,22 @@ class Device:
         return self._sync(retry_for_s, threading.Event())
 
     def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
-        """Send the events, then report what is left."""
+        """Send the events, report what is left, and retry rejected events if an operator has asked for that."""
         try:
             result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)
         except DeviceError as error:
-            is_reachable = self._syncer.batcher.is_partial or isinstance(error, OutboxFull | HomeUnusable)
-            if is_reachable and not stop.is_set():
+            # A small report may get through where the events did not. During an outage it would only add a wait.
+            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
+            if (is_reachable or self._syncer.batcher.is_partial) and not stop.is_set():
                 self._reporter.send_if_due()
             raise
-        if not stop.is_set():
-            self._reporter.send_if_due()
+        if not stop.is_set() and self._reporter.send_if_due():
+            with suppress(DeviceError):  # The next sync continues.
+                if self._built_ins.receive(None, wait_s=0, stop=stop).handled:
+                    retried = self._syncer.sync(retry_for_s=0.0, stop=stop)
+                    result.acknowledged += retried.acknowledged
+                    result.pending = retried.pending
+                    self._reporter.send_if_due()
         return result
 
     def receive(self, handler: Handlers, *, wait_s: int = 0) -> ReceiveReport:

@@ -91,13 +91,17 @@ class Home:
 
     @contextmanager
     def lock(
-        self, activity: Literal["syncing", "receiving", "renewing"], stop: threading.Event | None = None
+        self,
+        activity: Literal["syncing", "receiving", "renewing"],
+        stop: threading.Event | None = None,
+        *,
+        waits: bool = True,
     ) -> Generator[bool]:
         """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable."""
         lock = FileLock(self.root / activity, records_holder=True)
         with ExitStack() as stack:
             try:
-                is_locked = stack.enter_context(lock.hold(LOCK_TIMEOUT_S, LOCK_POLL_S, stop))
+                is_locked = stack.enter_context(lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop))
             except TimeoutError:
                 if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
                     problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"

@@ -37,7 +37,7 @@ from postseal.errors import (
 )
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import MAX_INTEGER, unwrap
-from postseal.wire.payload import open_delivery
+from postseal.wire.payload import OUTBOX_RETRY, open_delivery
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -137,14 +137,14 @@ class Receiver:
         self._unconfirmed: list[dict[str, object]] = []
         self._unsaved = deque[tuple[_Handled, Event]](maxlen=MAX_UNSAVED_RESULTS)  # Results that the disk has refused.
 
-    def receive(self, handler: Handlers, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
-        """Claim and handle commands, unless `stop` is set. See `Device.receive`."""
+    def receive(self, handler: Handlers | None, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
+        """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
         report = ReceiveReport()
         with self._conditions.watch("receiving", stop):
             self._renewer.renew_if_due()
             self._refresh_keyset(KEYSET_MAX_AGE_S)
             # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
-            with self._home.lock("receiving", stop) as is_locked:
+            with self._home.lock("receiving", stop, waits=handler is not None) as is_locked:
                 if is_locked:
                     self._store.require_writable()  # Otherwise each event would be handled again and again.
                     self._save_results()
@@ -153,7 +153,9 @@ class Receiver:
                 self._renewer.renew_if_due()  # After a long absence, the device has only now learned the time.
         return report
 
-    def _claim_and_handle(self, handler: Handlers, wait_s: int, report: ReceiveReport, stop: threading.Event) -> None:
+    def _claim_and_handle(
+        self, handler: Handlers | None, wait_s: int, report: ReceiveReport, stop: threading.Event
+    ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
         for _ in range(MAX_CLAIMS):
             claim, received_s = self._claim(0 if report.claimed else wait_s)
@@ -235,7 +237,7 @@ class Receiver:
         return response
 
     def _handle_claim(
-        self, claim: _Claim, received_s: float, handler: Handlers, report: ReceiveReport, stop: threading.Event
+        self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
     ) -> None:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
         settlements, released = list[dict[str, object]](), 0
@@ -284,7 +286,7 @@ class Receiver:
         with suppress(OSError):
             self._home.handling.unlink()
 
-    def _handle(self, delivery: _Delivery, handler: Handlers, report: ReceiveReport) -> str:
+    def _handle(self, delivery: _Delivery, handler: Handlers | None, report: ReceiveReport) -> str:
         """Process one delivery and return its verdict."""
         try:
             command = self._verify(delivery)
@@ -305,6 +307,11 @@ class Receiver:
         if rows := retry_repaired(self._store.query)(select, *key):
             report.duplicates += 1
             return "reject" if rows[0][0] else "delivered"
+        if command.kind == OUTBOX_RETRY:
+            handler = self._retry_rejected
+        elif handler is None:
+            report.deferred += 1
+            return "release"
         try:
             result = run_handler(handler, command)
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
@@ -324,6 +331,9 @@ class Receiver:
         report.rejected += is_rejected
         report.handled += not is_rejected
         return "reject" if is_rejected else "delivered"
+
+    def _retry_rejected(self, command: Command) -> dict[str, int]:
+        return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
 
     def _save_results(self) -> None:
         """Store the results that the disk has room for. A full disk must not block a command that frees space."""
