@@ -43,7 +43,7 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("CONFIG", "typo.toml", "unknown setting 'databaseurl'"),
         ("CONFIG", "none.toml", "cannot read the settings file none.toml: No such file or directory"),
         ("CONFIG", "wrong.pgpass", "the settings file wrong.pgpass is not valid TOML"),
-        ("DATA_DIR", "typo.toml/home", "cannot use .*typo.toml/home: .*choose another --data-dir"),
+        ("DATA_DIR", "/dev/null/home", "cannot use /dev/null/home: .*choose another --data-dir"),
     ],
 )
 def test_a_wrong_setting_fails_startup(

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from ran import Cli
 from running import DEADLINE_S, on, started
-from test_program import answers
+from test_program import is_running
 
 from fleet import as_owner
 from healthy import Healthy, populate
@@ -66,7 +66,7 @@ def test_verify_does_not_migrate_an_embedded_database(cli: Cli, run_folder: Path
     assert cli("verify").out.startswith("schema: version 0, expected ")
     assert cli("migrate").code == 0
     assert cli("verify").text.startswith("all invariants hold: streams 0, ")
-    assert not answers(home)
+    assert not is_running(home)
 
 
 def test_progress_bar_goes_to_stderr(on_database: Cli, healthy: Healthy, monkeypatch: pytest.MonkeyPatch):
