@@ -6,11 +6,10 @@ import time
 
 def new_correlation_id() -> bytes:
     """Return a new UUID version 7 (RFC 9562) as 16 bytes: 48 bits of milliseconds and 74 random bits."""
-    random = int.from_bytes(os.urandom(10), "big")
-    milliseconds = time.time_ns() // 1_000_000
-    high = milliseconds << 16 | 0x7000 | random >> 68
-    low = 0b10 << 62 | random & (1 << 62) - 1
-    return (high << 64 | low).to_bytes(16, "big")
+    raw = bytearray((time.time_ns() // 1_000_000).to_bytes(6) + os.urandom(10))
+    raw[6] = raw[6] & 0x0F | 0x70  # the version
+    raw[8] = raw[8] & 0x3F | 0x80  # the variant
+    return bytes(raw)
 
 
 def text(correlation_id: bytes) -> str:

@@ -15,6 +15,7 @@ from postseal.delivery import broadcasts
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
+from postseal.wire.payload import Kind
 
 pytestmark = pytest.mark.anyio
 
@@ -113,3 +114,21 @@ async def test_refused_devices_do_not_stop_the_rest(outbox: Outbox, devices: lis
     assert {state: n for state, n in shown.states.items() if n} == {"refused": 3, "pending": 1, "delivered": 1}
     codes = {each.device: each.code for each in shown.refused}
     assert codes == {"a": "destination_unknown", "full": "destination_full", "orders": "destination_unknown"}
+
+
+async def test_the_lifetime_counts_from_acceptance(outbox: Outbox, devices: list[Destination], access: Access):
+    for key, lifetime_s in (("command-1", 600), ("command-2", 7200)):
+        request = delivery_request("", idempotency_key=key, expires_in_s=lifetime_s)
+        await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
+    with as_owner(access) as owner:
+        owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
+    await drain(outbox)
+    assert keys(devices[0]) == ["command-2"]
+
+
+async def test_a_relay_that_lacks_the_kind_still_signs(outbox: Outbox, devices: list[Destination]):
+    accepting = replace(outbox, kinds={"jobs.pause": Kind("jobs.pause", {}, lambda _data: None)})
+    request = delivery_request("", data={"kind": "jobs.pause", "hours": 0.5})
+    await broadcasts.accept(accepting, TENANT, PROJECT, None, request, "owner-1")
+    await drain(outbox)
+    assert [row.event["data"] for row in devices[0].rows()] == [request.data]

@@ -60,10 +60,15 @@ async def read_targets(connection: Connection, tenant: str, streams: Collection[
     return [Target(*row) for row in await (await connection.execute(READ_TARGETS, parameters)).fetchall()]
 
 
-async def read_request(connection: Connection, tenant: str, number: int) -> tuple[str, bytes]:
-    """Return the account and the encoded delivery request of an unfinished broadcast."""
-    query = "SELECT account, request FROM broadcasts WHERE tenant = %s AND number = %s AND request IS NOT NULL"
-    [row] = await (await connection.execute(query, [tenant, number], binary=True)).fetchall()
+READ_REQUEST: LiteralString = """
+SELECT account, request, floor(extract(epoch FROM created_at) * 1000)::bigint FROM broadcasts
+WHERE tenant = %s AND number = %s AND request IS NOT NULL
+"""
+
+
+async def read_request(connection: Connection, tenant: str, number: int) -> tuple[str, bytes, int]:
+    """Return an unfinished broadcast's account, encoded delivery request, and time of acceptance in milliseconds."""
+    [row] = await (await connection.execute(READ_REQUEST, [tenant, number], binary=True)).fetchall()
     return row
 
 

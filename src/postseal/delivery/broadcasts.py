@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery.commands import ExpiresIn, ReplaceKey
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
 from postseal.delivery.enqueue import STATE, DeliveryRequest, Outbox, check_and_hash, new_id
 from postseal.errors import Reason, Refused, Unavailable
@@ -25,7 +26,6 @@ from postseal.registry.operation import (
     Request,
     Result,
     Table,
-    Time,
     Uuid,
     View,
     doc,
@@ -111,7 +111,7 @@ async def accept(
         "key": key,
         "content_hash": content_hash,
         "account": account,
-        "request": msgspec.json.encode(request),
+        "request": msgspec.json.encode(msgspec.structs.replace(request, is_command=True)),
         "names": arrays.texts(names),
         "is_for_all": devices is None,
         "limit": MAX_DEVICES + 1,
@@ -213,7 +213,8 @@ class BroadcastToSend(Request):
     all_devices: Annotated[bool, doc("Send to all devices of the project.", option="--all")] = False
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
     attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
-    expires_at_ms: Annotated[Time | None, doc("The command is not delivered after this time.")] = None
+    expires_in_s: ExpiresIn = None
+    replace_key: ReplaceKey = None
 
     def __post_init__(self) -> None:
         if self.all_devices == (self.devices is not None):
@@ -229,7 +230,8 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
         data=request.data,
         idempotency_key=request.idempotency_key or str(uuid4()),
         attempt_limit=request.attempt_limit,
-        expires_at_ms=request.expires_at_ms,
+        expires_in_s=request.expires_in_s,
+        replace_key=request.replace_key,
     )
     outbox = operator_outbox(operator)
     return await accept(outbox, operator.tenant, request.project, request.devices, item, operator.account)

@@ -50,6 +50,7 @@ from postseal.wire.payload import (
     Claims,
     CustomPayload,
     Identities,
+    Kind,
     Kinds,
     Route,
     encode_payload,
@@ -297,6 +298,7 @@ class Outbox:
         """Enqueue items in the caller's transaction. Does not call `on_commit`."""
         names = {(project, request.destination) for project, _, request in items if ID.fullmatch(request.destination)}
         batch = await self._begin(connection, tenant, names, budget_s)
+        batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind") for _, _, request in items])
         return await batch.enqueue(connection, items)
 
     async def _begin(
@@ -442,8 +444,6 @@ class _Batch:
     """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
 
     async def enqueue(self, connection: Connection, items: Sequence[Item]) -> list[Enqueued | NotEnqueued]:
-        names = [request.data.get("kind") for _, _, request in items]
-        self.kinds = await self.outbox.find_kinds(connection, self.tenant, names)
         lookups = [
             Lookup(destination.stream, request.idempotency_key, request.delivery)
             for project, _, request in items
@@ -465,8 +465,14 @@ class _Batch:
         waiting = await broadcast_queue.read_targets(connection, self.tenant, self.locked.names)
         for number, group in groupby(waiting, key=lambda target: target.number):
             targets = list(group)
-            account, encoded = await broadcast_queue.read_request(connection, self.tenant, number)
+            account, encoded, accepted_ms = await broadcast_queue.read_request(connection, self.tenant, number)
             request = msgspec.json.decode(encoded, type=DeliveryRequest)
+            # The data was validated at acceptance. A schema that has changed since then must not drop the command.
+            kind = request.data["kind"]
+            self.kinds = {kind: Kind(kind, {}, lambda _data: None)}
+            if request.expires_in_s:
+                expiry_ms = accepted_ms + 1000 * request.expires_in_s
+                request = msgspec.structs.replace(request, expires_in_s=None, expires_at_ms=expiry_ms)
             items = [
                 (project, account, msgspec.structs.replace(request, destination=name, delivery=new_id()))
                 for project, name in (self.locked.names[target.stream] for target in targets)
@@ -545,6 +551,7 @@ class _Batch:
             attempt_limit=request.attempt_limit or self.outbox.attempt_limit,
             expires_at_ms=expires_at_ms,
             replace_key=request.replace_key,
+            correlation_id=event.event_id,
             project=project,
             account=account,
         )

@@ -6,6 +6,7 @@ API has one route for each path of each operation.
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
@@ -219,10 +220,15 @@ def json_response(document: Struct | None, status: int = 200) -> Response:
     return from_content(msgspec.json.encode(document), JSON, NO_STORE, status=status)
 
 
+@cache
+def _decoder(schema: Any) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(schema)
+
+
 def decode_body(raw: bytes, schema: type[B], *, name: str = "the body") -> B:
     """Decode JSON. Raises Refused with a detail that mentions `name` and never quotes the input."""
     try:
-        return msgspec.json.decode(raw, type=schema)
+        return _decoder(schema).decode(raw)
     except msgspec.ValidationError as error:
         raise Refused(Reason.REQUEST_INVALID, broken_rule(error, name)) from None
     except (ValueError, RecursionError):
