@@ -8,6 +8,8 @@
 The measurements alternate after a warm-up: a-b-c-a-b, each round; the figures are medians over the rounds, the ratios
 of medians. `batch_ratio` and `single_ratio` are (b) over (a), `kind_ratio` is (c) over the batches of (b). Then, at
 half of the top rate each, how long an acknowledgement takes. Prints everything and writes `bench/results/ingest.json`.
+
+With `--payload-bytes 4096`, compares (b) with payloads of that size and of a tenant's kind, and writes `payloads.json`.
 """
 
 import argparse
@@ -16,6 +18,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +28,7 @@ from bench.rig import (
     BATCH,
     BATCH_CONNECTIONS,
     HERE,
+    LOG_KIND,
     TASK_STATUS,
     Device,
     Site,
@@ -37,6 +41,7 @@ from bench.rig import (
 )
 from postseal.database.access import Access
 from postseal.database.embedded import find_binaries
+from postseal.ingest.receive import MAX_BATCH_BYTES
 
 PGBENCH_STREAMS = 64
 CONNECTIONS = 64
@@ -46,7 +51,7 @@ MOST_SINGLE_A_SECOND = 7_000
 
 KIND = "bench.state"
 """As long as `task-status`, so that the payloads are of the same size."""
-SCHEMA = {
+SCHEMA: dict[str, Any] = {
     "type": "object",
     "additionalProperties": False,
     "required": ["kind", "taskId", "attempt", "status", "progress"],
@@ -69,10 +74,39 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="length of each measurement")
     parser.add_argument("--rounds", type=int, default=3, help="how often each is repeated")
     parser.add_argument("--warm-up", type=float, default=5, help="seconds before the first measurement")
+    parser.add_argument("--payload-bytes", type=int, help="compare small payloads with this size, 500 to 60000")
     options = parser.parse_args()
     with workplace() as folder:
-        results = run(folder, options.seconds, options.rounds, options.warm_up)
-    publish("ingest", results)
+        timing = options.seconds, options.rounds, options.warm_up
+        if options.payload_bytes:
+            publish("payloads", compare_sizes(folder, options.payload_bytes, *timing))
+        else:
+            publish("ingest", run(folder, *timing))
+
+
+def compare_sizes(folder: Path, size_bytes: int, seconds: float, rounds: int, warm_up: float) -> dict[str, Any]:
+    """Alternate small and large payloads. The ratios are the rate of the large over the rate of the small."""
+    kind = f"{LOG_KIND}{size_bytes}"
+    members = SCHEMA["properties"] | {"kind": {"const": kind}, "log": {"type": "string", "maxLength": size_bytes}}
+    lines = min(BATCH, MAX_BATCH_BYTES // (2 * size_bytes))
+    with site(folder, "home", {"sync_permits_per_s": 100_000}) as measured_site:
+        with psycopg.connect(measured_site.access.owner) as owner:
+            schema = json.dumps(SCHEMA | {"properties": members})
+            owner.execute("INSERT INTO postseal.kinds VALUES ('bench', %s, %s, 'bench')", [kind, schema])
+        bench = Bench(measured_site, enrolled(measured_site.access, [f"device-{n}" for n in range(CONNECTIONS)]))
+        measurements = {
+            "batch": bench.batches,
+            "large_batch": partial(bench.batches, kind=kind, lines=lines),
+            "single": bench.singles,
+            "large_single": partial(bench.singles, kind=kind),
+        }
+        measurements["large_batch"](warm_up)
+        measured = [{name: measure(seconds) for name, measure in measurements.items()} for _ in range(rounds)]
+    found = {name: medians([each[name] for each in measured]) for name in measurements}
+    ratios = {
+        f"{name}_ratio": round(found[f"large_{name}"]["rate"] / found[name]["rate"], 2) for name in ("batch", "single")
+    }
+    return {"command": " ".join(["python -m bench.ingest", *sys.argv[1:]]), **ratios, **found}
 
 
 def run(folder: Path, seconds: float, rounds: int, warm_up: float) -> dict[str, Any]:
@@ -138,15 +172,17 @@ class Bench:
         (line,) = [line for line in done.stdout.splitlines() if line.startswith("tps = ")]
         return {"rate": float(line.split()[2])}
 
-    def batches(self, seconds: float, *, rate: float = 0, kind: str = TASK_STATUS) -> dict[str, float]:
+    def batches(
+        self, seconds: float, *, rate: float = 0, kind: str = TASK_STATUS, lines: int = BATCH
+    ) -> dict[str, float]:
         """(b), (c): in batches of 100, one batch at a time on each of 16 connections."""
-        most = rate * BATCH if rate else MOST_BATCHED_A_SECOND
-        shares = in_order(self._devices[:BATCH_CONNECTIONS], most * seconds, BATCH, kind)
-        return self._site.drive(shares, BATCH, seconds, rate=rate)
+        most = rate * lines if rate else MOST_BATCHED_A_SECOND
+        shares = in_order(self._devices[:BATCH_CONNECTIONS], most * seconds, lines, kind)
+        return self._site.drive(shares, lines, seconds, rate=rate)
 
-    def singles(self, seconds: float, *, rate: float = 0) -> dict[str, float]:
+    def singles(self, seconds: float, *, rate: float = 0, kind: str = TASK_STATUS) -> dict[str, float]:
         """(b): one a request, on 64 connections."""
-        shares = in_order(self._devices, (rate or MOST_SINGLE_A_SECOND) * seconds, 1)
+        shares = in_order(self._devices, (rate or MOST_SINGLE_A_SECOND) * seconds, 1, kind)
         return self._site.drive(shares, 1, seconds, rate=rate)
 
 

@@ -36,6 +36,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, sign_pay
 from postseal.wire.identity import generate_credential
 
 HERE = Path(__file__).parent
+LOG_KIND = "bench.log-"
 TASK_STATUS = "task-status"
 BATCH = 100
 BATCH_CONNECTIONS = 16
@@ -257,7 +258,11 @@ def framed(share: Share, lines: int) -> list[bytes]:
 
 
 def sealed(device: Device, sequence: int, kind: str) -> bytes:
-    """An envelope with the data of a task's status under the name `kind`, about 430 bytes of payload."""
+    """An envelope with the data of a task's status under the name `kind`, about 430 bytes of payload.
+
+    The kind LOG_KIND, followed by a number, adds a log excerpt that brings the payload to about that many bytes.
+    """
+    log = {"log": log_excerpt(int(kind.removeprefix(LOG_KIND)) - 430)} if kind.startswith(LOG_KIND) else {}
     payload = canonical_json(
         {
             "protocol": "controlplane/v1",
@@ -274,11 +279,18 @@ def sealed(device: Device, sequence: int, kind: str) -> bytes:
                 "status": "succeeded",
                 "progress": 100,
                 "resultDigest": "sha256:" + os.urandom(32).hex(),
+                **log,
             },
         }
     )
     envelope = sign_payload(payload, device.seed)
     return wrap(envelope.payload, envelope.keyid, envelope.signature)
+
+
+def log_excerpt(size_bytes: int) -> str:
+    """Log lines of which a third is random, so that they compress about as well as real ones."""
+    line = "2026-01-01T12:00:00Z INFO worker finished a step of request {}\n"
+    return "".join(line.format(os.urandom(16).hex()) for _ in range(size_bytes // 90 + 1))[:size_bytes]
 
 
 def median(rounds: Sequence[Mapping[str, float]], name: str) -> float:
