@@ -495,6 +495,8 @@ class _Batch:
         if destination is None or (request.is_command and destination.mode != "pull"):
             detail = _NO_DEVICE if request.is_command else _NO_DESTINATION
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, detail)
+        if (destination.stream, key) not in self.found.by_key and (deferred := self._defer(delivery)):
+            return deferred  # Before hashing, which is slow for large data.
         try:
             content_hash = check_and_hash(request)
         except ValueError as error:
@@ -508,8 +510,6 @@ class _Batch:
             return NotEnqueued(delivery, EnqueueCode.IDEMPOTENCY_CONFLICT, "another delivery has this id")
         if destination.is_retired:
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _RETIRED)
-        if deferred := self._defer(delivery):
-            return deferred
 
         event = CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
             protocol=PROTOCOL,
