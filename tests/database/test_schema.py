@@ -46,6 +46,7 @@ WITHOUT_TENANT_FIRST = {
     "deployment_key_pkey": "one row for the whole deployment",
     "credentials_pkey": "a credential is found before its tenant is known",
     "invitations_pkey": "so is a code",
+    "fleet_codes_code_hash_key": "and a fleet code",
     "platform_audit_events_pkey": "acts on the platform belong to no tenant",
     "schema_migrations_pkey": "nor do migrations",
     "timelines_pkey": "nor does the history of the database",

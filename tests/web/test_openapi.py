@@ -41,13 +41,14 @@ from wire import NDJSON, get, post, request
 from fleet import Device, enrol, issue
 from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
+from postseal.device.identity import SigningKey
 from postseal.errors import Reason
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.registry.kind_schemas import infer_schema
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import wrap
-from postseal.wire.identity import generate_credential
+from postseal.wire.identity import generate_credential, recovery_code
 
 CHECKS = [
     not_a_server_error,
@@ -219,6 +220,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     released = {"path_parameters": {"hold": "case-17"}, "body": {"reason": "settled"}}
     yield "POST /v1/admin/holds/{hold}/release", "operator", released
     yield from good_kinds()
+    yield from good_fleets(world)
     yield from good_deliveries(world)
     yield from good_fleet(world)
     yield from good_destinations(world)
@@ -240,6 +242,20 @@ def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, A
     yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": command}
     yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
     yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
+
+
+def good_fleets(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Valid requests for fleet codes and credential recovery."""
+    fleet = {"fleet": "kiosks", "projects": ["apollo"], "maxDevices": 1, "expiresAtMs": 4_000_000_000_000}
+    yield "POST /v1/admin/fleet-codes", "operator", {"body": fleet}
+    yield "GET /v1/admin/fleet-codes", "operator", {}
+    yield "POST /v1/admin/fleet-codes/{fleet}/revoke", "operator", {"path_parameters": {"fleet": "kiosks"}}
+    yield "POST /v1/admin/credential-recovery", "operator", {"body": {"days": 30}}
+    yield "GET /v1/admin/credential-recovery", "operator", {}
+    spare = enrol(world.site.access, f"spare-{uuid4()}")
+    code = recovery_code(spare.token.credential_id, spare.token.secret_hash)
+    repeat = next_of(spare.token) | SigningKey(spare.seed).registration("acme", spare.name, code)
+    yield "POST /v1/device/recovery", None, {"body": repeat | {"tenant": "acme", "device": spare.name}}
 
 
 def good_kinds() -> Iterator[tuple[str, str | None, dict[str, Any]]]:
@@ -532,6 +548,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
         "credential": str(token.credential_id),
         "destination": world.mailer.destination.name,
         "delivery": world.mailer.send().document["delivery"],
+        "fleet": "kiosks",
         "hold": "case-17",
         "subscription": "billing",
         "kind": "acme.note",

@@ -43,6 +43,11 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/alerts/webhook": [{"project": "apollo", "destination": "orders"}],
     "/projects/{project}/silence": [{"minutes": 5}],
     "/projects/{project}/devices/{device}/retry-rejected": [{}],
+    "/fleet-codes": [
+        {"fleet": project, "projects": [project], "maxDevices": 1, "expiresAtMs": 4_000_000_000_000}
+        for project in ("apollo", "zeus")
+    ],
+    "/credential-recovery": [{"days": 1}],
     "/retention": [{"days": 1}],
     "/holds": [{"hold": "mine", **WHY}],
     "/holds/{hold}/release": [WHY],
@@ -165,6 +170,8 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
             owner.execute("INSERT INTO tenants VALUES (%s)", [each])
             owner.execute("INSERT INTO holds VALUES (%s, 'case-17', %s, 'x')", [each, MARK])
             owner.execute("INSERT INTO kinds VALUES (%s, 'acme.note', '{}', %s)", [each, MARK])
+            fleet = [each, MARK, uuid4().bytes * 2, ["apollo", "zeus"] if each == tenant else ["apollo"]]
+            owner.execute("INSERT INTO fleet_codes VALUES (%s, %s, %s, %s, 1, 0, '2100-01-01')", fleet)
             signing_key(site.access, folder / "signing", each)
         fill(site, tenant, "apollo", "own", "device-01", "shared")
         fill(site, tenant, "zeus", MARK, "elsewhere")
@@ -176,6 +183,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
     ids = {
         "project": {"apollo", "zeus"},
         "kind": {"acme.note"},
+        "fleet": {MARK},
         "hold": {"case-17"},
         "subscription": {"billing"},
         "device": set(DEVICES),

@@ -36,6 +36,7 @@ from postseal.device.store import Store
 from postseal.device.sync import EVENTS_LOST, explain_blocked, rejected_condition
 from postseal.errors import DeviceError, EventInvalid, NotEnrolled, Unreachable
 from postseal.private_files import open_private
+from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
@@ -82,9 +83,9 @@ def parser() -> ArgumentParser:
 
     option = add("init", _init)
     option("tenant", metavar="TENANT", nargs="?", help="Default: the current tenant.")
-    option("device", metavar="DEVICE", nargs="?", help="Default: the current device name.")
+    option("device", metavar="DEVICE", nargs="?", help="Default: the current name, or a random name with a fleet code.")
     option("--url", help="The service's https:// URL. Default: the current URL.")
-    option("--code", help=f"The one-time code. Prefer {CODE_VARIABLE}, which other users cannot see.")
+    option("--code", help=f"The enrolment code. Prefer {CODE_VARIABLE}, which other users cannot see.")
     option("--keyring", action="store_true", help="Store private keys in the system's keyring, not in files.")
     option("--skip-sync", action="store_true", help="Take a new name without sending under the old name first.")
     option("--recover", action="store_true", help="Resume after this device was restored or cloned. Needs no code.")
@@ -145,7 +146,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
         with suppress(NotEnrolled), closing(Store(home.database)) as store:
             old = read_identity(store)
     target = {name: getattr(args, name) or getattr(old, name, "") for name in ("url", "tenant", "device")}
-    if missing := [name for name, value in target.items() if not value]:
+    required = ("url", "tenant") if code.startswith(FLEET_CODE_PREFIX) else target
+    if missing := [name for name in required if not target[name]]:
         args.usage_error(f"missing {' and '.join(missing)}: init TENANT DEVICE --url URL --code CODE")
     home.create()
     if enables_keyring := args.keyring and not home.keyring.exists():

@@ -35,6 +35,7 @@ NOUNS = {
     "device": "Manage devices, or act as a device.",
     "alert": "List alerts and choose their webhook.",
     "rejected-event": "List and retry the rejected events of a device.",
+    "fleet-code": "Manage codes that enrol many devices.",
     "credential": "Manage consumer, sender and operator credentials.",
     "key": "Manage device keys and signing keys.",
     "kind": "Manage a tenant's payload kinds.",

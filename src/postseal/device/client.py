@@ -338,7 +338,7 @@ def _derived_conditions(identity: Identity, rejected: int) -> Iterator[Condition
         yield Condition("credential", "credential_may_have_ended", text, f"Sync. If the service refuses it: {NEW_CODE}")
     elif 0 < identity.credential_renews_ms < service_now_ms:  # 0 means that the previous credential is in use again.
         text = f"by this machine's clock, the credential expires in {_format_duration(remaining_s)}"
-        yield Condition("credential", "credential_ends", text, "Sync before that, or the device needs a new code.")
+        yield Condition("credential", "credential_ends", text, "Sync before that, or the device may need a new code.")
     if rejected:
         yield rejected_condition(rejected)
     if abs(skew_s := round((identity.skew_ms or 0) / 1_000)) >= MAX_SKEW_S:

@@ -1,4 +1,4 @@
-"""Enrolment: exchanging a one-time code and a new key for a credential (protocol section 8)."""
+"""Enrolment: exchanging a code and a new key for a credential (protocol section 8)."""
 
 import hashlib
 import logging
@@ -29,6 +29,7 @@ from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
 from postseal.private_files import replace_private
+from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
 
 _log = logging.getLogger("postseal.device")
@@ -50,6 +51,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
 
     Pending events of a previous device move to the new one. If they belong to another tenant, the enrolment fails.
     They are first sent under the old name, unless `skip_sync`: an event may then arrive under both names.
+
+    With a fleet code, an empty `device` gets a random name, and a home that is already enrolled stays as it is.
     """
     if not is_allowed_url(url):
         raise DeviceError("the service's URL must be https://… (http:// is allowed only for localhost)")
@@ -62,6 +65,11 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
     with closing(Store(home.database)) as store, home.lock("syncing"):
         with suppress(NotEnrolled):
             previous = read_identity(store)
+        if code.startswith(FLEET_CODE_PREFIX):
+            if previous and (previous.url, previous.tenant) == (url, tenant) and device in ("", previous.device):
+                return  # An installer or a boot script runs again.
+            # The key stays the same after a lost response, so the name does too.
+            device = device or f"device-{_key_for_code(home, keys, code).public_key[:6].hex()}"
         if previous and (previous.tenant, previous.device) != (tenant, device):
             if not skip_sync:
                 _flush_outbox(home, store, keys)
@@ -124,8 +132,15 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
     """Return the new identity, and the service's next sequence for each project."""
     session = Session(url)
     with closing(HttpClient(session)) as http:
-        response = http.post("/v1/enrolments", {"code": code, **key.registration(tenant, device, code)})
+        response = http.post(
+            "/v1/enrolments", {"code": code, "device": device, **key.registration(tenant, device, code)}
+        )
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
+            if code.startswith(FLEET_CODE_PREFIX):
+                raise NotEnrolled(
+                    f"the name {device} is taken or invalid, or the fleet code is wrong, expired, revoked or used up",
+                    "Choose another name, or ask an operator to check `postseal fleet-code list`.",
+                )
             raise NotEnrolled(
                 "the code is wrong, expired, already used, or not for this tenant and device:"
                 " ask an operator for a new one. If that fails too, the device may be retired or have too many keys"

@@ -80,9 +80,11 @@ class Session:
         """Record the service's time from a verified response."""
         self.contact_ms = now_ms
 
-    def switch_credential(self, refused: str) -> bool:
-        """Return whether there is another credential to try."""
-        return self.endpoint()[1] != refused
+    def switch_credential(self, refused: str) -> None:
+        """Change to another known credential, if there is one."""
+
+    def recover_credential(self, http: "HttpClient") -> None:
+        """Ask for a new credential after all known ones were refused."""
 
 
 class _Problem(msgspec.Struct, frozen=True):
@@ -200,8 +202,14 @@ class HttpClient:
 
     def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
         """Send a request with the session's credential, if it has one."""
-        for _ in range(2):
+        refused: list[str] = []
+        for _ in range(3):  # The current credential, the previous one, and a recovered one.
             url, credential = self._session.endpoint()
+            if credential in refused:
+                self._session.recover_credential(self)
+                url, credential = self._session.endpoint()
+            if credential in refused:
+                break
             if credential is not None:
                 headers["Authorization"] = f"Bearer {credential}"
             with self._lock:
@@ -210,9 +218,16 @@ class HttpClient:
                 response.on_verified()
             if credential is None or response.reason != Reason.UNAUTHENTICATED:
                 return response
-            if not self._session.switch_credential(credential):
-                break
+            refused.append(credential)
+            self._session.switch_credential(credential)
         raise NotEnrolled("the service does not accept this device's credential", NEW_CODE, code="credential_refused")
+
+    def post_anonymously(self, path: str, document: Mapping[str, Any]) -> Response:
+        """POST a JSON document without a credential or a request signature."""
+        url, _ = self._session.endpoint()
+        headers = {"User-Agent": self.user_agent, "Content-Type": "application/json"}
+        with self._lock:
+            return self._exchange("POST", url, path, msgspec.json.encode(document), headers, 0.0)
 
     def _exchange(
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float

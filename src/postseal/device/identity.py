@@ -14,14 +14,14 @@ from typing import Any, Final, Self
 import msgspec
 
 from postseal.device.home import Home
-from postseal.device.http import NEW_CODE, HttpClient, Session
+from postseal.device.http import NEW_CODE, HttpClient, Response, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason
 from postseal.private_files import NotPrivate, make_private_folder, read_private, write_private
 from postseal.wire import ed25519
 from postseal.wire.envelope import PAYLOAD_TYPE, pae, to_base64url
-from postseal.wire.identity import generate_credential, parse_credential, sign_proof
+from postseal.wire.identity import PlainCredential, generate_credential, parse_credential, recovery_code, sign_proof
 
 MAX_KEY_BYTES: Final = 1_024
 KEYRING_SERVICE: Final = "postseal"
@@ -192,17 +192,71 @@ class StoredSession(Session):
                 [now_ms, skew_ms, renewal_time_ms(now_ms, expires_ms)],
             )
 
-    def switch_credential(self, refused: str) -> bool:
+    def switch_credential(self, refused: str) -> None:
         """Fall back to the previous credential and renew it soon. A restored service may know only that one."""
         swap = """
             UPDATE device SET credential = credential_before, credential_before = credential, credential_renews_ms = 0
             WHERE credential = ? AND credential_before IS NOT NULL"""
         self._store.write(swap, refused)
-        return super().switch_credential(refused)
+
+    def recover_credential(self, http: HttpClient) -> None:
+        """Replace an expired credential, if the service accepts the key. Raises Unreachable.
+
+        The caller may hold the `renewing` lock, so none is taken. Concurrent calls ask for the same credential.
+        """
+        identity = read_identity(self._store)
+        for keyid in filter(None, (identity.keyid, identity.rotating)):  # A rotation's response may have been lost.
+            with suppress(KeyUnusable):
+                if self._recover(http, identity, self._keys.find(keyid)):
+                    return
+
+    def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
+        for _ in range(2):
+            token = _next_credential(self._store)
+            code = recovery_code(token.credential_id, token.secret_hash)
+            document = {"tenant": identity.tenant, "device": identity.device, **_describe_credential(token)}
+            document |= key.registration(identity.tenant, identity.device, code)
+            response = http.post_anonymously("/v1/device/recovery", document)
+            if response.problem is None or response.problem.retryable:
+                _adopt_credential(self._store, token, response)
+                return True
+            if response.reason != Reason.CONFLICT:
+                break
+            _discard_credential(self._store, token)  # A renewal's response was lost, and its credential expired too.
+        return False
 
 
 class _RenewedCredential(msgspec.Struct, frozen=True, rename="camel"):
     expires_at_ms: int
+
+
+def _next_credential(store: Store) -> PlainCredential:
+    """Return the credential to ask for, which stays the same until it is adopted or discarded."""
+    with store.transaction() as database:
+        [text] = database.execute("SELECT credential_next FROM device").fetchone()
+        token = generate_credential() if text is None else parse_credential(text)
+        # Write even an unchanged token: a disk that is full now could not store the result either.
+        database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
+    return token
+
+
+def _describe_credential(token: PlainCredential) -> dict[str, str]:
+    return {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
+
+
+def _adopt_credential(store: Store, token: PlainCredential, response: Response) -> None:
+    """Use `token` from now on. Raises Unreachable if the response is a refusal."""
+    expires_ms = response.read(_RenewedCredential).expires_at_ms
+    renews_ms = renewal_time_ms(read_identity(store).contact_ms or 0, expires_ms)
+    update = """
+        UPDATE device SET credential_before = credential, credential = credential_next, credential_next = NULL,
+            credential_expires_ms = ?, credential_renews_ms = ?
+        WHERE credential_next = ?"""
+    store.write(update, expires_ms, renews_ms, token.reveal())
+
+
+def _discard_credential(store: Store, token: PlainCredential) -> None:
+    store.write("UPDATE device SET credential_next = NULL WHERE credential_next = ?", token.reveal())
 
 
 class _RegisteredKey(msgspec.Struct, frozen=True):
@@ -260,21 +314,11 @@ class Renewer:
     def _renew_credential(self, identity: Identity) -> None:
         if not identity.is_renewal_due:
             return
-        with self._store.transaction() as database:
-            [text] = database.execute("SELECT credential_next FROM device").fetchone()
-            token = generate_credential() if text is None else parse_credential(text)
-            # Write even an unchanged token: a disk that is full now could not store the result either.
-            database.execute("UPDATE device SET credential_next = ?", [token.reveal()])
-        document = {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
-        response = self._http.post("/v1/device/credential", document)
+        token = _next_credential(self._store)
+        response = self._http.post("/v1/device/credential", _describe_credential(token))
         if response.reason == Reason.CONFLICT:
-            self._store.write("UPDATE device SET credential_next = NULL")
-        expires_ms = response.read(_RenewedCredential).expires_at_ms
-        renews_ms = renewal_time_ms(read_identity(self._store).contact_ms or 0, expires_ms)
-        update = """
-            UPDATE device SET credential_before = credential, credential = ?, credential_next = NULL,
-                credential_expires_ms = ?, credential_renews_ms = ?"""
-        self._store.write(update, token.reveal(), expires_ms, renews_ms)
+            _discard_credential(self._store, token)
+        _adopt_credential(self._store, token, response)
 
     def _finish_rotation(self, identity: Identity) -> None:
         if identity.rotating is not None:

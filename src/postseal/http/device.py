@@ -5,7 +5,7 @@ from functools import partial
 from typing import Annotated, Literal
 from uuid import UUID
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.correlation import new_correlation_id
 from postseal.delivery.rejected_events import is_retry_due
@@ -25,9 +25,9 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
-from postseal.registry.enrolment import add_key, enrol, renew_credential
+from postseal.registry.enrolment import add_key, enrol, recover_credential, renew_credential
 from postseal.registry.kinds import read_kind_names
-from postseal.registry.operation import milliseconds
+from postseal.registry.operation import Id, milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
 from postseal.wire.envelope import from_base64url, to_base64url
@@ -45,11 +45,12 @@ Proof = Annotated[str, Meta(min_length=86, max_length=86, description="Proof of 
 
 
 class Enrolment(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A one-time code and the device's new key."""
+    """A code and the device's new key. With a fleet code, `device` is the name that the device has chosen."""
 
     code: Annotated[str, Meta(min_length=1, max_length=200)]
     public_key: PublicKey
     proof: Proof
+    device: Id | UnsetType = UNSET
 
 
 class EnrolledDevice(Struct, frozen=True, rename="camel"):
@@ -83,6 +84,15 @@ class NextCredential(Struct, frozen=True, forbid_unknown_fields=True, rename="ca
 
     credential_id: UUID
     secret_hash: Annotated[str, Meta(min_length=43, max_length=43)]
+
+
+class CredentialRecovery(NextCredential, frozen=True):
+    """A device's next credential. The proof is made as for an enrolment, with `credentialId:secretHash` as the code."""
+
+    tenant: Id
+    device: Id
+    public_key: PublicKey
+    proof: Proof
 
 
 class RenewedCredential(Struct, frozen=True, rename="camel"):
@@ -156,6 +166,14 @@ class DeviceEndpoints:
                 reasons=(Reason.ENROLMENT_REFUSED, Reason.NOT_FOUND, Reason.CONFLICT),
                 is_signed=True,
             ),
+            Route(
+                "POST",
+                "/v1/device/recovery",
+                self.recover_credential,
+                responses={200: (Content(JSON, RenewedCredential),)},
+                accepts=(Content(JSON, CredentialRecovery),),
+                reasons=(Reason.PEER_RATE_LIMITED, Reason.ENROLMENT_REFUSED, Reason.CONFLICT),
+            ),
             router.route("GET", "/v1/device/kinds", self.list_kinds, (Role.DEVICE,), {200: KnownKinds}),
             router.route(
                 "POST",
@@ -178,7 +196,7 @@ class DeviceEndpoints:
         ]
 
     async def enrol(self, request: Request) -> Response:
-        """Enrol a device with a one-time code."""
+        """Enrol a device with a one-time code or a fleet code."""
         authenticator, settings = self._service.authenticator, self._service.settings
         # A wrong code costs a signature check, and a reused code also writes rows. So every attempt is charged to
         # the client address first, and refunded only after an outage or the first use of a code.
@@ -192,6 +210,7 @@ class DeviceEndpoints:
                 proof=decode_base64url(body.proof, "proof"),
                 credential_lifetime_s=settings.credential_lifetime_s,
                 max_pending=settings.max_pending,
+                name=body.device or None,
             )
         except Unavailable:
             authenticator.refund(charged)
@@ -229,6 +248,22 @@ class DeviceEndpoints:
             lifetime_s=self._service.settings.credential_lifetime_s,
         )
         return RenewedCredential(milliseconds(expires_at))
+
+    async def recover_credential(self, request: Request) -> Response:
+        """Register a device's next credential after its last one has expired. The request is idempotent."""
+        await self._service.authenticator.charge(request.peer)
+        body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), CredentialRecovery)
+        expires_at = await recover_credential(
+            self._service.admin,
+            tenant=body.tenant,
+            device=body.device,
+            public_key=decode_base64url(body.public_key, "publicKey"),
+            proof=decode_base64url(body.proof, "proof"),
+            new_id=body.credential_id,
+            secret_hash=decode_base64url(body.secret_hash, "secretHash"),
+            lifetime_s=self._service.settings.credential_lifetime_s,
+        )
+        return json_response(RenewedCredential(milliseconds(expires_at)))
 
     async def list_kinds(self, request: ApiRequest[Nothing, Nothing]) -> KnownKinds:
         """List the known kinds, so that a device can tell when to resend an event after `kind_unknown`."""

@@ -46,6 +46,7 @@ PATH_TYPES: Final[dict[str, Any]] = {
     "delivery": Uuid,
     "broadcast": Uuid,
     "command": Uuid,
+    "fleet": Id,
     "hold": Id,
     "subscription": Id,
     "kind": Id,

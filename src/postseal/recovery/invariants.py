@@ -111,6 +111,8 @@ FROM (
     UNION ALL
     SELECT tenant, unnest(projects || reach), format('an invitation of device %s', device) FROM invitations
     UNION ALL
+    SELECT tenant, unnest(projects), format('fleet code %s', fleet) FROM fleet_codes
+    UNION ALL
     SELECT tenant, unnest(projects), format('login %s', login) FROM enqueue_logins
     UNION ALL
     SELECT DISTINCT tenant, project, 'an audit event' FROM audit_events WHERE project IS NOT NULL

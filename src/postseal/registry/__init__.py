@@ -6,6 +6,7 @@ OPERATION_MODULES = {
     "postseal.registry.fleet": ("device", "project"),
     "postseal.delivery.alerts": ("alert",),
     "postseal.delivery.rejected_events": ("rejected-event",),
+    "postseal.registry.fleet_codes": ("fleet-code",),
     "postseal.registry.credentials": ("credential",),
     "postseal.registry.keys": ("key",),
     "postseal.registry.signing_keys": ("key",),

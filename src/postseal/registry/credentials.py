@@ -9,6 +9,8 @@ from datetime import datetime
 from typing import Annotated, Literal, LiteralString
 from uuid import UUID
 
+from msgspec import Meta
+
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Role, VerifiedIdentity
@@ -251,13 +253,41 @@ class Revoked(Result):
     show="{revoked} revoked",
 )
 async def revoke_credentials(operator: Operator, request: CredentialFilter) -> Revoked:
-    """Revoke all valid credentials that match the filters. After a failure, some may already be revoked."""
+    """Revoke all credentials that match the filters. After a failure, some may already be revoked."""
     if request.device:
         await operator.transact(require_visible, request.device)
     revoked = 0
-    for each in await operator.transact(Operator.fetch, Credential, LIST, request, after=None, limit=None):
-        if each.state == "valid" and request.role in (None, each.role) and request.project in (None, *each.projects):
+    for each in reversed(await operator.transact(Operator.fetch, Credential, LIST, request, after=None, limit=None)):
+        is_usable = each.state == "valid" or (each.state == "expired" and each.device)  # A device could recover it.
+        if is_usable and request.role in (None, each.role) and request.project in (None, *each.projects):
             with suppress(AdminError):  # Revoked in the meantime, perhaps as part of a chain of renewals.
                 await revoke_credential(operator, CredentialName(each.credential_id))
                 revoked += 1
     return Revoked(revoked)
+
+
+class Recovery(Result):
+    """For how many days after its credential has expired a device can get a new one with its key."""
+
+    days: int
+
+
+@operation("GET", "/v1/admin/credential-recovery", checks_projects=True, command="credential show-recovery TENANT")
+async def show_recovery(operator: Operator, _: Request) -> Recovery:
+    """Show for how long devices can replace an expired credential by themselves."""
+    [recovery] = await operator.fetch(Recovery, "SELECT recovery_days AS days FROM tenants WHERE tenant = %(tenant)s")
+    return recovery
+
+
+class NewRecovery(Request):
+    """A tenant's limit for recovering credentials."""
+
+    days: Annotated[int, Meta(ge=0, le=3650), doc("Days after the expiry. 0 turns recovery off.", metavar="N")]
+
+
+@operation("POST", "/v1/admin/credential-recovery", command="credential set-recovery TENANT")
+async def set_recovery(operator: Operator, request: NewRecovery) -> Recovery:
+    """Set for how long devices can replace an expired credential by themselves."""
+    await operator.execute("UPDATE tenants SET recovery_days = %(days)s WHERE tenant = %(tenant)s", request)
+    await operator.audit("credential.set-recovery", days=request.days)
+    return Recovery(request.days)

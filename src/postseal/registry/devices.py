@@ -97,8 +97,8 @@ def new_code() -> str:
 
 
 def code_hash(code: str) -> bytes | None:
-    """Return the hash under which a code's invitation is stored, or None if the code is malformed."""
-    return hashlib.sha256(code.encode()).digest() if re.fullmatch(r"pse_[A-Za-z0-9_-]{43}", code) else None
+    """Return the hash under which a code is stored, or None if the code is malformed."""
+    return hashlib.sha256(code.encode()).digest() if re.fullmatch(r"ps[ef]_[A-Za-z0-9_-]{43}", code) else None
 
 
 class NewInvitation(Request):
@@ -249,12 +249,15 @@ class Withdrawn(Result):
 @operation(
     "POST",
     command="device withdraw TENANT --all",
-    confirm="Withdraw all unused codes of tenant {tenant}?",
+    confirm="Withdraw all unused codes and fleet codes of tenant {tenant}?",
     show="{withdrawn} withdrawn",
 )
 async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
-    """Revoke the unused one-time codes of all devices."""
+    """Revoke the unused one-time codes of all devices, and all fleet codes."""
     count = await operator.execute(WITHDRAW, device=None)
+    count += await operator.execute(
+        "UPDATE fleet_codes SET revoked_at = clock_timestamp() WHERE tenant = %(tenant)s AND revoked_at IS NULL"
+    )
     await operator.audit("device.withdraw", device=None, codes=count)
     return Withdrawn(count)
 

@@ -11,13 +11,13 @@ from uuid import UUID
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.errors import Reason, Refused
-from postseal.registry import credentials, devices, keys
+from postseal.registry import credentials, devices, fleet_codes, keys
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
 from postseal.registry.operation import record_event
 from postseal.rules.keys import MAX_KEYS, KeyState
 from postseal.wire import ed25519
-from postseal.wire.identity import generate_credential, verify_proof
+from postseal.wire.identity import FLEET_CODE_PREFIX, generate_credential, recovery_code, verify_proof
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +87,18 @@ SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success
 
 
 async def enrol(
-    database: Database, *, code: str, public_key: bytes, proof: bytes, credential_lifetime_s: int, max_pending: int
+    database: Database,
+    *,
+    code: str,
+    public_key: bytes,
+    proof: bytes,
+    credential_lifetime_s: int,
+    max_pending: int,
+    name: str | None = None,
 ) -> Enrolled:
-    """Exchange a one-time code, an Ed25519 public key and a proof of possession for a device's credential.
+    """Exchange a code, an Ed25519 public key and a proof of possession for a device's credential.
+
+    A fleet code needs the device's `name`.
 
     `max_pending` limits each of the device's pull destinations. Raises Unavailable, and Refused `enrolment_refused`
     with the same message for every cause, so that a caller learns nothing from it.
@@ -100,7 +109,10 @@ async def enrol(
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
     async def work(connection: Connection) -> Enrolled:
-        row = await (await connection.execute(LOCK_INVITATION, [hash_of_code])).fetchone()
+        invitation_hash = hash_of_code
+        if name and code.startswith(FLEET_CODE_PREFIX):
+            invitation_hash = await fleet_codes.invite(connection, hash_of_code, name) or _refuse()
+        row = await (await connection.execute(LOCK_INVITATION, [invitation_hash])).fetchone()
         if row is None:
             _refuse()
         invitation = Invitation(*row)
@@ -119,7 +131,7 @@ async def enrol(
         new_id, earlier = str(token.credential_id), invitation.credential_id
         identity = VerifiedIdentity(tenant, invitation.account, device, Role.DEVICE, new_id, frozenset(projects))
         expires_at = await credentials.insert(connection, identity, token.secret_hash, credential_lifetime_s, earlier)
-        await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, hash_of_code))
+        await connection.execute(SPEND_INVITATION, (keyid, proof_hash, new_id, invitation_hash))
         detail = {"credentialId": new_id, "addsKey": invitation.adds_key, "again": is_repeat}
         await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
@@ -139,7 +151,7 @@ async def _register(connection: Connection, invitation: Invitation, public_key: 
         _refuse()
     if not await keys.insert_if_new(connection, tenant, device, public_key):
         # A device may join more projects with its current key.
-        await _require_active_key(connection, invitation, ed25519.thumbprint(public_key))
+        await _require_active_key(connection, tenant, device, ed25519.thumbprint(public_key))
     elif await keys.count(connection, tenant, device) > MAX_KEYS:
         _refuse()
     await connection.execute(INSERT_STREAMS, (tenant, device, invitation.projects))
@@ -153,13 +165,13 @@ async def _check_repeat(connection: Connection, invitation: Invitation, keyid: s
     is_same = (invitation.keyid, invitation.proof_hash) == (keyid, proof_hash)
     if not is_same or not await _lock_if_active(connection, tenant, device):
         _refuse()
-    await _require_active_key(connection, invitation, keyid)
+    await _require_active_key(connection, tenant, device, keyid)
     if earlier is None or await credentials.find_expiry(connection, tenant, device, earlier) is None:
         _refuse()
 
 
-async def _require_active_key(connection: Connection, invitation: Invitation, keyid: str) -> None:
-    key = await keys.find(connection, invitation.tenant, invitation.device, keyid)
+async def _require_active_key(connection: Connection, tenant: str, device: str, keyid: str) -> None:
+    key = await keys.find(connection, tenant, device, keyid)
     if key is None or key.state is not KeyState.ACTIVE:
         _refuse()
 
@@ -234,6 +246,62 @@ async def renew_credential(
         return expires_at
 
     return await database.transact(work, tenant=tenant)
+
+
+# Only the newest credential can be recovered, so each expiry allows one recovery. Only the newest key can ask: an
+# earlier key may be on a machine that an operator has replaced.
+FIND_RECOVERABLE: LiteralString = """
+WITH own AS (
+    SELECT credential_id, account, projects, created_at, expires_at, revoked_at FROM credentials
+    WHERE tenant = %(tenant)s AND device = %(device)s
+)
+SELECT c.credential_id, c.account, c.projects
+FROM (SELECT * FROM own ORDER BY created_at DESC LIMIT 1) AS c JOIN tenants t ON t.tenant = %(tenant)s
+WHERE c.expires_at <= clock_timestamp() AND clock_timestamp() < c.expires_at + make_interval(days => t.recovery_days)
+  AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_at >= c.created_at)
+  AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
+                   ORDER BY registered_at DESC LIMIT 1)
+"""
+
+
+async def recover_credential(
+    database: Database,
+    *,
+    tenant: str,
+    device: str,
+    public_key: bytes,
+    proof: bytes,
+    new_id: UUID,
+    secret_hash: bytes,
+    lifetime_s: int,
+) -> datetime:
+    """Replace a device's expired credential on the strength of its key, and return the new expiry.
+
+    A replay gains nothing, because the secret stays on the device and `new_id` can be stored only once. Raises Refused
+    `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
+    """
+    keyid, code = ed25519.thumbprint(public_key), recovery_code(new_id, secret_hash)
+    if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
+        _refuse()
+
+    async def work(connection: Connection) -> datetime:
+        # The key is looked up first, so that a stranger cannot lock the device.
+        if not (
+            await keys.find(connection, tenant, device, keyid) and await _lock_if_active(connection, tenant, device)
+        ):
+            _refuse()
+        await _require_active_key(connection, tenant, device, keyid)
+        if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
+            return expires_at
+        cursor = await connection.execute(FIND_RECOVERABLE, {"tenant": tenant, "device": device, "keyid": keyid})
+        expired_id, account, projects = await cursor.fetchone() or _refuse()
+        identity = VerifiedIdentity(tenant, account, device, Role.DEVICE, str(new_id), frozenset(projects))
+        expires_at = await credentials.insert(connection, identity, secret_hash, lifetime_s, renewed_from=expired_id)
+        detail = {"credentialId": str(new_id), "renewedFrom": str(expired_id), "keyid": keyid}
+        await _audit(connection, identity, "device.recover-credential", **detail)
+        return expires_at
+
+    return await database.transact(work, tenant=UNKNOWN_TENANT)
 
 
 async def _lock_if_active(connection: Connection, tenant: str, device: str) -> bool:

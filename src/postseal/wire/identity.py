@@ -42,6 +42,8 @@ def parse_credential(text: str) -> PlainCredential:
     return PlainCredential(UUID(parts[1]), hashlib.sha256(parts[2].encode()).digest(), text)
 
 
+FLEET_CODE_PREFIX: Final = "psf_"  # A code for one device starts with `pse_`.
+
 # An enrolment proof binds a new key to a device and an enrolment code.
 ENROLMENT_PAYLOAD_TYPE = "application/vnd.controlplane.enrolment.v1+json"
 
@@ -50,6 +52,11 @@ def proof_bytes(*, code: str, device: str, keyid: str, tenant: str) -> bytes:
     """Return the bytes that a proof signs."""
     payload = canonical_json({"code": code, "device": device, "keyid": keyid, "tenant": tenant})
     return pae(ENROLMENT_PAYLOAD_TYPE, payload)
+
+
+def recovery_code(credential_id: UUID, secret_hash: bytes) -> str:
+    """Return the `code` of a proof that asks for this credential. No enrolment code or key id has its form."""
+    return f"{credential_id}:{to_base64url(secret_hash)}"
 
 
 def sign_proof(seed: bytes, *, code: str, device: str, keyid: str, tenant: str) -> bytes:

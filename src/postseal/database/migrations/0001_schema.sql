@@ -27,10 +27,12 @@ CREATE TABLE tenants (
     tenant            text COLLATE "C" PRIMARY KEY CHECK (tenant ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     payload_retention interval CHECK (payload_retention > interval '0'),
     created_at        timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- For how long after its credential has expired a device can get a new one with its key.
+    recovery_days     integer NOT NULL DEFAULT 730 CHECK (recovery_days >= 0),
     -- Never written. The sweep locks this row, and PostgreSQL requires an UPDATE privilege for that.
     sweep_lock        boolean
 );
-GRANT SELECT, INSERT, UPDATE (payload_retention) ON tenants TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (payload_retention, recovery_days) ON tenants TO {prefix}_admin;
 GRANT SELECT ON tenants TO {prefix}_ingest;
 GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
 GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
@@ -80,7 +82,22 @@ CREATE TABLE invitations (
     proof_hash    bytea,
     credential_id uuid
 );
+CREATE INDEX invitations_by_device ON invitations (tenant, device);
 GRANT SELECT, INSERT, UPDATE (expires_at, keyid, proof_hash, credential_id) ON invitations TO {prefix}_admin;
+
+-- Codes that enrol many devices. An enrolment locks this row and adds a spent invitation.
+CREATE TABLE fleet_codes (
+    tenant      text COLLATE "C" NOT NULL REFERENCES tenants,
+    fleet       text COLLATE "C" NOT NULL CHECK (fleet ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    code_hash   bytea NOT NULL UNIQUE CHECK (octet_length(code_hash) = 32),
+    projects    text[] NOT NULL CHECK (cardinality(projects) > 0),
+    max_devices integer NOT NULL,
+    enrolled    integer NOT NULL DEFAULT 0 CHECK (enrolled BETWEEN 0 AND max_devices),
+    expires_at  timestamptz NOT NULL,
+    revoked_at  timestamptz,
+    PRIMARY KEY (tenant, fleet)
+);
+GRANT SELECT, INSERT, UPDATE (enrolled, revoked_at) ON fleet_codes TO {prefix}_admin;
 
 -- Only the SHA-256 of a credential's 256 random bits is stored.
 CREATE TABLE credentials (

@@ -1,0 +1,191 @@
+"""Fleet codes: one enrolment code for many new devices, for installers and images (protocol section 8).
+
+Each use creates an ordinary invitation for the name that the device chose. `registry/enrolment.py` spends that
+invitation in the same transaction, so a refused enrolment does not count.
+"""
+
+import hashlib
+import secrets
+from typing import Annotated, Final, Literal, LiteralString
+
+from msgspec import Meta
+
+from postseal.database.pool import Connection
+from postseal.errors import AdminError, Reason
+from postseal.registry.devices import RESERVED_DEVICE, code_hash
+from postseal.registry.operation import (
+    DEFAULT_LIMIT,
+    Document,
+    Id,
+    Limit,
+    Operator,
+    ProjectIds,
+    Request,
+    Result,
+    SecretResult,
+    Time,
+    doc,
+    operation,
+)
+from postseal.wire.identity import FLEET_CODE_PREFIX
+
+PATH: Final = "/v1/admin/fleet-codes"
+
+
+class FleetCodeName(Request):
+    """One fleet code."""
+
+    fleet: Annotated[Id, doc("The code's name, which becomes the account of its devices.", metavar="NAME")]
+
+
+class NewFleetCode(FleetCodeName):
+    """A fleet code to create."""
+
+    projects: ProjectIds
+    max_devices: Annotated[int, Meta(ge=1, le=1_000_000), doc("How many devices can enrol.", metavar="N")]
+    expires_at_ms: Annotated[Time, doc("When the code ends, such as 2030-06-30.")]
+
+
+class CreatedFleetCode(SecretResult):
+    """A new fleet code. It cannot be shown again."""
+
+    fleet: str
+    projects: list[str]
+    max_devices: int
+    expires_at_ms: int
+    code: str
+
+
+INSERT: LiteralString = """
+INSERT INTO fleet_codes (tenant, fleet, code_hash, projects, max_devices, expires_at)
+VALUES (%(tenant)s, %(fleet)s, %(code_hash)s, %(projects)s, %(max_devices)s, %(expires_at)s)
+ON CONFLICT DO NOTHING
+"""
+
+
+def _with_next_step(created: Document) -> Document:
+    return created | {"onEachDevice": "postseal device init {tenant} --url URL --code {code}".format_map(created)}
+
+
+@operation(
+    "POST", PATH, status=201, errors=[Reason.CONFLICT], command="fleet-code create TENANT NAME", show=_with_next_step
+)
+async def create_fleet_code(operator: Operator, request: NewFleetCode) -> CreatedFleetCode:
+    """Create a code with which many new devices enrol themselves. It is shown only once."""
+    fleet, projects = request.fleet, sorted(set(request.projects))
+    if not await operator.execute("SELECT 1 WHERE clock_timestamp() < %(expires_at)s", request):
+        raise AdminError(Reason.REQUEST_INVALID, "the expiry has passed: choose a time in the future")
+    code = FLEET_CODE_PREFIX + secrets.token_urlsafe(32)
+    if not await operator.execute(INSERT, request, code_hash=code_hash(code), projects=projects):
+        raise AdminError(Reason.CONFLICT, f"fleet code {fleet!r} exists or existed already: choose another name")
+    await operator.audit(
+        "fleet-code.create",
+        fleet=fleet,
+        projects=projects,
+        maxDevices=request.max_devices,
+        expiresAtMs=request.expires_at_ms,
+    )
+    return CreatedFleetCode(fleet, projects, request.max_devices, request.expires_at_ms, code)
+
+
+class FleetCodeQuery(Request):
+    """A page of fleet codes."""
+
+    after: Id | None = None
+    limit: Limit = DEFAULT_LIMIT
+
+
+class FleetCode(Result):
+    """A fleet code without its secret. `enrolled` includes devices that were retired since."""
+
+    fleet: str
+    state: Literal["valid", "used-up", "expired", "revoked"]
+    projects: list[str]
+    enrolled: int
+    max_devices: int
+    expires_at_ms: int
+
+
+class FleetCodeList(Result):
+    """Fleet codes, ordered by name. `next` is the `after` of the next page, or null at the end."""
+
+    items: list[FleetCode]
+    next: str | None
+
+
+LIST: LiteralString = """
+SELECT fleet, projects, enrolled, max_devices, expires_at,
+       CASE WHEN revoked_at IS NOT NULL THEN 'revoked'
+            WHEN expires_at <= clock_timestamp() THEN 'expired'
+            WHEN enrolled = max_devices THEN 'used-up'
+            ELSE 'valid' END AS state
+FROM fleet_codes
+WHERE tenant = %(tenant)s AND (%(after)s::text IS NULL OR fleet > %(after)s)
+  AND (%(allowed_projects)s::text[] IS NULL OR projects <@ %(allowed_projects)s::text[])
+ORDER BY fleet LIMIT %(limit)s
+"""
+
+
+@operation("GET", PATH, checks_projects=True, command="fleet-code list TENANT")
+async def list_fleet_codes(operator: Operator, request: FleetCodeQuery) -> FleetCodeList:
+    """List fleet codes with the number of devices that they have enrolled."""
+    items = await operator.fetch(FleetCode, LIST, request)
+    return FleetCodeList(items, items[-1].fleet if len(items) == request.limit else None)
+
+
+REVOKE: LiteralString = """
+UPDATE fleet_codes SET revoked_at = clock_timestamp()
+WHERE tenant = %(tenant)s AND fleet = %(fleet)s AND revoked_at IS NULL
+  AND (%(allowed_projects)s::text[] IS NULL OR projects <@ %(allowed_projects)s::text[])
+"""
+
+
+@operation(
+    "POST",
+    PATH + "/{fleet}/revoke",
+    checks_projects=True,
+    command="fleet-code revoke TENANT NAME",
+    show="fleet code {fleet} revoked",
+)
+async def revoke_fleet_code(operator: Operator, request: FleetCodeName) -> None:
+    """Revoke a fleet code. Devices that have enrolled with it keep working."""
+    if not await operator.execute(REVOKE, request):
+        raise AdminError(
+            Reason.NOT_FOUND, "there is no such fleet code, or it is revoked already: see `postseal fleet-code list`"
+        )
+    await operator.audit("fleet-code.revoke", fleet=request.fleet)
+
+
+LOCK: LiteralString = """
+SELECT FROM fleet_codes WHERE code_hash = %(code_hash)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
+FOR NO KEY UPDATE
+"""
+# A name is taken if an invitation or a destination has it: the new device would get commands meant for another. This
+# also keeps a repeated request from counting twice, because it finds its own invitation.
+INVITE: LiteralString = """
+WITH counted AS (
+    UPDATE fleet_codes f SET enrolled = enrolled + 1
+    WHERE code_hash = %(code_hash)s AND enrolled < max_devices
+      AND NOT EXISTS (SELECT FROM invitations i
+                      WHERE i.tenant = f.tenant AND i.device = %(device)s
+                        AND (i.keyid IS NOT NULL OR clock_timestamp() < i.expires_at))
+      AND NOT EXISTS (SELECT FROM destinations d
+                      WHERE d.tenant = f.tenant AND d.project = ANY (f.projects) AND d.destination = %(device)s)
+    RETURNING f.*
+)
+INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at)
+SELECT %(invitation)s, tenant, %(device)s, fleet, projects, false, projects, expires_at FROM counted
+"""
+
+
+async def invite(connection: Connection, hash_of_code: bytes, device: str) -> bytes | None:
+    """Invite `device` if the code has room and the name is free.
+
+    Returns the hash of the device's invitation, which may be missing or spent. Returns None if the code is not valid.
+    """
+    invitation = hashlib.sha256(hash_of_code + device.encode()).digest()
+    parameters = {"code_hash": hash_of_code, "invitation": invitation, "device": device}
+    if device == RESERVED_DEVICE or not (await connection.execute(LOCK, parameters)).rowcount:
+        return None
+    await connection.execute(INVITE, parameters)
+    return invitation

@@ -1,0 +1,242 @@
+"""Fleet codes, and the recovery of an expired credential with the device's key."""
+
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from plane import PROJECT, Opened, Plane, running_plane, send
+
+from outgoing import new_destination
+from postseal.cli import own_device
+from postseal.database.access import Access
+from postseal.device import Device
+from postseal.device.enrolment import enrol
+from postseal.device.home import Home
+from postseal.device.http import HttpClient, Response, Session
+from postseal.device.identity import SigningKey, read_identity
+from postseal.errors import AdminError, NotEnrolled, Unreachable
+from postseal.registry import authentication
+from postseal.registry.credentials import (
+    CredentialFilter,
+    CredentialName,
+    NewRecovery,
+    revoke_credential,
+    revoke_credentials,
+    set_recovery,
+)
+from postseal.registry.devices import withdraw_all_invitations
+from postseal.registry.fleet_codes import (
+    FleetCodeName,
+    FleetCodeQuery,
+    NewFleetCode,
+    create_fleet_code,
+    list_fleet_codes,
+    revoke_fleet_code,
+)
+from postseal.registry.operation import Request
+from postseal.wire import ed25519
+from postseal.wire.envelope import to_base64url
+from postseal.wire.identity import generate_credential, recovery_code
+
+RECOVERY, REFUSED = "/v1/device/recovery", "enrolment_refused"
+Change = Callable[[Plane], object]
+
+
+@pytest.fixture(scope="module")
+def service(lasting_access: Access, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plane]:
+    """A service that notices an expiry at once."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(authentication, "CACHE_TTL_S", 0)
+        with running_plane(lasting_access, tmp_path_factory.mktemp("keys"), peer_burst=10_000) as plane:
+            yield plane
+
+
+@contextmanager
+def losing_responses(lost_path: str) -> Generator[None]:
+    """Let requests to a path take effect, and then fail."""
+    exchange = HttpClient._exchange
+
+    def lose(client: HttpClient, method: str, url: str, path: str, *rest: Any) -> Response:
+        response = exchange(client, method, url, path, *rest)
+        if path == lost_path:
+            raise Unreachable("lost")
+        return response
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(HttpClient, "_exchange", lose)
+        yield
+
+
+def post(plane: Plane, path: str, document: dict[str, str]) -> str:
+    """Return the reason for the refusal, or an empty string. Like a device, repeat if a lock wait timed out."""
+    with closing(HttpClient(Session(plane.url))) as http:
+        while (reason := http.post(path, document).reason) == "unavailable":
+            pass
+    return reason
+
+
+def new_code(plane: Plane, max_devices: int, expires_at_ms: int = 4_000_000_000_000) -> str:
+    return plane.operate(create_fleet_code, NewFleetCode("kiosks", [PROJECT], max_devices, expires_at_ms)).code
+
+
+def application(plane: Plane, code: str, name: str) -> dict[str, str]:
+    return {"code": code, "device": name, **SigningKey(ed25519.generate()).registration(plane.tenant, name, code)}
+
+
+def usage(plane: Plane) -> tuple[str, int]:
+    [code] = plane.operate(list_fleet_codes, FleetCodeQuery()).items
+    return code.state, code.enrolled
+
+
+def test_concurrent_enrolments_and_their_repeats_never_exceed_the_count(plane: Plane):
+    code = new_code(plane, 5)
+    requests = [each for n in range(10) for each in [application(plane, code, f"kiosk-{n}")] * 2]
+    with ThreadPoolExecutor(10) as pool:
+        reasons = list(pool.map(partial(post, plane, "/v1/enrolments"), requests))
+    assert reasons[::2] == reasons[1::2]
+    assert sorted(reasons[::2]) == [""] * 5 + [REFUSED] * 5
+    assert usage(plane) == ("used-up", 5)
+    assert plane.query("SELECT account FROM devices WHERE tenant = %s") == [("kiosks",)] * 5
+
+
+def test_an_installer_can_repeat_after_a_lost_response_and_after_success(plane: Plane, tmp_path: Path, opened: Opened):
+    code, home = new_code(plane, 1), tmp_path / "home"
+    args = own_device.parser().parse_args(
+        ["init", plane.tenant, "--url", plane.url, "--code", code, "--home", str(home)]
+    )
+    with losing_responses("/v1/enrolments"), pytest.raises(Unreachable):
+        args.handler(args)
+    for number in (1, 2):
+        args.handler(args)
+        device = opened(home)
+        send(device, number)
+        device.sync()
+    [[name]] = plane.query("SELECT device FROM keys WHERE tenant = %s")
+    assert plane.numbers(name) == [1, 2]
+    with pytest.raises(NotEnrolled, match="used up"):
+        enrol(Home(tmp_path / "other"), url=plane.url, tenant=plane.tenant, device="", code=code)
+
+
+@pytest.mark.usefixtures("home")
+def test_a_fleet_code_takes_no_name_that_is_in_use_and_refusals_do_not_count(plane: Plane):
+    code = new_code(plane, 9)
+    assert post(plane, "/v1/enrolments", application(plane, code, "kiosk")) == ""
+    plane.invite("invited")
+    plane.query("INSERT INTO devices VALUES (%s, 'retired', 'x', now(), now())")
+    new_destination(plane.access, tenant=plane.tenant)
+    for name in ("kiosk", "sensor", "invited", "retired", "orders", "controlplane"):
+        assert post(plane, "/v1/enrolments", application(plane, code, name)) == REFUSED, name
+    assert post(plane, "/v1/enrolments", application(plane, code, "signed") | {"device": "unsigned"}) == REFUSED
+    assert post(plane, "/v1/enrolments", application(plane.with_tenant(), code, "foreign")) == REFUSED
+    assert usage(plane) == ("valid", 1)
+
+
+ENDINGS: list[tuple[str, Change]] = [
+    ("revoked", lambda plane: plane.operate(revoke_fleet_code, FleetCodeName("kiosks"))),
+    ("revoked", lambda plane: plane.operate(withdraw_all_invitations, Request())),
+    ("expired", lambda plane: plane.query("UPDATE fleet_codes SET expires_at = now() WHERE tenant = %s")),
+]
+
+
+@pytest.mark.parametrize(("state", "end"), ENDINGS)
+def test_an_ended_code_accepts_neither_new_devices_nor_repeats(plane: Plane, state: str, end: Change):
+    with pytest.raises(AdminError, match="in the future"):
+        new_code(plane, 9, expires_at_ms=1)
+    code = new_code(plane, 9)
+    first, second = application(plane, code, "first"), application(plane, code, "second")
+    assert post(plane, "/v1/enrolments", first) == ""
+    end(plane)
+    assert [post(plane, "/v1/enrolments", each) for each in (first, second)] == [REFUSED] * 2
+    assert usage(plane) == (state, 1)
+
+
+def expire(plane: Plane) -> None:
+    """Let all credentials have expired a year ago."""
+    plane.query("UPDATE credentials SET expires_at = now() - interval '365 days' WHERE tenant = %s")
+
+
+def recoveries(plane: Plane) -> int:
+    return len(plane.query("SELECT 1 FROM audit_events WHERE tenant = %s AND action = 'device.recover-credential'"))
+
+
+def test_a_device_recovers_after_each_year_in_a_drawer(plane: Plane, device: Device, home: Path, opened: Opened):
+    for year in (1, 2, 3):
+        expire(plane)
+        send(device, year)
+        with ThreadPoolExecutor() as pool:  # Sending and receiving notice the expiry at the same time.
+            receiving = pool.submit(opened(home).receive, print, wait_s=0)
+            device.sync()
+            receiving.result()
+    assert (plane.numbers("sensor"), recoveries(plane)) == ([1, 2, 3], 3)
+
+
+@pytest.mark.parametrize("expires_again", [False, True])
+def test_recovery_survives_lost_responses(plane: Plane, device: Device, expires_again: bool):
+    with losing_responses("/v1/device/keys"), pytest.raises(Unreachable):
+        device.rotate_key()
+    expire(plane)
+    send(device, 1)
+    device.sync()
+    expire(plane)
+    send(device, 2)
+    with losing_responses(RECOVERY), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    if expires_again:
+        expire(plane)
+    device.sync()
+    assert (plane.numbers("sensor"), recoveries(plane)) == ([1, 2], 2 + expires_again)
+
+
+def revoke_oldest_credential(plane: Plane) -> None:
+    [[oldest], _] = plane.query("SELECT credential_id::text FROM credentials WHERE tenant = %s ORDER BY created_at")
+    plane.operate(revoke_credential, CredentialName(oldest))
+
+
+def replace_machine(plane: Plane) -> None:
+    assert post(plane, "/v1/enrolments", application(plane, plane.invite("sensor", adds_key=True), "sensor")) == ""
+    expire(plane)
+
+
+BLOCKERS: dict[str, Change] = {
+    "retired": lambda plane: plane.retire("sensor"),
+    "key revoked": lambda plane: plane.revoke_key(plane.query("SELECT keyid FROM keys WHERE tenant = %s")[0][0]),
+    "one credential revoked": revoke_oldest_credential,
+    "all credentials revoked": lambda plane: plane.operate(revoke_credentials, CredentialFilter()),
+    "replaced": replace_machine,
+    "too late": lambda plane: plane.operate(set_recovery, NewRecovery(364)),
+    "turned off": lambda plane: plane.operate(set_recovery, NewRecovery(0)),
+}
+
+
+@pytest.mark.parametrize("blocker", BLOCKERS)
+def test_recovery_is_refused(plane: Plane, device: Device, blocker: str):
+    expire(plane)
+    device.sync()
+    expire(plane)
+    BLOCKERS[blocker](plane)
+    send(device, 1)
+    with pytest.raises(NotEnrolled):
+        device.sync()
+    assert recoveries(plane) == 1
+
+
+def test_a_recovery_cannot_be_forged_altered_or_replayed(plane: Plane, device: Device):
+    def request(key: SigningKey) -> dict[str, str]:
+        token = generate_credential()
+        proof = key.registration(plane.tenant, "sensor", recovery_code(token.credential_id, token.secret_hash))
+        credential = {"credentialId": str(token.credential_id), "secretHash": to_base64url(token.secret_hash)}
+        return {"tenant": plane.tenant, "device": "sensor"} | proof | credential
+
+    own = device._keys.find(read_identity(device._store).keyid)
+    genuine, forged = request(own), request(SigningKey(ed25519.generate()))
+    assert post(plane, RECOVERY, genuine) == REFUSED  # The credential is still valid.
+    expire(plane)
+    for wrong in (forged, *(genuine | {name: forged[name]} for name in ("credentialId", "secretHash", "proof"))):
+        assert post(plane, RECOVERY, wrong) == REFUSED
+    assert [post(plane, RECOVERY, each) for each in (genuine, genuine, request(own))] == ["", "", REFUSED]
+    expire(plane)
+    assert (post(plane, RECOVERY, genuine), recoveries(plane)) == ("conflict", 1)
