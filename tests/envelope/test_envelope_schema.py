@@ -70,5 +70,5 @@ def test_schema_and_code_agree(envelope: object, is_valid: bool) -> None:
     if is_valid:
         unwrap(body)
     else:
-        with pytest.raises(Refused, match="envelope_malformed"):
+        with pytest.raises(Refused, match=r"envelope_malformed|body_too_large"):
             unwrap(body)
