@@ -14,8 +14,8 @@ def test_the_table_lists_exactly_the_logged_events() -> None:
     _, _, behind = (tables.DOCS / "operations.md").read_text().partition("| `event` | Meaning |\n|---|---|\n")
     rows, _, _ = behind.partition("\n\n")
     named = [name for row in rows.splitlines() for name in re.findall("`([^`]+)`", row.split(" | ")[0])]
-    # The device library logs sentences for its application, not event names.
-    files = [path for path in (tables.ROOT / "src").rglob("*.py") if path.parent.name != "device"]
+    # The clients log sentences for their applications, not event names.
+    files = [path for path in (tables.ROOT / "src").rglob("*.py") if path.parent.name not in ("device", "consumer")]
     logged = {event for path in files for event in events_of(path)}
     assert sorted(named) == sorted(logged)
 
