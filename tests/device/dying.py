@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -94,11 +95,16 @@ def send(device: Device, number: int) -> None:
     device.send("acme.thing", {"x": number}, idempotency_key=f"bad-{number:05}")
 
 
+def receive(device: Device, on_sequence: Callable[[int], None]) -> None:
+    """Receive without the sync that follows, whose steps have their own test."""
+    device._receiver.receive(lambda command: on_sequence(command.sequence), wait_s=0, stop=threading.Event())
+
+
 WORKS: dict[str, Callable[[Device, int], object]] = {
     "send": send,
     "sync": lambda device, _: device.sync(),
     "rotate": lambda device, _: device.rotate_key(),
-    "receive": lambda device, _: device.receive(lambda event: say(event.sequence)),
+    "receive": lambda device, _: receive(device, say),
 }
 
 

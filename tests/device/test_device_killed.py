@@ -5,7 +5,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from dying import driver
+from dying import driver, receive
 from plane import Plane, beat, send
 
 from postseal.device import Device
@@ -41,6 +41,7 @@ def test_killed_while_it_sends(plane: Plane, home: Path, device: Device, work: s
     assert plane.cursor("sensor") == (len(retained), len(retained))
 
 
+@pytest.mark.usefixtures("unordered")
 def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: Device):
     """An event is handled twice only if the process died between its handler and the next commit."""
     handled: Counter[int] = Counter()
@@ -50,7 +51,7 @@ def test_kill_during_receive_loses_no_events(plane: Plane, home: Path, device: D
             ended, output = child.run("receive", home, 0, steps=steps)
             handled.update(output)
             plane.make_due()
-            device.receive(lambda event: handled.update([event.sequence]))
+            receive(device, lambda sequence: handled.update([sequence]))
             if ended:
                 break
     assert plane.states("sensor") == ["delivered"] * steps
