@@ -168,7 +168,7 @@ def test_enqueue_signs_one_delivery_per_idempotency_key(
     conflict = outbound(*enqueue, "--data", data(), "--idempotency-key", "order:0001")
     assert conflict.why.startswith("postseal: idempotency_conflict: ")
     assert outbound(*enqueue, "--data", data(kind="none")).why.startswith("postseal: payload_invalid: ")
-    why = outbound(*enqueue, "--data", data(), "--idempotency-key", "d:1").why
+    why = outbound(*enqueue, "--data", data(), "--idempotency-key", "d 1").why
     assert "idempotencyKey: expected" in why
     assert outbound(*enqueue, "--data", "[]").code == 2
     assert "no project 'nowhere'" in outbound("delivery", "enqueue", "acme", "nowhere", "orders", "--data", data()).why

@@ -156,7 +156,7 @@ def test_every_command_prints_json_without_secrets(device: Machine, decide: Deci
     status = device("status", "--json").document
     expected = (tenant, "d1", service.url, keyid)
     assert (status["tenant"], status["device"], status["url"], status["keyid"]) == expected
-    assert [(each["project"], each["highest"]) for each in status["streams"]] == [("apollo", 1)]
+    assert [(each["project"], each["highest"]) for each in status["streams"]] == [("apollo", 2)]
     assert "credential" not in status
 
 

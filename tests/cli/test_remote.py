@@ -16,7 +16,7 @@ from ran import Cli
 from running import DEADLINE_S, on, started
 
 from fleet import as_owner, enrol, issue
-from outgoing import new_destination, new_tenant
+from outgoing import new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.service.compose import running_service
 from postseal.settings import Settings
@@ -25,9 +25,16 @@ from until import until
 
 
 @pytest.fixture(scope="module")
-def url(shared_access: Access) -> Iterator[str]:
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of the service's signing keys."""
+    return tmp_path_factory.mktemp("keys") / "signing"
+
+
+@pytest.fixture(scope="module")
+def url(shared_access: Access, keys: Path) -> Iterator[str]:
     """The address of a service."""
-    with started("serve", "--port", "0", "--json", "--no-worker", "--no-sweep", **on(shared_access)) as (_, out, _):
+    variables = on(shared_access) | {"POSTSEAL_SIGNING_KEYS_DIR": str(keys)}
+    with started("serve", "--port", "0", "--json", "--no-worker", "--no-sweep", **variables) as (_, out, _):
         yield json.loads(out.next())["url"]
 
 
@@ -249,7 +256,9 @@ def test_feed_and_subscription_commands(
         assert run("feed", "tail", "other", "apollo").why
 
 
-def test_commands_are_sent_awaited_and_cancelled(local: Cli, remote: Cli, cli: Cli, url: str, tenant: str) -> None:
+def test_commands_are_sent_awaited_and_cancelled(
+    local: Cli, remote: Cli, cli: Cli, *, url: str, tenant: str, shared_access: Access, keys: Path
+) -> None:
     device = (tenant, "apollo", "d1")
     assert not cli("destination", "create", *device, "--service-url", url, "--mode", "pull", "--json").document[
         "unordered"
@@ -257,7 +266,7 @@ def test_commands_are_sent_awaited_and_cancelled(local: Cli, remote: Cli, cli: C
     for flag, unordered in (("--unordered", True), ("--ordered", False)):
         changed = cli("destination", "change", *device, flag, "--json", "--service-url", url)
         assert changed.document["unordered"] is unordered
-    assert remote("key", "create", tenant).code == 0
+    signing_key(shared_access, keys, tenant)
     send = (
         "command",
         "send",

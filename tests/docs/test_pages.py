@@ -118,7 +118,7 @@ def of_service(first: str, second: str) -> set[str]:
     found = group.commands[first]
     if second and first in program.NOUNS:
         found = found.commands[second]
-    return {option for parameter in found.params for option in parameter.opts}
+    return {option for parameter in found.params for option in parameter.opts + parameter.secondary_opts}
 
 
 def on_device(verb: str, rest: str) -> set[str]:

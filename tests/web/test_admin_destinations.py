@@ -135,6 +135,7 @@ def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: s
         "mode": "push",
         "url": "https://receiver.example.net/hook",
         "maxPending": 5,
+        "unordered": True,
     }
     assert secrets["v1"].startswith("whsec_")
     assert secrets["v1a"].startswith("whpk_")

@@ -225,6 +225,22 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
     yield from good_fleet(world)
     yield from good_destinations(world)
     yield from good_broadcasts(world)
+    yield from good_commands(world)
+
+
+def good_commands(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Valid requests for commands."""
+    apollo, key = {"path_parameters": {"project": "apollo"}}, str(uuid4())
+    new_destination(world.site.access, key, tenant=world.mailer.tenant, url=None)
+    body = {"device": key, "kind": "proposal-decision", "data": decision(), "expiresInS": 3600}
+    sent = world.mailer.post("/v1/projects/apollo/commands", body, idempotency_key=key).document["command"]
+    one = {"path_parameters": {"project": "apollo", "command": sent}}
+    for prefix, role in (("/v1", "sender"), ("/v1/admin", "operator")):
+        path = prefix + "/projects/{project}/commands"
+        yield f"POST {path}", role, apollo | {"body": body, "headers": {"Idempotency-Key": key}}
+        yield f"GET {path}", role, apollo
+        yield f"GET {path}/{{command}}", role, one
+        yield f"POST {path}/{{command}}/cancel", role, one
 
 
 def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
@@ -543,6 +559,7 @@ def check_random_requests(world: World, seed: int, examples: int) -> None:
         "project": "apollo",
         "producer": spare.name,
         "broadcast": str(uuid4()),
+        "command": str(uuid4()),
         "device": spare.name,
         "keyid": spare.keyid,
         "credential": str(token.credential_id),

@@ -61,6 +61,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/deliveries": [{"destination": "orders", "data": decision()}],
     "/projects/{project}/subscriptions": [{"subscription": "mine"}],
     "/projects/{project}/subscriptions/{subscription}/seek": [{"position": "now"}],
+    "/projects/{project}/commands": [{"device": "agent", "kind": "proposal-decision", "data": decision()}],
     "/projects/{project}/broadcasts": [{"allDevices": True, "data": decision()}],
     "/projects/{project}/webhooks": [{"subscription": "mine", "url": "https://127.0.0.1:1/"}],
     "/projects/{project}/webhooks/{subscription}/change": [{"maxItems": 1}],
@@ -108,6 +109,11 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
     body = json.dumps({"devices": [mark], "kind": "proposal-decision", "data": decision()}).encode()
     assert (
         site.ask(request("POST", f"/v1/projects/{project}/broadcasts", body, credential=sender, **fields)).status == 202
+    )
+    new_destination(site.access, "agent", tenant=tenant, project=project, url=None)
+    body = json.dumps({"device": "agent", "kind": "proposal-decision", "data": decision()}).encode()
+    assert (
+        site.ask(request("POST", f"/v1/projects/{project}/commands", body, credential=sender, **fields)).status == 201
     )
     orders.end(1, "dead", "status_4xx")
     insert_intent(site.access, tenant=tenant, project=project, destination=mark)
@@ -187,6 +193,7 @@ def test_no_call_reads_or_changes_another_tenant_or_project(site: Site, folder: 
         "hold": {"case-17"},
         "subscription": {"billing"},
         "device": set(DEVICES),
+        "command": before.ids("deliveries", "delivery"),
         "broadcast": before.ids("broadcasts", "broadcast"),
         "producer": set(DEVICES),
         "destination": {"orders", "elsewhere"},

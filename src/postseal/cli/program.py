@@ -89,7 +89,7 @@ def _commands(name: str) -> Typer:
     """Load a group's hand-written commands, if it has any, and those of its operations."""
     _import_structlog()
     module = f"postseal.cli.{name.replace('-', '_')}"
-    app: Typer = import_module(module).app if find_spec(module) else Typer()
+    app: Typer = getattr(import_module(module), "app", Typer()) if find_spec(module) else Typer()
     if not any(name in groups for groups in OPERATION_MODULES.values()):
         return app
     group = Typer()
