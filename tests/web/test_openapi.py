@@ -231,7 +231,7 @@ def good_requests(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
 def good_commands(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     """Valid requests for commands."""
     apollo, key = {"path_parameters": {"project": "apollo"}}, str(uuid4())
-    new_destination(world.site.access, key, tenant=world.mailer.tenant, url=None)
+    new_destination(world.site.access, key, tenant=world.mailer.tenant, mode="pull")
     body = {"device": key, "kind": "proposal-decision", "data": decision(), "expiresInS": 3600}
     sent = world.mailer.post("/v1/projects/apollo/commands", body, idempotency_key=key).document["command"]
     one = {"path_parameters": {"project": "apollo", "command": sent}}

@@ -110,7 +110,7 @@ def fill(site: Site, tenant: str, project: str, mark: str, *devices: str) -> Non
     assert (
         site.ask(request("POST", f"/v1/projects/{project}/broadcasts", body, credential=sender, **fields)).status == 202
     )
-    new_destination(site.access, "agent", tenant=tenant, project=project, url=None)
+    new_destination(site.access, "agent", tenant=tenant, project=project, mode="pull")
     body = json.dumps({"device": "agent", "kind": "proposal-decision", "data": decision()}).encode()
     assert (
         site.ask(request("POST", f"/v1/projects/{project}/commands", body, credential=sender, **fields)).status == 201
