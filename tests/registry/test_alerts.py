@@ -88,6 +88,7 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
     healthy = """
         INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
         INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 99, 'https://127.0.0.1:1/', 'json', false, 1, 1);
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now(), false);
         UPDATE presence SET reported_at = now(), disk_free_bytes = 1e9, waiting = 5, last_event_at = now(),
                             oldest_waiting_at = now() - interval '1 day'"""
@@ -99,6 +100,7 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
     broken = f"""
         {SILENCE}, cloned_at = now(), disk_free_bytes = 1e6, last_event_at = NULL WHERE device = 'sensor';
         UPDATE destination_health SET failing_since = now() WHERE stream = {orders.stream};
+        UPDATE webhooks SET failing_since = now();
         UPDATE feed_ranges SET appended_at = now() - interval '1 hour';
         UPDATE credentials SET revoked_at = now() WHERE device IN ('locked', 'gone');
         UPDATE devices SET retired_at = now() WHERE device = 'gone';
@@ -115,6 +117,7 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
         *(f"{kind} device/sensor" for kind in of_sensor),
         "device_blocked device/locked",
         "destination_failing destination/orders",
+        "destination_failing subscription/billing",
         "dead_letters destination/orders",
         f"credential_expiring credential/{consumer}",
         "key_expiring device/stuck",

@@ -111,6 +111,10 @@ DESTINATION_FAILS: LiteralString = f"""
 SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_code) {PUSH_DESTINATIONS}
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """
+WEBHOOK_FAILS: LiteralString = """
+SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code) FROM webhooks
+WHERE tenant = %(tenant)s AND failing_since IS NOT NULL
+"""
 PUSH_STALLED: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that no worker sends' {destinations}
   AND d.disabled_at IS NULL AND h.failing_since IS NULL
@@ -163,7 +167,7 @@ RULES: Final = (
     Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", fleet.SILENT)], delay_s=180),
     Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", fleet.CLONED)]),
     Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *fleet.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
-    Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS], delay_s=300),
+    Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
     Rule(AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", fleet.EXPIRING), CREDENTIAL_ENDS]),
     Rule(AlertKind.KEY_EXPIRING, [_about_devices("uses a key that ends soon", DEVICE_KEY_ENDS), SIGNING_KEY_ENDS]),

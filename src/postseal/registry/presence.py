@@ -100,7 +100,7 @@ class Presence:
         if isinstance(verdict, Receipt):
             if verdict.outcome is not Outcome.DUPLICATE:
                 activity.accepted[project] = activity.accepted.get(project, 0) + 1
-        elif not verdict.reason.retryable:
+        elif verdict.reason is Reason.KIND_UNKNOWN or not verdict.reason.retryable:
             activity.refused[project] = activity.refused.get(project, 0) + 1
             activity.has_conflict |= verdict.reason is Reason.SEQUENCE_CONFLICT
 
