@@ -53,7 +53,7 @@ def test_tenants_and_projects_are_created_and_listed(on_database: Cli) -> None:
     assert beta.startswith("beta    20")
     projects = on_database("project", "list", "acme", "--json").document
     assert [row["project"] for row in projects["items"]] == ["apollo"]
-    assert on_database("project", "list", "beta").text.split() == ["project", "createdAt"]
+    assert on_database("project", "list", "beta").text.split() == ["project", "createdAt", "silenceMinutes"]
 
 
 def test_invitation_code_expires_in_an_hour(on_database: Cli, access: Access) -> None:

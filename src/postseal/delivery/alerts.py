@@ -444,7 +444,7 @@ FROM alert_entries a WHERE {matches} AND position > %(after)s ORDER BY position 
     columns=("position", "state", *COLUMNS, "resolvedAtMs"),
 )
 async def read_alert_feed(operator: Operator, request: AlertFeedQuery) -> AlertFeed:
-    """List when alerts fired and were resolved in the last 90 days, oldest first."""
+    """List the starts and ends of incidents, oldest first."""
     await operator.execute(f"SELECT {SET_PLANS}")
     items = await operator.fetch(AlertEntry, READ_FEED, request, covers_tenant=await operator.covers_tenant())
     return AlertFeed(items, items[-1].position if len(items) == request.limit else None)
@@ -468,7 +468,7 @@ FROM alert_feeds WHERE tenant = %(tenant)s
 
 @operation("GET", "/v1/admin/alerts/status", command="alert status TENANT")
 async def show_alert_status(operator: Operator, _: Request) -> AlertStatus:
-    """Show when alerts were last evaluated, and where they are pushed."""
+    """Show the last evaluation and the webhook."""
     return next(iter(await operator.fetch(AlertStatus, SHOW_STATUS)), AlertStatus())
 
 
