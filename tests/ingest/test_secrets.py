@@ -138,6 +138,7 @@ async def _everything(
     await send(device.envelope(BEYOND))
     await send(device.envelope(4, schemaVersion=FREE_TEXT))
     await send(device.envelope(4, data={"kind": FREE_TEXT}))
+    await send(device.envelope(4, data=_data() | {"bootId": FREE_TEXT}))
     await send(device.envelope(4, sequence=FREE_TEXT))
     await send(device.envelope(4, route={"tenant": FREE_TEXT, "project": FREE_TEXT, "producer": FREE_TEXT}))
     await send(FREE_TEXT.encode())
