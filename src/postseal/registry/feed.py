@@ -357,7 +357,7 @@ def encode_cloudevents(feed: FeedKey, items: Sequence[FeedItem]) -> bytes:
     project = f"/tenants/{feed.tenant}/projects/{feed.project}"
     events: list[dict[str, Any]] = []
     for item in items:
-        event = {
+        attributes = {
             "specversion": "1.0",
             "id": item.event_id or f"{item.type}-{item.sequence or item.position}",
             "source": f"{project}/devices/{item.device}" if item.device else project,
@@ -373,7 +373,7 @@ def encode_cloudevents(feed: FeedKey, items: Sequence[FeedItem]) -> bytes:
             "datacontenttype": "application/json",
             "data": item.data or item,
         }
-        events.append({name: value for name, value in event.items() if value})
+        events.append({name: value for name, value in attributes.items() if value})
     return msgspec.json.encode(events)
 
 
