@@ -12,7 +12,7 @@ from own_server import own_server
 from postseal.database import pool
 from postseal.database.access import Access
 from postseal.database.pool import Database
-from postseal.delivery import schedule, worker
+from postseal.delivery import queue, schedule, worker
 from postseal.delivery.schedule import RoundRobin
 from postseal.limits import Rate
 from postseal.rules.delivery import AttemptResult
@@ -192,3 +192,21 @@ async def test_expiry_frees_room_without_a_claim(access: Access, database: Datab
     async with make_worker(database, at_once()):
         await until_async(lambda: stages(access, offline, disabled) == {"expired": 1200, "fresh": 2, "leased": 2})
     assert sql(access, "SELECT settled FROM destination_health") == [(600,), (600,)]
+
+
+async def test_claims_are_bounded_in_bytes_and_the_rest_is_not_delayed(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setitem(queue.CLAIM_BYTES, "push", 1024 * 1024)
+    pulled = make_destination(access, "device", mode="pull", queued=10)
+    for n in range(2):
+        make_destination(access, f"erp-{n}", queued=10)
+    sql(access, "UPDATE payloads SET payload = repeat('x', 250000)::bytea")
+    limits = [queue.ClaimLimit(pulled.stream, 100, 100)]
+    claimed = await database.transact(
+        lambda c: queue.claim(c, "acme", limits, mode="pull", lease_s=LONG_S), tenant="acme"
+    )
+    assert len(claimed.leases) == 3
+    assert stages(access, pulled) == {"leased": 3, "fresh": 7}
+    async with make_worker(database, at_once(), poll_s=LONG_S) as one:
+        await until_async(lambda: one.totals.delivered == 20)
