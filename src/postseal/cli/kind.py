@@ -19,7 +19,7 @@ def infer(
     examples: Annotated[list[str], Argument(metavar="JSON...", help="The data of one or more events.")],
     kind: Annotated[str, Option(metavar="NAME", help="The kind's name, unless the data has one.")] = "app.event",
 ) -> None:
-    """Print a schema that accepts the examples, to edit and pass to `kind put`."""
+    """Print a schema for example data. Edit it, and pass it to `kind put`."""
     try:
         schema = infer_schema([{"kind": kind} | msgspec.json.decode(each, type=dict[str, Any]) for each in examples])
     except (ValueError, RecursionError):

@@ -274,7 +274,7 @@ class Recovery(Result):
 
 @operation("GET", "/v1/admin/credential-recovery", checks_projects=True, command="credential show-recovery TENANT")
 async def show_recovery(operator: Operator, _: Request) -> Recovery:
-    """Show for how long devices can replace an expired credential by themselves."""
+    """Show how long devices can recover an expired credential."""
     [recovery] = await operator.fetch(Recovery, "SELECT recovery_days AS days FROM tenants WHERE tenant = %(tenant)s")
     return recovery
 
@@ -287,7 +287,7 @@ class NewRecovery(Request):
 
 @operation("POST", "/v1/admin/credential-recovery", command="credential set-recovery TENANT")
 async def set_recovery(operator: Operator, request: NewRecovery) -> Recovery:
-    """Set for how long devices can replace an expired credential by themselves."""
+    """Set how long devices can recover an expired credential."""
     await operator.execute("UPDATE tenants SET recovery_days = %(days)s WHERE tenant = %(tenant)s", request)
     await operator.audit("credential.set-recovery", days=request.days)
     return Recovery(request.days)
