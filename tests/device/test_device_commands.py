@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -200,9 +201,9 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
         (credential(plane, "consumer"), PROJECT, "role_forbidden"),
     ):
         with Commands(plane.url, secret, project) as other:
-            for call in (other.status, other.cancel, lambda _: send(other)):
+            for call in (partial(other.status, command), partial(other.cancel, command), partial(send, other)):
                 with pytest.raises(Refused, match=reason):
-                    call(command)
+                    call()
 
 
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
@@ -224,7 +225,7 @@ def test_only_the_newest_command_with_a_key_is_delivered(
     send(commands, device="other", replace_key="config")
     send(commands, replace_key="config", idempotency_key="config:1")
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda number: send(commands, number, replace_key="config"), range(4)))
+        list(pool.map(partial(send, commands, replace_key="config"), range(4)))
     send(commands, replace_key="config", idempotency_key="config:1")  # A repeat replaces nothing.
     send(commands, replace_key="firmware")
     assert device.receive(echo, wait_s=30).handled == 2

@@ -516,8 +516,7 @@ def test_no_edge_case_value_in_any_position_causes_a_5xx(world: World, document:
 
 def bad_requests(world: World, method: str, path: str, operation: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
     """Invalid requests for one call, with their expected statuses."""
-    made_up = {"keyid": "A" * 43, "credential": str(uuid4()), "delivery": str(uuid4())}
-    path = re.sub(r"\{(keyid|credential|delivery)\}", lambda found: made_up[found[1]], path)
+    path = re.sub(r"\{(credential|delivery|command)\}", str(uuid4()), path.replace("{keyid}", "A" * 43))
     path = re.sub(r"\{\w+\}", "nobody", path)
     roles = roles_of(operation)
     credential = world.credentials[roles[0]] if roles else None
