@@ -256,7 +256,9 @@ def _stay_connected(device: Device, handler: Handler | None) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda _number, _frame: stop.set())
     with device.connected(handler):
-        stop.wait()
+        # A signal that the kernel delivers to another thread does not end a wait, and only this thread runs handlers.
+        while not stop.is_set():
+            time.sleep(0.2)
 
 
 def _status(args: Namespace) -> None:
