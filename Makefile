@@ -8,7 +8,7 @@ ARGS ?=
 WORKERS ?= 3
 
 .PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-outbox lock clean
-.PHONY: bench-enqueue bench-feed dist dist-files dist-test
+.PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -58,6 +58,9 @@ bench-fleet: $(VENV)/.dev ## measure device lists and alerts beside 100,000 devi
 
 bench-sweep: $(VENV)/.dev ## measure acknowledgements while a million expired payloads are deleted
 	$(BIN)/python -m bench.sweep $(ARGS)
+
+bench-console: $(VENV)/.dev ## time the console's pages beside ten million events (ARGS="--scale 0.01" for fewer)
+	$(BIN)/python -m bench.console $(ARGS)
 
 bench-device: $(VENV)/.dev ## measure sending and syncing on the device's side
 	$(BIN)/python -m bench.device $(ARGS)

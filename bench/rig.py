@@ -69,6 +69,7 @@ class Server:
 
     process: subprocess.Popen[bytes]
     port: int
+    console_port: int
 
 
 @dataclass(frozen=True)
@@ -173,13 +174,13 @@ def serving(home: Path, settings: Mapping[str, object], processes: int = PROCESS
     """`postseal serve` on a free port."""
     command = [str(Path(sys.executable).with_name("postseal")), "serve", "--data-dir", str(home), "--port", "0"]
     command += ["--processes", str(processes), "--json"]
+    settings = {"console_port": 0, **settings}
     variables = {ENVIRONMENT_PREFIX + name.upper(): str(value) for name, value in settings.items()}
     process = subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:
         assert process.stdout is not None
         line = process.stdout.readline()
-        url: str = json.loads(line)["url"]
-        yield Server(process, urlsplit(url).port or 0)
+        yield Server(process, *(urlsplit(json.loads(line)[name]).port or 0 for name in ("url", "consoleUrl")))
     finally:
         process.terminate()
         try:

@@ -67,6 +67,17 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         int, _meta("Memory for request bodies, once for authenticated callers and once for all others", ge=1 << 20)
     ] = 64 << 20
 
+    # Console
+    console: Annotated[bool, _meta("Serve the web console in `serve`")] = True
+    console_host: Annotated[str, _meta("Address of the console")] = "127.0.0.1"
+    console_port: Annotated[int, _meta("Port of the console; 0 picks a free port", ge=0, le=MAX_PORT)] = 8081
+    console_url: Annotated[
+        Annotated[str, Meta(pattern=r"^https?://[^/\s]+\Z")] | None,
+        _meta("The console's origin behind a proxy, without a path: https://console.example.net"),
+    ] = None
+    console_read_only: Annotated[bool, _meta("Refuse all changes in the console")] = False
+    console_payloads: Annotated[bool, _meta("Allow console sessions to see payloads")] = True
+
     # Retention and lifetimes
     payload_retention_days: Annotated[int, _meta("Default payload retention", ge=1, le=MAX_RETENTION_DAYS)] = 90
     key_removal_days: Annotated[

@@ -91,7 +91,7 @@ class Program:
     def environment(self) -> dict[str, str]:
         """Return an environment with this home and none of the caller's settings."""
         others = {name: value for name, value in os.environ.items() if not name.startswith("POSTSEAL_")}
-        return others | {"POSTSEAL_DATA_DIR": str(self.home)}
+        return others | {"POSTSEAL_DATA_DIR": str(self.home), "POSTSEAL_CONSOLE_PORT": "0"}
 
 
 def first_line(process: subprocess.Popen[bytes]) -> bytes:

@@ -45,6 +45,7 @@ ORDER BY 1
 WITHOUT_TENANT_FIRST = {
     "deployment_key_pkey": "one row for the whole deployment",
     "credentials_pkey": "a credential is found before its tenant is known",
+    "console_sessions_pkey": "so is a session",
     "invitations_pkey": "so is a code",
     "fleet_codes_code_hash_key": "and a fleet code",
     "platform_audit_events_pkey": "acts on the platform belong to no tenant",

@@ -40,6 +40,7 @@ def environment(home: Path) -> dict[str, str]:
         "TMPDIR": str(home),
         "POSTSEAL_DATA_DIR": str(home / "database"),
         "POSTSEAL_PORT": "0",
+        "POSTSEAL_CONSOLE_PORT": "0",
     }
 
 
@@ -148,6 +149,7 @@ def test_demo(home: Path):
     results = " ".join(re.findall(r"-> (.*)", output))
     assert "verified accepted duplicate gap reordered signature_invalid route_mismatch kind_unknown" in results
     assert results.endswith("delivered status_5xx delivered dead delivered")
+    assert re.search(r"Open the console: http://127\.0\.0\.1:[1-9]\d+/sign-in#psl_", output)
     assert not list(home.iterdir())
 
 

@@ -12,8 +12,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
@@ -22,13 +22,13 @@ from uuid import uuid4
 
 from typer import Option, Typer
 
+from postseal.cli.demo_fleet import ADMIN_API, API, PROJECT, TENANT, running_fleet
 from postseal.cli.output import echo, fail, one_line_errors
 from postseal.device import Command, Device
 from postseal.wire import ed25519
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, canonical_json, from_base64url, sign_payload, unwrap, wrap
 
-TENANT, PROJECT, DEVICE = "demo", "main", "sensor"
-API, ADMIN_API = f"/v1/projects/{PROJECT}", f"/v1/admin/projects/{PROJECT}"
+DEVICE = "sensor"
 HOST = "127.0.0.1"
 TIMEOUT_S = 60
 POSTSEAL = (sys.executable, "-P", "-c", "from postseal.cli import main; main()")
@@ -36,6 +36,8 @@ HEARTBEAT = {"bootId": str(uuid4()), "uptimeMs": 0, "queueDepth": 0}
 DECISION = {"proposalId": str(uuid4()), "revision": 1, "decision": "accepted"}
 
 NEXT_STEPS = """
+Open the console: {link}
+
 The service runs until Ctrl-C, then its data is deleted. API reference: {url}/docs
 Try this in a second terminal:
 
@@ -44,6 +46,7 @@ Try this in a second terminal:
   {program} device sync
   {program} feed tail demo main
   {program} audit list demo
+  POSTSEAL_CONSOLE_URL={consoleUrl} {program} console login
 """
 
 app = Typer()
@@ -65,8 +68,8 @@ class Client:
             headers["Content-Type"] = "application/json" if isinstance(body, dict) else ENVELOPE_MEDIA_TYPE
         content = json.dumps(body) if isinstance(body, dict) else body
         with closing(HTTPConnection(self.url.removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
-            connection.request("POST" if body else "GET", path, content, headers)
-            return json.load(connection.getresponse())
+            connection.request("GET" if body is None else "POST", path, content, headers)
+            return json.loads(connection.getresponse().read() or "null")
 
 
 @app.command("demo")
@@ -80,13 +83,14 @@ def demo(
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)  # Clean up as after Ctrl-C.
     echo("Starting PostgreSQL and the service in a temporary folder.")
-    with temporary_deployment() as folder, start(f"serve --port {port}") as url:
+    with temporary_deployment() as folder, start(f"serve --port {port}") as service:
+        url = service["url"]
         run(f"tenant create {TENANT}")
         run(f"project create {TENANT} {PROJECT}")
         run(f"key create {TENANT}")
         consumer, sender, operator = (
             Client(url, run(f"credential create {TENANT} --role {role} --project {PROJECT}")["credential"])
-            for role in ("consumer", "sender", "operator")
+            for role in ("consumer", "sender", "operator --account grace")
         )
         invitation = run(f"device invite {TENANT} {DEVICE} --project {PROJECT}")
         run(f"device init {TENANT} {DEVICE} --url {url}", POSTSEAL_DEVICE_CODE=invitation["code"])
@@ -100,10 +104,22 @@ def demo(
             push_deliveries(sender, operator)
 
         if not once:
-            with suppress(KeyboardInterrupt):
-                echo(NEXT_STEPS.format(url=url, folder=folder, program=sys.argv[0], heartbeat=json.dumps(HEARTBEAT)))
-                while True:  # `signal.pause` would miss a signal that arrives just before it.
-                    time.sleep(1)
+            echo("\n7. A small fleet starts sending, so that the console has something to show. Its past is made up.")
+            with running_fleet(url, folder, operator.call, sender.call) as tick:
+                link = run("console login", POSTSEAL_CONSOLE_URL=service["consoleUrl"])["link"]
+                values = {"link": link, "folder": folder, "program": sys.argv[0], "heartbeat": json.dumps(HEARTBEAT)}
+                repeat_until_signal(tick, NEXT_STEPS.format(**service, **values))
+
+
+def repeat_until_signal(step: Callable[[], None], announcement: str) -> None:
+    """Run a step every second. A signal lets the current step finish."""
+    received: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: received.append(number))
+    echo(announcement)
+    while not received:
+        step()
+        time.sleep(1)
 
 
 def send_events(device: Device) -> None:
@@ -163,6 +179,8 @@ def send_bad_envelopes(url: str, folder: Path) -> None:
     ):
         response = client.call("/v1/envelopes", envelope)
         show(step, response.get("outcome") or response["reason"], expected)
+    for sequence in (4, 5, 8, 9, 11, 12):  # Leave gaps for the console to draw.
+        client.call("/v1/envelopes", sign(sequence))
 
 
 def pull_delivery(sender: Client, device: Device) -> None:
@@ -237,6 +255,7 @@ def temporary_deployment() -> Generator[Path]:
         os.environ.update(
             POSTSEAL_DATA_DIR=f"{folder}/data",
             POSTSEAL_DEVICE_HOME=f"{folder}/device",
+            POSTSEAL_CONSOLE_PORT="0",
             POSTSEAL_LOG_LEVEL="error",
             # By default, pushes go to public https:// addresses only.
             POSTSEAL_ALLOW_HTTP="true",
@@ -255,8 +274,8 @@ def run(command: str, *arguments: str, **variables: str) -> Any:
 
 
 @contextmanager
-def start(command: str, **variables: str) -> Generator[str]:
-    """Run a postseal server until the block ends, and yield its URL."""
+def start(command: str, **variables: str) -> Generator[dict[str, str]]:
+    """Run a postseal server until the block ends, and yield its URLs."""
     words = [*POSTSEAL, *command.split(), "--json"]
     # In its own process group the server gets one stop signal, ours, and not the terminal's as well.
     with subprocess.Popen(words, env=os.environ | variables, stdout=subprocess.PIPE, process_group=0) as server:
@@ -264,7 +283,7 @@ def start(command: str, **variables: str) -> Generator[str]:
             line = server.stdout.readline() if server.stdout else b""
             if not line:
                 fail(f"`postseal {command}` did not start.")
-            yield json.loads(line)["url"]
+            yield json.loads(line)
         finally:
             server.terminate()
             server.communicate()

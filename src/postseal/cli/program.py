@@ -30,6 +30,7 @@ MODULES = {
 }
 """The module of each command that does not have its own."""
 NOUNS = {
+    "console": "Sign in to the web console.",
     "tenant": "Manage tenants.",
     "project": "Manage a tenant's projects.",
     "device": "Manage devices, or act as a device.",

@@ -73,13 +73,24 @@ def serve(
         # Bind first, so that a port conflict is reported before the database starts.
         listener = stack.enter_context(bind(settings.host, settings.port))
         url = address_of(listener)
-        announce = partial(_announce, session, {"url": url}, f"postseal listens on {url}")
+        addresses, console = {"url": url}, None
+        if settings.console:
+            try:
+                console = stack.enter_context(bind(settings.console_host, settings.console_port))
+            except StartupError as error:
+                _log.warning("console_not_started", why=str(error), advice="set `console_port` to a free port")
+            else:
+                addresses["consoleUrl"] = address_of(console)
+                _log.info(
+                    "console_started", url=addresses["consoleUrl"], advice="sign in with `postseal console login`"
+                )
+        announce = partial(_announce, session, addresses, f"postseal listens on {url}")
         access = stack.enter_context(session.access(creates=True))
         access.check()
         if processes == 1:
-            uvloop.run(run(settings, access, listener, announce))
+            uvloop.run(run(settings, access, listener, announce, console=console))
         else:
-            Supervisor(settings, listener, processes).run(announce)
+            Supervisor(settings, listener, processes, console).run(announce)
     _log.info("stopped")
 
 
@@ -91,6 +102,7 @@ def worker(
 ) -> None:
     """Sign intents and send deliveries until stopped."""
     from postseal.delivery.worker import Counts
+    from postseal.registry.counters import saving
     from postseal.service.worker import composed_worker, running_worker, worker_files
 
     settings = session.settings
@@ -106,7 +118,10 @@ def worker(
 
     async def run(access: Access) -> None:
         with shutdown_on_signal(settings.stop_grace_s + WORKER_STOP_TIMEOUT_S) as shutdown:
-            async with running_worker(settings, access) as delivery:
+            async with (
+                running_worker(settings, access) as delivery,
+                saving(delivery.database, delivery.worker.outcomes),
+            ):
                 collect_rarely()
                 _announce(session, {"delivering": True}, "worker started")
                 await shutdown.requested.wait()

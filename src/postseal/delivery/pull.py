@@ -24,6 +24,7 @@ from postseal.delivery.worker import Reports
 from postseal.errors import Reason, Refused
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
+from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 
 POLL_INTERVAL_S = 1.0
@@ -122,6 +123,7 @@ class PullQueue:
         self._max_waiting = max_waiting
         self._clock = clock
         self._reports = Reports()
+        self.outcomes = Outcomes()
         self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
         self._waiting_by_tenant: Counter[str] = Counter()
         self._has_ended = False
@@ -204,6 +206,7 @@ class PullQueue:
 
         settled = await self._database.transact(write, tenant=caller.tenant) if keys else {}
         for index, settlement in settled.items():
+            self.outcomes[caller.tenant, items[index].project, settlement.verdict] += 1
             if settlement.verdict is Verdict.DEAD and settlement.code:
                 self._reports.add("dead", f"{caller.tenant}/{items[index].project}/{caller.device}", settlement.code)
         return [index in settled for index in range(len(items))]

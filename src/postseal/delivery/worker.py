@@ -32,6 +32,7 @@ from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantS
 from postseal.errors import StartupError, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
+from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.wire.envelope import wrap
 
@@ -164,6 +165,7 @@ class Worker:
         self._limited_until_s: dict[str, float] = {}
         self._outage = OutageDetector()
         self._reports = Reports()
+        self.outcomes = Outcomes()
         self._batch_permits = asyncio.Semaphore(config.max_batches)
         self._running: set[_Batch] = set()
         self._finished = Counts()
@@ -431,6 +433,7 @@ class Worker:
             if (result.stream, result.sequence) in settled.fenced:
                 batch.counts.fenced += 1
                 continue
+            self.outcomes[batch.tenant, push.lease.project, result.verdict] += 1
             if result.code is Code.GONE and push.lease.failing_long:  # A gateway may answer 410 for a while.
                 batch.gone[result.stream] = push.lease.destination_path
             if result.verdict is Verdict.DELIVERED:

@@ -6,6 +6,7 @@ Paths are matched as sent, without normalisation. A path with a percent sign, an
 import asyncio
 import math
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Literal
 
@@ -48,27 +49,31 @@ CACHE_S = 1.0
 _log = structlog.get_logger("postseal.http")
 
 
-class App:
-    """The HTTP API of one process. Raises StartupError for an invalid setting."""
+def _api_routes(service: Service, refusals: Refusals) -> list[Route]:
+    router = Router(service.authenticator, service.ingest)
+    routes = [
+        *DeviceEndpoints(service).routes(router),
+        *EnvelopeEndpoints(service, refusals).routes(),
+        *FeedEndpoints(service).routes(router),
+        *StreamEndpoints(service).routes(router),
+        *SenderEndpoints(service, refusals).routes(router),
+        *PullEndpoints(service).routes(router),
+        *operation_routes(service, router),
+        *StatusEndpoints(service).routes(),
+    ]
+    return routes + reference_routes(routes, service.kinds)
 
-    def __init__(self, service: Service) -> None:
+
+class App:
+    """Serves `routes`, by default the HTTP API. Raises StartupError for an invalid setting."""
+
+    def __init__(self, service: Service, routes: Sequence[Route] = ()) -> None:
         self.refusals = refusals = Refusals(service.metrics, service.inbox.refusals)
         self.proxies = TrustedProxies(service.settings.trusted_proxies)
         self.budget = BodyBudget(service.settings.max_pending_body_bytes)
         self._authenticator = service.authenticator
-        router = Router(service.authenticator, service.ingest)
-        routes = [
-            *DeviceEndpoints(service).routes(router),
-            *EnvelopeEndpoints(service, refusals).routes(),
-            *FeedEndpoints(service).routes(router),
-            *StreamEndpoints(service).routes(router),
-            *SenderEndpoints(service, refusals).routes(router),
-            *PullEndpoints(service).routes(router),
-            *operation_routes(service, router),
-            *StatusEndpoints(service).routes(),
-        ]
         paths: dict[str, dict[str, Handler]] = {}
-        for route in routes + reference_routes(routes, service.kinds):
+        for route in routes or _api_routes(service, refusals):
             for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
                 paths.setdefault(route.path, {})[method] = route.handle
         self._exact = {path.encode(): handlers for path, handlers in paths.items() if "{" not in path}

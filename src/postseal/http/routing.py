@@ -28,7 +28,7 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
-from postseal.registry.operation import TENANT_HEADER, Id, Keyid, Operation, Operator, Uuid, fields_of, load_operations
+from postseal.registry.operation import TENANT_HEADER, Id, Keyid, Operation, Uuid, fields_of, load_operations
 from postseal.service.compose import Service
 
 JSON: Final = "application/json"
@@ -342,17 +342,7 @@ def _route(
             arguments = operation.request_type(**values)
         except ValueError as error:
             raise Refused(Reason.REQUEST_INVALID, str(error)) from None
-        operator = Operator(
-            service.admin,
-            service.settings,
-            caller.account,
-            caller.tenant,
-            caller.projects,
-            delivery_database=service.delivery,
-            sender=service.sender,
-            outbox=service.outbox,
-        )
-        return await operation(operator, arguments)
+        return await operation(service.operator(caller.account, caller.tenant, caller.projects), arguments)
 
     run.__doc__ = operation.description
     return router.route(

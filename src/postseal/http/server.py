@@ -13,7 +13,7 @@ import socket
 import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -25,11 +25,13 @@ import uvicorn
 import uvloop
 
 from postseal import logs, metrics
+from postseal.console.app import Console
 from postseal.database.access import Access, open_access
 from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.app import App
 from postseal.http.guard import IDLE_S, Connection, Guard
+from postseal.http.routing import Route
 from postseal.process import (
     FORCED_EXIT_CODE,
     allow_open_files,
@@ -38,12 +40,14 @@ from postseal.process import (
     handling_signals,
     shutdown_on_signal,
 )
+from postseal.registry.counters import saving
 from postseal.service.compose import Service, running_service
 from postseal.service.worker import running_worker, worker_files
 from postseal.settings import Settings
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
+MAX_CONSOLE_CONNECTIONS = 64
 SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
 GRACE_S = 6.0  # For requests in flight at shutdown.
 CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
@@ -127,12 +131,15 @@ class _FairAcceptor:
 
 
 @asynccontextmanager
-async def listening(service: Service, listener: socket.socket, *, is_shared: bool = False) -> AsyncGenerator[None]:
+async def listening(
+    service: Service, listener: socket.socket, *, is_shared: bool = False, routes: Sequence[Route] = ()
+) -> AsyncGenerator[None]:
     """Serve HTTP during the block. On exit, close `listener` and give requests in flight GRACE_S to finish.
 
-    Set `is_shared` if other processes accept from the same socket.
+    Set `is_shared` if other processes accept from the same socket. The console passes its own `routes`.
     """
-    guard = Guard(App(service), service.settings.receive_deadline_s, _max_connections(service.settings))
+    max_connections = MAX_CONSOLE_CONNECTIONS if routes else _max_connections(service.settings)
+    guard = Guard(App(service, routes), service.settings.receive_deadline_s, max_connections)
     config = uvicorn.Config(
         guard,
         http=cast("type[asyncio.Protocol]", partial(Connection, guard)),
@@ -200,9 +207,15 @@ def shutdown_timeout_s(settings: Settings) -> float:
 
 
 async def run(
-    settings: Settings, access: Access, listener: socket.socket, ready: Callable[[], None], *, is_child: bool = False
+    settings: Settings,
+    access: Access,
+    listener: socket.socket,
+    ready: Callable[[], None],
+    *,
+    console: socket.socket | None = None,
+    is_child: bool = False,
 ) -> None:
-    """Run the service, worker and sweep in this process until SIGTERM or SIGINT, then shut down gracefully.
+    """Run the service, console, worker and sweep in this process until SIGTERM or SIGINT, then shut down gracefully.
 
     A second signal forces an exit, except in a child process, where the supervisor decides.
     """
@@ -230,21 +243,35 @@ async def run(
             service.sampler.watch(delivery.worker, delivery.database)
             service.sampler.pusher = delivery.pusher
             service.readiness.watch(delivery.database)
+        pushes = [delivery.worker.outcomes] if delivery else []
+        await enter(saving(service.delivery, service.outcomes, service.pulling.outcomes, *pushes))
         collect_rarely()
-        async with listening(service, listener, is_shared=is_child):
-            ready()
-            await shutdown.requested.wait()
+
+        async def serve_api() -> None:
+            async with listening(service, listener, is_shared=is_child):
+                ready()
+                await shutdown.requested.wait()
+
+        async def serve_console() -> None:
+            if console:
+                async with listening(service, console, routes=Console(service).routes()):
+                    await shutdown.requested.wait()
+
+        await asyncio.gather(serve_api(), serve_console())
 
 
 class Supervisor:
-    """Keeps `count` child processes serving on `listener`.
+    """Keeps `count` child processes serving on `listener`. The first child also serves `console`.
 
     uvicorn's own supervisor does not report readiness, and its children outlive it when it is killed.
     """
 
-    def __init__(self, settings: Settings, listener: socket.socket, count: int) -> None:
+    def __init__(
+        self, settings: Settings, listener: socket.socket, count: int, console: socket.socket | None = None
+    ) -> None:
         self._settings = settings
         self._listener = listener
+        self._console = console
         self._count = count
         self._children: dict[int, Process] = {}
         self._stopping = asyncio.Event()
@@ -280,9 +307,10 @@ class Supervisor:
         """Start a child and return whether it became ready."""
         if self._stopping.is_set():
             return False
+        descriptors = [each.fileno() for each in (self._listener, None if number else self._console) if each]
         self._children[number] = child = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", __name__, str(number), str(self._listener.fileno())),
-            pass_fds=[self._listener.fileno()],
+            *(sys.executable, "-m", __name__, str(number), *map(str, descriptors)),
+            pass_fds=descriptors,
             env={**os.environ, metrics.FOLDER_VARIABLE: self._metrics_folder},
             stdin=PIPE,
             stdout=PIPE,
@@ -336,7 +364,7 @@ def _remove_stale_metrics(parent: Path) -> None:
 
 def _run_child() -> None:
     # The database checks are not repeated: a child that restarts during an outage must respond with 503, not exit.
-    number, descriptor = map(int, sys.argv[1:])
+    number, descriptor, *others = map(int, sys.argv[1:])
     line = sys.stdin.buffer.readline()
     if not line:
         return  # The supervisor has already exited.
@@ -351,7 +379,8 @@ def _run_child() -> None:
     try:
         with defer_signals(), socket.socket(fileno=descriptor) as listener, open_access(settings, log=_log) as access:
             listener.set_inheritable(False)
-            uvloop.run(run(settings, access, listener, report_ready, is_child=True))
+            console = socket.socket(fileno=others[0]) if others else None
+            uvloop.run(run(settings, access, listener, report_ready, console=console, is_child=True))
     except StartupError as error:
         sys.exit(f"postseal: {error}")
 

@@ -15,6 +15,7 @@ OPERATION_MODULES = {
     "postseal.registry.subscriptions": ("subscription", "feed"),
     "postseal.delivery.destinations": ("destination",),
     "postseal.registry.retention": ("retention", "hold"),
+    "postseal.console.sessions": ("console",),
     "postseal.registry.audit": ("audit",),
     "postseal.delivery.deliveries": ("delivery",),
     "postseal.delivery.broadcasts": ("broadcast",),

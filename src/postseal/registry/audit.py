@@ -14,6 +14,7 @@ from postseal.errors import Outcome, Reason
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
+    Id,
     Limit,
     Operator,
     ProjectFilter,
@@ -33,6 +34,7 @@ OUTCOMES = (*Outcome, "refused", "done")
 
 EventId = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 Word = Annotated[str, Meta(pattern=r"^[a-z_]*\Z", max_length=40)]
+Text = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=128)]
 
 
 def _one_of(*words: str) -> Callable[[str], str]:
@@ -54,6 +56,9 @@ class EventQuery(Request):
     before: Annotated[EventId | None, doc("The last events before this one.", metavar="ID")] = None
     after: Annotated[EventId | None, doc("The first events after this one.", metavar="ID")] = None
     limit: Limit = DEFAULT_LIMIT
+    device: Annotated[Id | None, doc("Only events by or about this device.")] = None
+    action: Annotated[Text | None, doc("Only this action, such as key.revoke.")] = None
+    search: Annotated[Text | None, doc("Only events whose account, device or detail has this.", metavar="TEXT")] = None
 
     def __post_init__(self) -> None:
         if self.before is not None and self.after is not None:
@@ -93,7 +98,7 @@ class EventPage(Result):
     next: int | None
 
 
-# The filters have no index, because it would slow down every envelope. Instead a page scans a bounded number of events.
+# Most filters have no index, because it would slow down every envelope. Instead a page scans a bounded number of rows.
 # The last scanned event is returned even if it does not match, to say where the next page begins.
 _PAGE: LiteralString = """
 SELECT id, at, project, account, device, action, outcome, reason, encode(event_identity, 'hex') AS event_identity,
@@ -104,6 +109,9 @@ FROM (
            AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
            AND (%(reason)s::text IS NULL OR reason = %(reason)s)
            AND (%(outcome)s::text IS NULL OR outcome = %(outcome)s)
+           AND (%(device)s::text IS NULL OR %(device)s IN (device, detail ->> 'device'))
+           AND (%(action)s::text IS NULL OR action = %(action)s)
+           AND (%(search)s::text IS NULL OR strpos(concat_ws(' ', account, device, detail), %(search)s) > 0)
            AND (%(since)s::timestamptz IS NULL OR at >= %(since)s) AS matches
     FROM audit_events
     WHERE tenant = %(tenant)s AND {bound}
@@ -112,8 +120,16 @@ FROM (
 WHERE matches OR place = %(max_scanned)s
 ORDER BY {order} LIMIT %(limit)s
 """
-PAGE_AFTER: LiteralString = _PAGE.format(bound="id > %(after)s", order="id")
-PAGE_BEFORE: LiteralString = _PAGE.format(bound="id < %(before)s", order="id DESC")
+
+
+def page_statement(query: EventQuery) -> LiteralString:
+    """Build the statement for a page. Refusals and changes have their own indexes, which skip all acknowledgements."""
+    bound, order = ("id < %(before)s", "id DESC") if query.after is None else ("id > %(after)s", "id")
+    if query.outcome == "refused":
+        bound += " AND outcome = 'refused'"
+    elif query.outcome == "done":
+        bound += " AND outcome = 'done'" + (" AND action = %(action)s" if query.action else "")
+    return _PAGE.format(bound=bound, order=order)
 
 
 def _table(page: Document) -> Table:
@@ -130,7 +146,7 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
         _ScannedEvent,
-        PAGE_AFTER if is_forward else PAGE_BEFORE,
+        page_statement(request),
         request,
         before=MAX_BIGINT if request.before is None else request.before,
         covers_tenant=await operator.covers_tenant(),

@@ -111,7 +111,8 @@ def from_milliseconds(at_ms: int | None) -> datetime | None:
     return None if at_ms is None else EPOCH + timedelta(milliseconds=at_ms)
 
 
-def _parse_time(text: str) -> int:
+def parse_time(text: str) -> int:
+    """Convert ISO 8601 to milliseconds since 1970. The default zone is UTC. Raises ValueError."""
     try:
         time = datetime.fromisoformat(text)
     except ValueError:
@@ -131,7 +132,7 @@ Uuid = Annotated[str, Meta(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\
 Limit = Annotated[int, Meta(ge=1, le=1000), doc("Maximum number of items.")]
 Time = Annotated[
     int,
-    Meta(ge=0, le=milliseconds(datetime(9999, 1, 1, tzinfo=UTC)), extra={"metavar": "TIME", "parse": _parse_time}),
+    Meta(ge=0, le=milliseconds(datetime(9999, 1, 1, tzinfo=UTC)), extra={"metavar": "TIME", "parse": parse_time}),
 ]
 """ISO 8601 on the command line, in UTC unless it has an offset."""
 

@@ -5,7 +5,7 @@ A custom credential verifier, key store or sender is passed as an argument (docs
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,9 +21,11 @@ from postseal.delivery.sweep import SWEEP_CONNECTIONS
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.ingest.read import LongPolls
 from postseal.ingest.receive import Inbox
+from postseal.ingest.store import ENVELOPE, Group
 from postseal.limits import Rate
 from postseal.metrics import Metrics, Pool
 from postseal.registry.authentication import Authenticator, CredentialVerifier, TokenVerifier
+from postseal.registry.counters import Outcomes
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.registry.signing_keys import SigningKeys
@@ -58,6 +60,20 @@ class Service:
     metrics: Metrics
     sampler: Sampler
     readiness: Readiness
+    outcomes: Outcomes
+
+    def operator(self, account: str, tenant: str | None, projects: Collection[str] | None) -> Operator:
+        """Build the operator of an authenticated request."""
+        return Operator(
+            self.admin,
+            self.settings,
+            account,
+            tenant,
+            projects,
+            delivery_database=self.delivery,
+            sender=self.sender,
+            outbox=self.outbox,
+        )
 
 
 @asynccontextmanager
@@ -74,7 +90,7 @@ async def running_service(
 
     Pushes need a worker, in any process. `on_enqueue` is called after new deliveries commit, to wake a local worker.
     """
-    clock, metrics = time.monotonic, Metrics()
+    clock, metrics, outcomes = time.monotonic, Metrics(), Outcomes()
     sync_rate = Rate(settings.sync_permits_per_s, settings.sync_burst)
     new_pool = partial(Database, prepare=settings.prepared_statements)
     ingest, admin, delivery = (new_pool(access.of(part)) for part in (Part.INGEST, Part.ADMIN, Part.DELIVERY))
@@ -92,13 +108,20 @@ async def running_service(
     outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, has_space=access.accepting)
 
     waiting = LongPolls(reads, notify, limit=settings.max_waiting_reads)
+
+    def on_group_commit(group: Group) -> None:
+        waiting.on_commit(group)
+        for entry, outcome, reason in group.audits:
+            if entry.action == ENVELOPE:
+                outcomes[entry.caller.tenant, entry.project, reason or outcome] += entry.occurrences
+
     new_connection = partial(
         CommitConnection,
         lambda: connect(access.of(Part.INGEST), prepare=settings.prepared_statements),
         window=settings.window,
         default_retention_s=settings.payload_retention_s,
         metrics=metrics,
-        on_commit=waiting.on_commit,
+        on_commit=on_group_commit,
     )
     committer = Committer(new_connection, connections=settings.commit_connections, metrics=metrics)
     presence = Presence(ingest)
@@ -140,6 +163,7 @@ async def running_service(
         kinds=outbox.kinds,
         metrics=metrics,
         sampler=sampler,
+        outcomes=outcomes,
         readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys),
     )
     async with AsyncExitStack() as stack:

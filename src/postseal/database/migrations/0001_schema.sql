@@ -454,6 +454,8 @@ CREATE TABLE destinations (
     CHECK ((mode = 'push' AND disabled_reason IS DISTINCT FROM 'deleted') = (url IS NOT NULL)),
     CHECK ((disabled_at IS NULL) = (disabled_reason IS NULL))
 ) WITH (fillfactor = 50);
+-- Every device is a destination, so push destinations would be hard to find among them.
+CREATE INDEX destinations_push ON destinations (tenant, project, destination) WHERE mode = 'push';
 ALTER TABLE destinations ADD PRIMARY KEY (tenant, stream);
 GRANT SELECT, INSERT, UPDATE (mode, url, max_pending, unordered, disabled_at, disabled_reason, created_at, highest)
     ON destinations TO {prefix}_admin;
@@ -633,6 +635,8 @@ CREATE TABLE deliveries (
 );
 CREATE INDEX deliveries_by_replace_key ON deliveries (tenant, stream, replace_key, sequence)
     WHERE replace_key IS NOT NULL;
+-- For the console. The condition is always true, and keeps all other statements from using this index.
+CREATE INDEX deliveries_by_time ON deliveries (tenant, sealed_at, stream, sequence) WHERE isfinite(sealed_at);
 ALTER TABLE deliveries ADD PRIMARY KEY (tenant, stream, sequence);
 GRANT SELECT ON deliveries TO {prefix}_admin;
 GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
@@ -802,6 +806,36 @@ CREATE TABLE alert_entries (
 GRANT SELECT, INSERT, DELETE ON alert_entries TO {prefix}_admin;
 
 
+-- Console
+
+-- Sessions and one-time sign-in links. A row without a tenant opens all tenants.
+CREATE TABLE console_sessions (
+    secret_hash          bytea PRIMARY KEY CHECK (octet_length(secret_hash) = 32),
+    is_link              boolean NOT NULL,
+    tenant               text COLLATE "C" REFERENCES tenants,
+    account              text COLLATE "C" NOT NULL,
+    may_write            boolean NOT NULL,
+    may_read_payloads    boolean NOT NULL,
+    -- The key is derived from the session's cookie, which is not stored.
+    encrypted_credential bytea,
+    expires_at           timestamptz NOT NULL
+);
+GRANT SELECT, INSERT, DELETE ON console_sessions TO {prefix}_admin;
+
+-- How often an outcome occurred in the `width_s` seconds from `at`. `project` is empty if it was unknown.
+CREATE TABLE counters (
+    tenant  text COLLATE "C" NOT NULL,
+    project text COLLATE "C" NOT NULL,
+    width_s integer NOT NULL,
+    at      timestamptz NOT NULL,
+    outcome text COLLATE "C" NOT NULL,
+    count   bigint NOT NULL,
+    PRIMARY KEY (tenant, project, width_s, at, outcome)
+) WITH (fillfactor = 50);
+GRANT SELECT ON counters TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (count), DELETE ON counters TO {prefix}_delivery;
+
+
 -- Audit events
 
 -- Append-only: no role may update or delete. `xid` and `salt` are for a transparency log, which needs the order of
@@ -825,6 +859,10 @@ CREATE TABLE audit_events (
     salt           bytea NOT NULL DEFAULT uuid_send(gen_random_uuid()),
     PRIMARY KEY (tenant, id)
 );
+-- Acknowledgements, which are almost all rows, are in none of these indexes.
+CREATE INDEX audit_events_refused ON audit_events (tenant, id) WHERE outcome = 'refused';
+CREATE INDEX audit_events_done ON audit_events (tenant, id) WHERE outcome = 'done';
+CREATE INDEX audit_events_by_action ON audit_events (tenant, action, id) WHERE outcome = 'done';
 GRANT SELECT, INSERT ON audit_events TO {prefix}_admin;
 GRANT INSERT ON audit_events TO {prefix}_ingest, {prefix}_delivery;
 

@@ -1,0 +1,93 @@
+"""The Audit pages: the log, keys, credentials and legal holds. Apart from refusals they cover the whole tenant."""
+
+from typing import Final, LiteralString
+
+import msgspec
+from msgspec import Struct, structs
+
+from postseal.console.rendering import HEADERS
+from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.errors import REASONS_OF_ENVELOPES
+from postseal.http.responses import NO_STORE, Response, from_content
+from postseal.ingest.store import ENVELOPE
+from postseal.registry.audit import EventQuery, list_events
+from postseal.registry.credentials import CredentialQuery, list_credentials
+from postseal.registry.keys import KeysQuery, list_keys
+from postseal.registry.operation import Operator, Request
+from postseal.registry.retention import list_holds, show_retention
+from postseal.registry.signing_keys import list_signing_keys
+
+EXPORT_PAGES: Final = 10
+EXPORT_PAGE_ROWS = 1000
+
+# A loose index scan reads one entry for each action.
+ACTIONS: LiteralString = """
+WITH RECURSIVE actions (action) AS (
+    SELECT ''
+    UNION ALL
+    SELECT (SELECT min(action) FROM audit_events WHERE tenant = %(tenant)s AND outcome = 'done' AND action > a.action)
+    FROM actions a WHERE a.action IS NOT NULL
+)
+SELECT action FROM actions WHERE action <> ''
+"""
+
+
+class _Action(Struct):
+    action: str
+
+
+def _of_tenant(query: EventQuery, limit: int) -> EventQuery:
+    """Show changes unless the query asks for more. Almost all other audit events are acknowledgements."""
+    outcome = None if query.outcome == "any" else query.outcome or "done"
+    return structs.replace(query, project=None, outcome=outcome, after=None, limit=limit)
+
+
+async def log_page(visit: Visit, query: EventQuery) -> Page:
+    """List audit events, newest first."""
+    page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
+    actions = [row.action for row in await visit.fetch(_Action, ACTIONS)]
+    return Page("audit.html", rows=page.items[::-1], next=page.next, actions=actions)
+
+
+async def export(visit: Visit, query: EventQuery) -> Response:
+    """Download matching audit events as JSON lines, newest first. If more remain, the last line has their path."""
+    query, body = _of_tenant(query, EXPORT_PAGE_ROWS), b""
+    encode = msgspec.json.Encoder().encode_lines
+    for _ in range(EXPORT_PAGES):
+        page = await visit.run(list_events, query)
+        body += encode(page.items[::-1])
+        if page.next is None:
+            break
+        query.before = page.next
+    else:
+        body += encode([{"next": visit.here(before=query.before)}])
+    download = (b"content-disposition", b'attachment; filename="audit.jsonl"')
+    return from_content(body, "application/x-ndjson", download, NO_STORE, *HEADERS)
+
+
+async def refusals_page(visit: Visit, query: EventQuery) -> Page:
+    """List the project's refused envelopes, and those that were refused before their project was known."""
+    query = structs.replace(query, outcome="refused", action=ENVELOPE)
+    page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
+    rows = [event for event in reversed(page.items) if event.project in (None, visit.project)]
+    return Page("refusals.html", rows=rows, next=page.next, reasons=REASONS_OF_ENVELOPES)
+
+
+async def keys_page(visit: Visit, query: KeysQuery) -> Page:
+    """List the keys of devices, and for a session of all tenants also the signing keys."""
+    page = await visit.run(list_keys, structs.replace(query, limit=PAGE_ROWS))
+    signing = (await visit.run(list_signing_keys, Request())).items if visit.operator.is_local else None
+    return Page("keys.html", rows=page.items, next=page.next, signing=signing)
+
+
+async def credentials_page(visit: Visit, query: CredentialQuery) -> Page:
+    """List credentials."""
+    page = await visit.run(list_credentials, structs.replace(query, limit=PAGE_ROWS))
+    return Page("credentials.html", rows=page.items, next=page.next)
+
+
+async def holds_page(visit: Visit, request: Request) -> Page:
+    """Show retention, and for an operator of all projects also the legal holds."""
+    covers_tenant = await visit.operator.transact(Operator.covers_tenant)
+    holds = (await visit.run(list_holds, request)).items if covers_tenant else None
+    return Page("holds.html", holds=holds, retention=await visit.run(show_retention, request))

@@ -1,0 +1,215 @@
+"""The Deliveries pages.
+
+The list operations go through a project destination by destination, and every device is a destination. These queries
+start from the deliveries instead, newest first, so their cost does not depend on the size of the fleet.
+"""
+
+from contextlib import suppress
+from datetime import timedelta
+from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
+
+import msgspec
+from msgspec import Meta, Struct
+
+from postseal.console.rendering import redirect
+from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.database.pool import Connection
+from postseal.delivery.commands import OneCommand, show_command
+from postseal.delivery.deliveries import DeliveryDetails, TenantDelivery, show_delivery
+from postseal.delivery.enqueue import STATE
+from postseal.delivery.relay import list_intents
+from postseal.errors import AdminError
+from postseal.http.responses import Response
+from postseal.registry.operation import EPOCH, Id, Request
+from postseal.rules.delivery import Code
+from postseal.wire.envelope import MAX_INTEGER
+
+MAX_SCANNED = 2_000
+"""Deliveries that one page or one count examines."""
+START: Final = f"{MAX_INTEGER}:{MAX_INTEGER}:{MAX_INTEGER}"
+
+
+class DeliveryQuery(Request):
+    """A page of deliveries. The cursor is a time in microseconds, a stream and a sequence."""
+
+    state: Literal["pending", "dead", "delivered", "expired", "cancelled", "unsigned"] | None = None
+    destination: Id | None = None
+    code: Code | None = None
+    search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=128)] | None = None
+    """A delivery's id or its idempotency key."""
+    before: Annotated[str, Meta(pattern=r"^[0-9]{1,16}(:[0-9]{1,16}){2}\Z")] = START
+
+
+class DeliveryRow(Struct):
+    """A line of the list."""
+
+    delivery: str
+    destination: str
+    sequence: int
+    idempotency_key: str
+    state: str
+    code: str | None
+    attempt: int
+    attempt_limit: int
+    created_at_ms: int
+    next_attempt_at_ms: int | None
+    cursor: str
+    matches: bool | None
+    place: int
+
+
+# The last scanned row is returned even if it does not match, to say where the next page begins. Nested loops keep the
+# order of the scan, so the statement stops as soon as the page is full.
+_PAGE: LiteralString = """
+SELECT * FROM (
+    SELECT v.delivery, d.destination, w.sequence, v.idempotency_key, {state} AS state, coalesce(s.code, q.code) AS code,
+           coalesce(s.attempt, q.attempt) AS attempt, coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
+           v.sealed_at AS created_at,
+           CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN q.due_at END
+               AS next_attempt_at,
+           concat_ws(':', (extract(epoch FROM w.at) * 1000000)::bigint, w.stream, w.sequence) AS cursor,
+           d.project = %(project)s
+           AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
+           AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
+           AND (%(search)s::text IS NULL OR v.idempotency_key = %(search)s) AS matches,
+           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place
+    FROM ({scan} LIMIT %(max_scanned)s) AS w (stream, sequence, at)
+    CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
+    CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE {same_delivery}) AS v
+    LEFT JOIN LATERAL (SELECT * FROM queue WHERE {same_delivery}) AS q ON true
+    LEFT JOIN LATERAL (SELECT * FROM settlements WHERE {same_delivery}) AS s ON true
+) AS scanned
+WHERE matches OR place = %(max_scanned)s LIMIT %(limit)s
+"""
+# See `delivery.queue` for why these lookups use BETWEEN.
+_SAME_STREAM: LiteralString = "tenant = %(tenant)s AND stream BETWEEN w.stream AND w.stream ORDER BY stream LIMIT 1"
+_SAME_DELIVERY: LiteralString = """
+tenant = %(tenant)s AND stream = w.stream AND sequence BETWEEN w.sequence AND w.sequence ORDER BY sequence LIMIT 1
+"""
+_OF_DESTINATION: LiteralString = """
+stream = (
+    SELECT stream FROM destinations WHERE (tenant, project, destination) = (%(tenant)s, %(project)s, %(destination)s)
+)
+"""
+_ALL: LiteralString = "SELECT stream, sequence, sealed_at FROM deliveries WHERE tenant = %(tenant)s"
+_QUEUED: LiteralString = "SELECT stream, sequence, now() FROM queue WHERE tenant = %(tenant)s"
+_DEAD: LiteralString = """
+SELECT stream, sequence, settled_at FROM settlements WHERE tenant = %(tenant)s AND state = 'dead'
+"""
+
+
+def _scan(query: DeliveryQuery) -> LiteralString:
+    """Choose the index range that contains the fewest rows that do not match."""
+    if query.destination is None:
+        if query.state == "pending":
+            return f"{_QUEUED} AND (stream, sequence) < (%(stream)s, %(sequence)s) ORDER BY 1 DESC, 2 DESC"
+        older = "(%(at)s, %(stream)s, %(sequence)s) ORDER BY 3 DESC, 1 DESC, 2 DESC"
+        if query.state == "dead":
+            return f"{_DEAD} AND project = %(project)s AND (settled_at, stream, sequence) < {older}"
+        return f"{_ALL} AND isfinite(sealed_at) AND (sealed_at, stream, sequence) < {older}"
+    if query.search:
+        return f"{_ALL} AND {_OF_DESTINATION} AND idempotency_key = %(search)s"
+    if query.state == "dead":
+        older = "(settled_at, sequence) < (%(at)s, %(sequence)s) ORDER BY 3 DESC, 2 DESC"
+        return f"{_DEAD} AND {_OF_DESTINATION} AND {older}"
+    rows = _QUEUED if query.state == "pending" else _ALL
+    return f"{rows} AND {_OF_DESTINATION} AND sequence < %(sequence)s ORDER BY 2 DESC"
+
+
+async def search(visit: Visit, query: DeliveryQuery, limit: int) -> tuple[list[DeliveryRow], str | None]:
+    """Return matching deliveries and the cursor of the next page. A short or empty page can still have one."""
+    microseconds, stream, sequence = map(int, query.before.split(":"))
+    rows = await visit.fetch(
+        DeliveryRow,
+        _PAGE.format(scan=_scan(query), state=STATE, same_stream=_SAME_STREAM, same_delivery=_SAME_DELIVERY),
+        query,
+        code=query.code and query.code.value,
+        at=EPOCH + timedelta(microseconds=microseconds),
+        stream=stream,
+        sequence=sequence,
+        max_scanned=MAX_SCANNED,
+        limit=limit,
+    )
+    has_more = rows and (len(rows) == limit or rows[-1].place == MAX_SCANNED)
+    return [row for row in rows if row.matches], rows[-1].cursor if has_more else None
+
+
+class Group(Struct):
+    """The deliveries of a destination that have the same failure code."""
+
+    project: str
+    destination: str
+    code: str | None
+    count: int
+
+
+class Tally(NamedTuple):
+    """Groups, largest first. If counting stopped at MAX_SCANNED, all numbers are lower bounds."""
+
+    groups: list[Group]
+    total: int
+    is_capped: bool
+
+
+_TALLY: LiteralString = """
+SELECT d.project, d.destination, w.code, w.count
+FROM (SELECT stream, code, count(*) FROM ({rows} LIMIT %(max_scanned)s) AS counted GROUP BY stream, code) AS w
+CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
+ORDER BY w.count DESC, d.destination
+"""
+
+
+async def tally(visit: Visit, state: Literal["pending", "dead"], destination: str | None = None) -> Tally:
+    """Count the pending deliveries or the newest dead letters of the project or of one destination."""
+    if state == "dead":
+        rows = "SELECT stream, code FROM settlements WHERE tenant = %(tenant)s AND state = 'dead' AND "
+        rows += (_OF_DESTINATION if destination else "project = %(project)s") + " ORDER BY settled_at DESC"
+    else:
+        rows = "SELECT stream, code FROM queue WHERE tenant = %(tenant)s AND "
+        rows += _OF_DESTINATION if destination else "true"
+    statement = _TALLY.format(rows=rows, same_stream=_SAME_STREAM)
+    scanned = await visit.fetch(Group, statement, destination=destination, max_scanned=MAX_SCANNED)
+    groups = [group for group in scanned if group.project == visit.project]
+    return Tally(groups, sum(each.count for each in groups), sum(each.count for each in scanned) == MAX_SCANNED)
+
+
+async def list_page(visit: Visit, query: DeliveryQuery) -> Page | Response:
+    """List deliveries or unsigned intents. A search for an id opens that delivery."""
+    if query.search:
+        with suppress(AdminError):
+            found = await visit.run(show_delivery, TenantDelivery(query.search))
+            return redirect(visit.url(f"deliveries/{found.delivery}"))
+    if query.state == "unsigned":
+        request = list_intents.request_type(project=visit.project, destination=query.destination, limit=PAGE_ROWS)
+        rows, cursor = (await visit.run(list_intents, request)).items, None
+    else:
+        rows, cursor = await search(visit, query, PAGE_ROWS)
+    pending, dead = await tally(visit, "pending", query.destination), await tally(visit, "dead", query.destination)
+    return Page("deliveries.html", query=query, rows=rows, next=cursor, pending=pending, dead=dead, codes=list(Code))
+
+
+async def delivery_page(visit: Visit, name: TenantDelivery) -> Page | Response:
+    """Show a delivery with its attempts, and why it has not been sent."""
+    delivery = await visit.run(show_delivery, name)
+    if delivery.project != visit.project:
+        return redirect(f"/{visit.operator.tenant}/{delivery.project}/deliveries/{name.delivery}")
+    is_command = delivery.mode == "pull"
+    command = await visit.run(show_command, OneCommand(visit.project, name.delivery)) if is_command else None
+    return Page("delivery.html", delivery=delivery, command=command, data=await _read_data(visit, delivery))
+
+
+READ_PAYLOAD: LiteralString = """
+SELECT payload FROM payloads p WHERE tenant = %s AND stream = %s AND sequence = %s
+  AND (coalesce(now() < expires_at, true) OR EXISTS (SELECT FROM holds WHERE tenant = p.tenant))
+"""
+
+
+async def _read_data(visit: Visit, delivery: DeliveryDetails) -> Any:
+    """Return the redacted data, or None if it has expired or is not signed yet. The admin role cannot read it."""
+    tenant = visit.operator.tenant
+
+    async def read_payload(connection: Connection) -> Any:
+        row = await (await connection.execute(READ_PAYLOAD, (tenant, delivery.stream, delivery.sequence))).fetchone()
+        return row and msgspec.json.decode(row[0])["data"]
+
+    return visit.redact(await visit.service.reads.transact(read_payload, tenant=tenant), "data")

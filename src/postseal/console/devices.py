@@ -1,0 +1,72 @@
+"""The Devices pages."""
+
+from operator import itemgetter
+from typing import Annotated, Any, Final, LiteralString
+
+from msgspec import Meta, Struct
+
+from postseal.console import deliveries, events
+from postseal.console.rendering import redirect
+from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.delivery.rejected_events import list_rejected_events
+from postseal.http.responses import Response
+from postseal.registry import fleet
+from postseal.registry.audit import EventQuery, list_events
+from postseal.registry.devices import DeviceName
+from postseal.registry.keys import KeysQuery, list_keys
+from postseal.registry.operation import Id, Request
+from postseal.registry.streams import StreamName, show_stream
+
+TIMELINE_ROWS: Final = 6
+"""Entries of each sort, so that frequent events do not displace rare changes."""
+PREVIOUS: LiteralString = "SELECT max(device) AS device FROM devices WHERE tenant = %(tenant)s AND device < %(search)s"
+
+
+class DeviceQuery(Request):
+    """A page of the devices whose names start with `search`."""
+
+    status: fleet.DeviceStatus | None = None
+    search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)] = ""
+    after: Id | None = None
+
+
+class _Previous(Struct):
+    device: str | None
+
+
+async def list_page(visit: Visit, query: DeviceQuery) -> Page:
+    """List devices with their status. A search starts the list after the last name that precedes it."""
+    after = query.after
+    if query.search and not after:
+        after = (await visit.fetch(_Previous, PREVIOUS, query))[0].device
+    request = fleet.DeviceQuery(project=visit.project, status=query.status, after=after, limit=PAGE_ROWS)
+    page = await visit.run(fleet.list_devices, request)
+    rows = [row for row in page.items if row.device.startswith(query.search)]
+    return Page("devices.html", query=query, rows=rows, next=page.next if rows == page.items else None)
+
+
+async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
+    """Show a device's status, stream, keys and timeline."""
+    device = await visit.run(fleet.show_device, name)
+    if visit.project not in device.projects:
+        return redirect(f"/{visit.operator.tenant}/{device.projects[0]}/devices/{name.device}")
+    return Page(
+        "device.html",
+        device=device,
+        stream=await visit.run(show_stream, StreamName(visit.project, name.device)),
+        keys=(await visit.run(list_keys, KeysQuery(name.device))).items,
+        rejected=(await visit.run(list_rejected_events, name)).items if device.rejected_events else [],
+        timeline=await _timeline(visit, name.device),
+    )
+
+
+async def _timeline(visit: Visit, device: str) -> list[tuple[int, str, Any]]:
+    """Merge the latest events, commands, refusals and changes. Each entry has its time, its sort and its row."""
+    sent, _ = await events.search(visit, events.EventQuery(device), TIMELINE_ROWS)
+    commands, _ = await deliveries.search(visit, deliveries.DeliveryQuery(destination=device), TIMELINE_ROWS)
+    entries: list[tuple[int, str, Any]] = [(row.accepted_at_ms, "event", row) for row in sent]
+    entries += [(row.created_at_ms, "command", row) for row in commands]
+    for outcome in ("refused", "done"):
+        page = await visit.run(list_events, EventQuery(outcome=outcome, device=device, limit=TIMELINE_ROWS))
+        entries += [(row.at_ms, outcome, row) for row in reversed(page.items)]
+    return sorted(entries, key=itemgetter(0), reverse=True)

@@ -1,0 +1,175 @@
+"""The Events pages: the feed or one device's stream, newest first. They read as the ingest role."""
+
+from typing import Any, Final, LiteralString, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from postseal.console.visit import LIMIT_TIME, PAGE_ROWS, Page, Visit
+from postseal.database.pool import Connection
+from postseal.database.transaction import SET_PLANS
+from postseal.delivery.webhooks import list_webhooks
+from postseal.errors import Reason, Refused
+from postseal.registry.feed import MAX_EVENTS, PAGE_BYTES, READ_EVENTS, KindFilter, Position
+from postseal.registry.operation import Id, Request, Time, milliseconds
+from postseal.registry.subscriptions import list_subscriptions
+from postseal.wire import ed25519
+from postseal.wire.envelope import MAX_INTEGER, to_base64url, unwrap, wrap
+
+END: Final = MAX_INTEGER + 1
+
+
+class EventQuery(Request):
+    """A page of events. The cursor is a position in the feed, or with a device a sequence in its stream."""
+
+    device: Id | None = None
+    kind: KindFilter = None
+    until_ms: Time | None = None
+    before: Position = END
+
+
+class Event(Struct):
+    """A stored event. The fields from `kind` on are None once its payload has expired."""
+
+    cursor: int
+    device: str
+    sequence: int
+    event_id: str
+    event_identity: str
+    accepted_at_ms: int
+    keyid: str
+    kind: str | None = None
+    issued_at_ms: int | None = None
+    data: Any = None
+    envelope: Any = None
+
+
+class EventPage(NamedTuple):
+    """Events, newest first. With a kind, a short or empty page can still have a `next`."""
+
+    rows: list[Event]
+    next: int | None
+
+
+# Both statements return the cursor, device, stream, sequence and time of the events before a cursor.
+# The scan of the feed starts with the range that contains the cursor.
+OF_FEED: LiteralString = """
+SELECT position, s.producer, r.stream, r.last_sequence - (r.last_position - position), r.appended_at
+FROM (
+    SELECT *, least(last_position, %(before)s - 1) AS newest FROM feed_ranges
+    WHERE tenant = %(tenant)s AND project = %(project)s AND NOT closed AND last_position <= coalesce((
+        SELECT min(last_position) FROM feed_ranges
+        WHERE tenant = %(tenant)s AND project = %(project)s AND last_position >= %(before)s
+    ), %(before)s)
+    ORDER BY last_position DESC LIMIT %(limit)s + 1
+) AS r
+CROSS JOIN LATERAL (
+    SELECT producer FROM streams WHERE tenant = r.tenant AND stream BETWEEN r.stream AND r.stream
+    ORDER BY stream LIMIT 1
+) AS s
+CROSS JOIN generate_series(r.newest, r.last_position - (r.last_sequence - r.first_sequence), -1) AS position
+ORDER BY r.last_position DESC, position DESC LIMIT %(limit)s
+"""
+OF_DEVICE: LiteralString = """
+SELECT sequence AS cursor, %(device)s::text, stream, sequence, accepted_at FROM identities
+WHERE tenant = %(tenant)s AND sequence < %(before)s AND stream = (
+    SELECT stream FROM streams WHERE tenant = %(tenant)s AND project = %(project)s AND producer = %(device)s
+)
+ORDER BY sequence DESC LIMIT %(limit)s
+"""
+
+
+async def search(visit: Visit, query: EventQuery, limit: int) -> EventPage:
+    """Return a page of events, redacted for the session."""
+    rows, cursor = await _read(visit, query, limit)
+    return EventPage(visit.redact(rows), cursor)
+
+
+async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
+    tenant = visit.operator.tenant
+    scope = {"tenant": tenant, "project": visit.project, "device": query.device}
+    max_scanned = MAX_EVENTS if query.kind else limit
+
+    async def scan(connection: Connection, before: int, rows: int) -> list[tuple[Any, ...]]:
+        statement = OF_DEVICE if query.device else OF_FEED
+        return await (await connection.execute(statement, scope | {"before": before, "limit": rows})).fetchall()
+
+    async def find_time(connection: Connection, until_ms: int) -> int:
+        """Find a time's cursor by bisection. An index on the time would slow down every envelope."""
+        low, high, middle = 0, END, END
+        while low < high:
+            found = await scan(connection, middle, 1)
+            if found and milliseconds(found[0][-1]) > until_ms:
+                high = found[0][0]
+            else:
+                low = middle
+            middle = (low + high + 1) // 2
+        return high
+
+    async def read_events(connection: Connection) -> EventPage:
+        await connection.execute(f"{LIMIT_TIME}, {SET_PLANS}")
+        before = query.before
+        if before == END and query.until_ms is not None:
+            before = await find_time(connection, query.until_ms)
+        places = await scan(connection, before, max_scanned)
+        wanted = {"streams": [place[2] for place in places], "sequences": [place[3] for place in places]}
+        stored = await (await connection.execute(READ_EVENTS, scope | wanted | {"max_bytes": PAGE_BYTES})).fetchall()
+        events = list(map(_decode, places, stored))
+        matches = [event for event in events if query.kind in (None, event.kind)][:limit]
+        if len(matches) == limit:
+            return EventPage(matches, matches[-1].cursor)
+        return EventPage(matches, None if len(events) == len(places) < max_scanned else events[-1].cursor)
+
+    return await visit.service.reads.transact(read_events, tenant=tenant)
+
+
+def _decode(place: tuple[Any, ...], stored: tuple[Any, ...]) -> Event:
+    cursor, device, _, sequence, _ = place
+    event_id, identity, accepted_at_ms, keyid, payload, signature = stored
+    event = Event(cursor, device, sequence, event_id, identity.hex(), accepted_at_ms, keyid)
+    if payload is not None:
+        decoded = msgspec.json.decode(payload)
+        event.kind, event.issued_at_ms = decoded["data"].pop("kind"), decoded["issuedAtMs"]
+        event.data, event.envelope = decoded["data"], msgspec.Raw(wrap(payload, keyid, signature))
+    return event
+
+
+async def list_page(visit: Visit, query: EventQuery) -> Page:
+    """List events. The first page follows the feed."""
+    rows, cursor = await search(visit, query, PAGE_ROWS)
+    return Page("events.html", rows=rows, next=cursor)
+
+
+class EventName(Request):
+    """One event."""
+
+    device: Id
+    sequence: Position
+
+
+class _Key(Struct):
+    public_key: bytes
+    state: str
+
+
+async def event_page(visit: Visit, name: EventName) -> Page:
+    """Show an event, and verify its stored bytes with the device's key."""
+    rows, _ = await _read(visit, EventQuery(name.device, before=name.sequence + 1), 1)
+    if not rows or rows[0].sequence != name.sequence:
+        raise Refused(Reason.NOT_FOUND, f"sequence {name.sequence} of device {name.device} has not arrived")
+    [event] = rows
+    query = "SELECT public_key, state FROM keys WHERE tenant = %(tenant)s AND keyid = %(keyid)s"
+    [key] = await visit.fetch(_Key, query, keyid=event.keyid)
+    signature, is_verified = None, False
+    if event.envelope is not None:
+        envelope = unwrap(bytes(event.envelope))
+        signature = to_base64url(envelope.signature)
+        is_verified = ed25519.verify(key.public_key, envelope.signed_bytes, envelope.signature)
+    return Page("event.html", event=visit.redact(event), key=key, signature=signature, is_verified=is_verified)
+
+
+async def subscriptions_page(visit: Visit, _: Request) -> Page:
+    """List the feed's subscriptions with their lag. A project has at most 100."""
+    rows = (await visit.run(list_subscriptions, list_subscriptions.request_type(visit.project))).items
+    webhooks = (await visit.run(list_webhooks, list_webhooks.request_type(visit.project))).items
+    return Page("subscriptions.html", rows=rows, webhooks={each.subscription: each for each in webhooks})

@@ -1,0 +1,179 @@
+"""A form for every operation, derived from its request type. All changes that the console makes pass through here."""
+
+import hashlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect
+
+from postseal.console.visit import NONE, AnyOperation, Page, Visit, operations
+from postseal.errors import AdminError, Reason, Refused, broken_rule
+from postseal.http.responses import status_of
+from postseal.registry.operation import Document, Field, In, Request, SecretResult, Table, View, fields_of, parse_time
+
+DESTRUCTIVE: Final = {"cancel", "delete", "dismiss", "raise-floor", "release", "remove", "retire", "revoke", "skip"}
+"""The commands whose buttons are red."""
+CURSORS: Final = {"after", "before", "limit"}
+
+_fields_of = cache(fields_of)
+
+
+def control_of(field: Field) -> str:
+    """Choose the kind of input for a field."""
+    match field.type:
+        case inspect.BoolType():
+            return "select" if field.default is None else "checkbox"  # A checkbox cannot leave a setting unchanged.
+        case inspect.LiteralType() | inspect.EnumType():
+            return "select"
+        case inspect.IntType() | inspect.FloatType():
+            return "datetime-local" if field.name.endswith("_ms") else "number"
+        case inspect.StrType():
+            return "textarea" if field.metavar == "FILE" else "text"
+        case inspect.ListType():
+            return "list"
+        case _:
+            return "json"
+
+
+def _parse_json(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except (ValueError, RecursionError):
+        raise ValueError('expected JSON, such as {"job": 5}') from None
+
+
+# `Field.parse` must not be used here. It is made for the command line, and may read the file that the text names.
+_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
+    "datetime-local": parse_time,
+    "number": lambda text: int(text) if text.isdecimal() else text,  # A position can also be a word, such as `now`.
+    "list": lambda text: text.replace(",", " ").split(),
+    "json": _parse_json,
+}
+
+
+def read_request(request_type: type[In], texts: Mapping[str, str]) -> In:
+    """Build a request from the values of a form or a query. An empty value is no value. Raises `request_invalid`."""
+    values: dict[str, Any] = {}
+    for name, field in _fields_of(request_type).items():
+        if text := texts.get(name, "").strip():
+            try:
+                values[field.json_name] = _PARSERS.get(control_of(field), str)(text)
+            except ValueError as error:
+                raise AdminError(Reason.REQUEST_INVALID, f"{name}: {error}") from None
+        elif field.null_option:
+            values[field.json_name] = None
+    try:
+        return msgspec.convert(values, request_type, strict=False)
+    except msgspec.ValidationError as error:
+        raise AdminError(Reason.REQUEST_INVALID, broken_rule(error, "the form")) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """A field with its current text. A fixed input names the object whose button opened the form."""
+
+    field: Field
+    control: str
+    text: str
+    is_fixed: bool
+    is_folded: bool
+    """An unused option of an operation that asks a question, which should stand out."""
+
+    @property
+    def choices(self) -> list[Any]:
+        """The options of a select."""
+        match self.field.type:
+            case inspect.EnumType(cls=enum):
+                return [each.value for each in enum]
+            case inspect.LiteralType(values=values):
+                return list(values)
+            case _:
+                return ["true", "false"]
+
+
+async def list_page(visit: Visit, _: Request) -> Page:
+    """List the operations that the session may run, by command group."""
+    groups: dict[str, dict[str, AnyOperation]] = {}
+    for name, operation in operations().items():
+        if visit.may_run(name):
+            groups.setdefault(operation.command.split()[0], {})[name] = operation
+    return Page("operations.html", groups=groups)
+
+
+class OperationName(Request):
+    """A key of `operations()`."""
+
+    operation: str
+
+
+async def form_page(visit: Visit, name: OperationName) -> Page:
+    """Show an operation's form, or run it. A write needs a POST that has confirmed the same values, if it asks."""
+    operation = operations().get(name.operation)
+    if operation is None:
+        raise Refused(Reason.NOT_FOUND, "there is no such operation")
+    if not visit.may_run(name.operation):
+        raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
+
+    is_read, is_submitted = operation.method == "GET", visit.form is not None
+    project = {} if visit.project == NONE else {"project": visit.project}
+    texts = {"projects": project.get("project", ""), **project, **visit.query, **(visit.form or {})}
+    fields = [field for field in operation.fields.values() if not (is_read and field.name in CURSORS)]
+    inputs = [_input(visit, operation, field, texts.get(field.name, "")) for field in fields]
+    is_destructive = operation.command.split()[1] in DESTRUCTIVE
+    form = {"operation": operation, "inputs": inputs, "is_destructive": is_destructive}
+    try:
+        request = operation.validate(read_request(operation.request_type, texts))
+    except AdminError as error:
+        if is_submitted or (is_read and visit.query):
+            return Page("form.html", status_of(error.reason), **form, error=str(error))
+        return Page("form.html", **form)
+
+    try:
+        arguments = {"tenant": visit.operator.tenant_filter} | _document(request)
+        digest = hashlib.sha256(msgspec.json.encode(request)).hexdigest()
+        if operation.confirm and not (is_submitted and texts.get("confirmed") == digest):
+            preview = arguments | await _preview(visit, operation, request)
+            if preview.get("count") == 0:
+                return Page("form.html", **form, question="Nothing matches these filters.")
+            return Page("form.html", **form, question=_render(operation.confirm, preview), digest=digest)
+        if not (is_read or is_submitted):
+            return Page("form.html", **form)
+        result = _document(await visit.run(operation, request))
+    except AdminError as error:
+        return Page("form.html", status_of(error.reason), **form, error=str(error))
+
+    view = _render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
+    failure = operation.failure(arguments | result) if operation.failure else None
+    has_secret = issubclass(operation.result_type or object, SecretResult)
+    return Page("form.html", **form, view=view, has_secret=has_secret, error=failure, next=result.get("next"))
+
+
+def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> Input:
+    is_this_project = field.name == "project" and visit.project != NONE and (field.is_required or bool(visit.query))
+    is_fixed = operation.method == "POST" and (is_this_project or field.name in visit.query)
+    is_folded = bool(operation.confirm) and not (text or is_fixed or field.is_required)
+    return Input(field, control_of(field), text, is_fixed, is_folded)
+
+
+async def _preview(visit: Visit, operation: AnyOperation, request: Request) -> Document:
+    if (preview := operation.preview) is None:
+        return {}
+    shared = {name: getattr(request, name) for name in preview.fields.keys() & operation.fields.keys()}
+    return _document(await visit.run(preview, preview.request_type(**shared)))
+
+
+def _default_view(operation: AnyOperation, result: Document) -> View:
+    if "items" not in result:
+        return result or "done"
+    return Table(result["items"], operation.columns or list(result["items"][0] if result["items"] else ()))
+
+
+def _document(value: msgspec.Struct | None) -> Document:
+    return msgspec.json.decode(msgspec.json.encode(value)) or {}
+
+
+def _render(template: str | Callable[[Document], View], document: Document) -> View:
+    return template.format_map(document) if isinstance(template, str) else template(document)

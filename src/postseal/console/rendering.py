@@ -1,0 +1,148 @@
+"""Turns pages into responses: templates, their filters, static files and security headers.
+
+Templates escape every value, and no filter returns markup.
+"""
+
+import hashlib
+import json
+import re
+import time
+from functools import cache
+from http import HTTPStatus
+from importlib.resources import files
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from postseal.console.visit import HIDDEN, NONE, Page, Visit
+from postseal.delivery.destinations import ADVICE
+from postseal.errors import Reason, Refusal
+from postseal.http.responses import NO_STORE, Header, Response, from_content, problem
+from postseal.registry.operation import from_milliseconds
+
+HEADERS: Final[tuple[Header, ...]] = (
+    (
+        b"content-security-policy",
+        (
+            b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+            b"form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+        ),
+    ),
+    (b"x-content-type-options", b"nosniff"),
+    (b"referrer-policy", b"same-origin"),  # With `no-referrer`, forms would send `Origin: null`.
+    (b"cross-origin-opener-policy", b"same-origin"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+)
+MEDIA_TYPES: Final = {"console.css": "text/css", "console.js": "text/javascript", "logo.svg": "image/svg+xml"}
+WORDS: Final = {"id": "ID", "keyid": "key ID", "url": "URL", "ms": "", "s": "(seconds)"}
+
+
+class StaticFile(NamedTuple):
+    """A file whose path contains its hash, so that browsers can keep it for good."""
+
+    path: str
+    response: Response
+
+
+@cache
+def static_files() -> dict[str, StaticFile]:
+    """Read the static files, by name."""
+    found: dict[str, StaticFile] = {}
+    for name, media_type in MEDIA_TYPES.items():
+        content = (files("postseal.console") / "static" / name).read_bytes()
+        response = from_content(content, media_type, *HEADERS, (b"cache-control", b"max-age=31536000, immutable"))
+        found[name] = StaticFile(f"/static/{hashlib.sha256(content).hexdigest()[:12]}-{name}", response)
+    return found
+
+
+def render(page: Page, visit: Visit | None = None) -> Response:
+    """Build the response for a page. Without a visit the page has no navigation."""
+    template = _environment().get_template(page.template)
+    html = template.render(page.variables, visit=visit, http_status=HTTPStatus(page.status))
+    return from_content(html.encode(), "text/html; charset=utf-8", NO_STORE, *HEADERS, status=page.status)
+
+
+def redirect(path: str, *headers: Header) -> Response:
+    """Send the browser to another page."""
+    return Response(HTTPStatus.SEE_OTHER, ((b"location", path.encode()), NO_STORE, *headers), b"")
+
+
+@cache
+def _environment() -> Environment:
+    environment: Any = Environment(
+        loader=PackageLoader("postseal.console"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        auto_reload=False,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    filters = (number, compact, duration, relative, utc, label, sentence, meaning, plain, json_tokens)
+    environment.filters.update({each.__name__: each for each in filters})
+    environment.globals.update(static=static_files(), ADVICE=ADVICE, HIDDEN=HIDDEN, NONE=NONE)
+    return environment
+
+
+def number(value: int) -> str:
+    """Format 1234 as `1,234`."""
+    return f"{value:,}"
+
+
+def compact(value: float) -> str:
+    """Format 1200 as `1.2k`."""
+    size, unit = next((each for each in ((1e9, "G"), (1e6, "M"), (1e3, "k")) if value >= each[0]), (1, ""))
+    return f"{round(value / size, 1):g}{unit}"
+
+
+def duration(seconds: float) -> str:
+    """Format a duration in its largest whole unit."""
+    size, unit = next((each for each in ((86_400, "d"), (3600, "h"), (60, "min")) if seconds >= each[0]), (1, "s"))
+    return f"{int(seconds // size)} {unit}"
+
+
+def relative(at_ms: int) -> str:
+    """Format a time as `5 min ago` or `in 3 d`."""
+    age_s = time.time() - at_ms / 1000
+    if abs(age_s) < 1:
+        return "now"
+    return f"{duration(age_s)} ago" if age_s > 0 else f"in {duration(-age_s)}"
+
+
+def utc(at_ms: int, pattern: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
+    """Format a time in UTC."""
+    return format(from_milliseconds(at_ms), pattern)
+
+
+def label(name: str) -> str:
+    """Turn a field's name, such as `expiresAtMs` or `overlap_s`, into words."""
+    words = re.sub(r"(?=[A-Z])|[_-]", " ", name).lower().split()
+    text = " ".join(WORDS.get(word, word) for word in words).strip().removesuffix(" at")
+    return text[:1].upper() + text[1:]
+
+
+def sentence(text: str) -> str:
+    """Capitalise and end a message that was written for the command line."""
+    return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?")) else ".")
+
+
+def meaning(reason: str) -> str:
+    """Explain a refusal's reason."""
+    return problem(Refusal(Reason(reason), bytes(16))).title
+
+
+def plain(value: object) -> str:
+    """Format untrusted data on one line. Invisible characters, which can reorder or hide text, become escapes."""
+    text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
+
+
+_JSON_TOKEN = re.compile(
+    r'(?P<key>"(?:[^"\\]|\\.)*"(?=:))|(?P<string>"(?:[^"\\]|\\.)*")|(?P<literal>[\w.+-]+)|[^"\w-]+'
+)
+
+
+def json_tokens(value: object) -> list[tuple[str | None, str]]:
+    """Format a value as indented JSON, split into pairs of a syntax class and its text."""
+    tokens = _JSON_TOKEN.finditer(msgspec.json.format(msgspec.json.encode(value)).decode())
+    return [(token.lastgroup, plain(token[0]) if token.lastgroup else token[0]) for token in tokens]

@@ -1,0 +1,194 @@
+"""Console sessions, and the one-time links that start them.
+
+The database stores only the SHA-256 of a link or a session cookie. A session that began with a credential also keeps
+that credential, encrypted with the cookie, and verifies it for every request. Revoking it therefore ends the session.
+Another way to sign in, such as OIDC, only has to build a `Grant` and call `_start`.
+"""
+
+import hashlib
+import hmac
+import secrets
+from datetime import timedelta
+from typing import Annotated, Final, LiteralString
+
+from msgspec import Struct, structs
+from nacl.secret import SecretBox
+
+from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
+from postseal.errors import Reason, Refused
+from postseal.registry.authentication import Authenticator, Role, require_role
+from postseal.registry.operation import (
+    Id,
+    Operator,
+    Request,
+    Result,
+    SecretResult,
+    decode_rows,
+    doc,
+    operation,
+    record_event,
+)
+from postseal.settings import Settings
+
+LINK_PREFIX: Final = "psl_"
+LINK_LIFETIME: Final = timedelta(minutes=15)
+SESSION_LIFETIME: Final = timedelta(hours=12)
+
+
+class Grant(Struct, frozen=True):
+    """The rights of a link or a session. Without a tenant they equal direct access to the database."""
+
+    tenant: str | None
+    account: str
+    may_write: bool
+    may_read_payloads: bool
+    encrypted_credential: bytes | None = None
+    projects: list[str] | None = None
+    """Looked up for each request. None only without a tenant."""
+
+
+INSERT: LiteralString = """
+WITH expired AS (
+    DELETE FROM console_sessions WHERE expires_at < now()
+)
+INSERT INTO console_sessions (secret_hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_credential,
+                              expires_at)
+VALUES (%(hash)s, %(is_link)s, %(tenant)s, %(account)s, %(may_write)s, %(may_read_payloads)s, %(encrypted_credential)s,
+        now() + %(lifetime)s)
+"""
+USE_LINK: LiteralString = """
+DELETE FROM console_sessions WHERE secret_hash = %s AND is_link AND now() < expires_at
+RETURNING tenant, account, may_write, may_read_payloads
+"""
+FIND: LiteralString = """
+SELECT tenant, account, may_write, may_read_payloads, encrypted_credential,
+       CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END AS projects
+FROM console_sessions s WHERE secret_hash = %s AND NOT is_link AND now() < expires_at
+"""
+
+
+def _hash(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()
+
+
+def _box(cookie: str) -> SecretBox:
+    return SecretBox(hmac.digest(cookie.encode(), b"credential", "sha256"))
+
+
+def csrf_token(cookie: str) -> str:
+    """Return the token that the session's forms must include."""
+    return hmac.digest(cookie.encode(), b"csrf", "sha256").hex()
+
+
+async def _insert(connection: Connection, secret: str, grant: Grant, *, is_link: bool) -> None:
+    row = {"hash": _hash(secret), "is_link": is_link, "lifetime": LINK_LIFETIME if is_link else SESSION_LIFETIME}
+    await connection.execute(INSERT, structs.asdict(grant) | row)
+
+
+async def _start(connection: Connection, cookie: str, grant: Grant) -> None:
+    await _insert(connection, cookie, grant, is_link=False)
+    detail = {"readOnly": not grant.may_write, "payloads": grant.may_read_payloads}
+    await record_event(connection, tenant=grant.tenant, account=grant.account, action="console.sign-in", detail=detail)
+
+
+class Sessions:
+    """Starts, finds and ends sessions. Failures count against the peer's limit. Raises Refused and Unavailable."""
+
+    def __init__(self, database: Database, authenticator: Authenticator, settings: Settings) -> None:
+        self._database = database
+        self._authenticator = authenticator
+        self._settings = settings
+
+    async def start_with_link(self, peer: str, token: str) -> str:
+        """Use up a link and return the new session's cookie."""
+        cookie = secrets.token_urlsafe(32)
+
+        async def use_link(connection: Connection) -> None:
+            grants = await decode_rows(await connection.execute(USE_LINK, [_hash(token)]), Grant)
+            if not grants:
+                raise Refused(Reason.UNAUTHENTICATED, "the link is used or expired: run `postseal console login` again")
+            await _start(connection, cookie, grants[0])
+
+        charged = await self._authenticator.charge(peer)
+        await self._database.transact(use_link, tenant=UNKNOWN_TENANT)
+        self._authenticator.refund(charged)
+        return cookie
+
+    async def start_with_credential(self, peer: str, credential: str, *, write: bool, read_payloads: bool) -> str:
+        """Verify an operator's credential and return the new session's cookie."""
+        caller = await self._authenticator.identify(peer, credential)
+        require_role(caller, Role.OPERATOR)
+        cookie = secrets.token_urlsafe(32)
+        encrypted = bytes(_box(cookie).encrypt(credential.encode()))
+        grant = Grant(caller.tenant, caller.account, write, read_payloads, encrypted)
+        await self._database.transact(lambda connection: _start(connection, cookie, grant), tenant=caller.tenant)
+        return cookie
+
+    async def find(self, peer: str, cookie: str) -> Grant:
+        """Return the current rights of a session, within the limits that the settings put on all sessions."""
+
+        async def find_session(connection: Connection) -> list[Grant]:
+            return await decode_rows(await connection.execute(FIND, [_hash(cookie)]), Grant)
+
+        charged = await self._authenticator.charge(peer)
+        grants = await self._database.transact(find_session, tenant=UNKNOWN_TENANT)
+        if not grants:
+            raise Refused(Reason.UNAUTHENTICATED, "the session has ended: sign in again")
+        self._authenticator.refund(charged)
+        [grant] = grants
+        if grant.encrypted_credential:
+            caller = await self._authenticator.identify(peer, _box(cookie).decrypt(grant.encrypted_credential).decode())
+            require_role(caller, Role.OPERATOR)
+            grant = structs.replace(grant, tenant=caller.tenant, projects=sorted(caller.projects))
+        return structs.replace(
+            grant,
+            may_write=grant.may_write and not self._settings.console_read_only,
+            may_read_payloads=grant.may_read_payloads and self._settings.console_payloads,
+        )
+
+    async def end(self, cookie: str) -> None:
+        """Delete a session."""
+        query = "DELETE FROM console_sessions WHERE secret_hash = %s"
+        await self._database.transact(lambda each: each.execute(query, [_hash(cookie)]), tenant=UNKNOWN_TENANT)
+
+
+class NewLink(Request):
+    """The rights of a session."""
+
+    read_only: Annotated[bool, doc("The session cannot change anything.")] = False
+    no_payloads: Annotated[bool, doc("The session sees no payloads. Implies --read-only.")] = False
+    account: Annotated[Id | None, doc("The name in the audit log. Default: your own.")] = None
+
+
+class Link(SecretResult):
+    """A sign-in link. Browsers do not send the part after `#`, so the token reaches no access log."""
+
+    link: str
+
+
+@operation("POST", command="console login [TENANT]", show="{link}")
+async def create_link(operator: Operator, request: NewLink) -> Link:
+    """Print a sign-in link. It works once, within 15 minutes. Without a tenant, it opens all tenants."""
+    # A session that may write could reach payloads by creating a consumer's credential.
+    read_only, payloads = request.read_only or request.no_payloads, not request.no_payloads
+    grant = Grant(operator.tenant_filter, request.account or operator.account, not read_only, payloads)
+    token = LINK_PREFIX + secrets.token_urlsafe(32)
+    await _insert(operator.connection, token, grant, is_link=True)
+    await operator.audit("console.login", account=grant.account, readOnly=read_only, payloads=payloads)
+    settings = operator.settings
+    host = "[::1]" if ":" in settings.console_host else "127.0.0.1"
+    return Link(f"{settings.console_url or f'http://{host}:{settings.console_port}'}/sign-in#{token}")
+
+
+class Ended(Result):
+    """The number of deleted sessions and links."""
+
+    ended: int
+
+
+@operation("POST", command="console logout [TENANT]", show="{ended} ended")
+async def end_sessions(operator: Operator, _: Request) -> Ended:
+    """End all sessions and unused links. With a tenant, end only those that are limited to it."""
+    ended = await operator.execute("DELETE FROM console_sessions WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s")
+    await operator.audit("console.logout", sessions=ended)
+    return Ended(ended)

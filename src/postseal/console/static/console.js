@@ -1,0 +1,137 @@
+// Every page works without this script. It opens forms in a dialog, applies filters at once and keeps pages current.
+
+const REFRESH_MS = 3000;
+const TOAST_MS = 6000;
+
+const $ = (selector, root = document) => root.querySelector(selector);
+const dialog = $("dialog");
+const liveButton = $("#live");
+let hasChanged = false;
+let latestRefresh = 0;
+let toastTimer;
+
+async function load(url, options) {
+  const response = await fetch(url, options);
+  if (response.redirected) location.assign(response.url); // The session has ended.
+  return new DOMParser().parseFromString(await response.text(), "text/html");
+}
+
+function toast(text) {
+  $("#toast").textContent = text;
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => $("#toast").replaceChildren(), TOAST_MS);
+}
+
+async function openDialog(url, options) {
+  try {
+    const panel = $(".panel", await load(url, options));
+    const message = $("[data-toast]", panel);
+    if (message) {
+      toast(message.textContent);
+      return dialog.close();
+    }
+    dialog.replaceChildren(panel);
+    if (!dialog.open) dialog.showModal();
+    ($("form > .field [id^=field-]", dialog) ?? $("[data-close]", dialog)).focus();
+  } catch {
+    dialog.close();
+    toast("The service did not respond. Check the state before you try again.");
+  }
+}
+
+// A refresh must not move a row under the pointer, take the focus or drop a selection.
+function isInUse() {
+  return dialog.open || !getSelection().isCollapsed || $("[data-live] :is(:focus, tbody:hover, svg:hover, a:hover)");
+}
+
+async function refresh({ force }) {
+  const number = ++latestRefresh;
+  const page = await load(location.href).catch(() => null);
+  if (number !== latestRefresh) return;
+  const [regions, fresh] = [document, page].map((root) => root?.querySelectorAll("[data-live]") ?? []);
+  const isCurrent = regions.length > 0 && regions.length === fresh.length;
+  $("#stale").hidden = isCurrent || force;
+  if (isCurrent && (force || !isInUse())) regions.forEach((region, index) => region.replaceWith(fresh[index]));
+  // The change may have deleted the object that this page shows.
+  if (page && force && !isCurrent) location.assign($(".parent")?.href ?? location.href);
+}
+
+async function keepCurrent() {
+  if (!localStorage.paused && !document.hidden && !isInUse()) await refresh({ force: false });
+  setTimeout(keepCurrent, REFRESH_MS);
+}
+
+function setPaused(isPaused) {
+  localStorage.paused = isPaused ? "yes" : "";
+  liveButton.ariaPressed = String(!isPaused);
+}
+
+document.addEventListener("click", (event) => {
+  const target = event.target.closest("a, button");
+  if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  if (target.matches("[data-dialog]")) {
+    event.preventDefault();
+    target.closest("details")?.removeAttribute("open");
+    openDialog(target.href);
+  } else if (target.matches("dialog [data-close]")) {
+    event.preventDefault();
+    dialog.close();
+  } else if (target.matches("[data-copy]")) {
+    navigator.clipboard.writeText(target.previousElementSibling.textContent).then(() => (target.textContent = "Copied"));
+  } else if (target === liveButton) {
+    setPaused(!localStorage.paused);
+    if (!localStorage.paused) refresh({ force: false });
+  }
+});
+
+// A click anywhere in a row follows the row's first link.
+document.addEventListener("click", ({ target }) => {
+  if (target.closest("a, button") || !getSelection().isCollapsed) return;
+  target.closest("tr")?.querySelector("td:first-child > a")?.click();
+});
+
+document.addEventListener("change", ({ target }) => {
+  if (target.matches(".filters select")) target.form.requestSubmit();
+});
+
+document.addEventListener("keydown", (event) => {
+  if (event.key === "/" && !event.target.closest("input, textarea, dialog") && $(".filters input[type=search]")) {
+    event.preventDefault();
+    $(".filters input[type=search]").focus();
+  }
+});
+
+dialog?.addEventListener("submit", (event) => {
+  event.preventDefault();
+  $("button[type=submit]", event.target).disabled = true;
+  hasChanged = true;
+  openDialog(event.target.getAttribute("action"), {
+    method: "POST",
+    headers: { "Content-Type": "application/x-www-form-urlencoded" }, // The default has a charset, which is refused.
+    body: new URLSearchParams(new FormData(event.target)),
+  });
+});
+
+dialog?.addEventListener("close", () => {
+  if (!dialog.open) dialog.replaceChildren(); // A result can contain a secret.
+  if (hasChanged && $("[data-live]")) refresh({ force: true });
+  hasChanged = false;
+});
+
+if (liveButton) {
+  liveButton.hidden = false;
+  setPaused(Boolean(localStorage.paused));
+  setTimeout(keepCurrent, REFRESH_MS);
+}
+
+// Signing in takes a click, so that a chat program's link preview cannot use up the link.
+function takeLink() {
+  if (!$("#secret") || !location.hash) return;
+  $("#secret").value = location.hash.slice(1);
+  history.replaceState(null, "", location.pathname);
+  $("#with-credential").hidden = true;
+  $("#with-link").hidden = false;
+  $("button[type=submit]").focus();
+}
+addEventListener("hashchange", takeLink);
+takeLink();

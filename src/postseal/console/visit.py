@@ -1,0 +1,133 @@
+"""One request of a signed-in operator. Pages get their rights, their time limit and their redaction from here."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final, LiteralString, TypeVar, cast
+from urllib.parse import urlencode, urlsplit
+
+from msgspec import Struct, structs
+
+from postseal.console.sessions import Grant
+from postseal.database.transaction import SET_PLANS
+from postseal.errors import Reason, Refused
+from postseal.registry.operation import In, Operation, Operator, Out, Request, Row, load_operations
+from postseal.service.compose import Service
+
+NONE: Final = "-"
+"""Stands for no tenant or no project in a path."""
+PAGE_ROWS = 50
+LIMIT_TIME: LiteralString = "SELECT set_config('statement_timeout', '2s', true)"
+PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text"}
+HIDDEN: Final = "(hidden)"
+
+T = TypeVar("T")
+AnyOperation = Operation[Any, Any]
+
+
+class Page:
+    """A template and its variables."""
+
+    def __init__(self, template: str, status: int = 200, /, **variables: Any) -> None:
+        self.template = template
+        self.status = status
+        self.variables = variables
+
+
+@cache
+def operations() -> dict[str, AnyOperation]:
+    """Return the operations by names such as `devices.retire_device`. A session cannot create its own successor."""
+    return {
+        f"{each.function.__module__.rpartition('.')[2]}.{each.function.__name__}": each
+        for each in load_operations()
+        if each.command and not each.command.startswith("console ")
+    }
+
+
+@dataclass(frozen=True, repr=False)
+class Visit:
+    """A request for a page of a tenant and a project. Call `authorise` before anything else."""
+
+    service: Service
+    grant: Grant
+    csrf_token: str
+    tenant: str
+    project: str
+    path: str
+    query: Mapping[str, str]
+    form: Mapping[str, str] | None
+    """None unless the request is a POST."""
+
+    @property
+    def operator(self) -> Operator:
+        """The session's operator. Only a session of all tenants takes its tenant from the path."""
+        tenant = self.grant.tenant or (None if self.tenant == NONE else self.tenant)
+        return self.service.operator(self.grant.account, tenant, self.grant.projects)
+
+    async def authorise(self) -> None:
+        """Raise `not_found` unless the tenant and the project exist and are open to the session."""
+        query = """
+            SELECT FROM projects WHERE tenant = %(tenant)s AND project = %(project)s
+            AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
+        """
+        is_other_tenant = self.grant.tenant is not None and self.tenant not in (NONE, self.grant.tenant)
+        if is_other_tenant or not (self.project == NONE or await self.fetch(Request, query)):
+            raise Refused(Reason.NOT_FOUND, "this session has no such project")
+
+    def may_run(self, name: str) -> bool:
+        """Whether the session may try an operation. The operation itself checks the projects."""
+        operation = operations()[name]
+        is_reachable = bool(operation.paths) or self.grant.tenant is None
+        return is_reachable and (operation.method == "GET" or self.grant.may_write)
+
+    async def run(self, operation: Operation[In, Out], request: In) -> Out:
+        """Run an operation and redact its result. Each statement of a read has two seconds."""
+
+        async def read(operator: Operator) -> Out:
+            await operator.execute(LIMIT_TIME)
+            return await operation(operator, request)
+
+        if operation.method == "GET" and operation.atomic:
+            return self.redact(await self.operator.transact(read))
+        return self.redact(await operation(self.operator, request))
+
+    async def fetch(
+        self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any
+    ) -> list[Row]:
+        """Like `Operator.fetch` with the parameter `project`, but on indexes only, within two seconds, and redacted."""
+
+        async def read(operator: Operator) -> list[Row]:
+            await operator.execute(f"{LIMIT_TIME}, {SET_PLANS}")
+            return await operator.fetch(row_type, query, request, **values, project=self.project)
+
+        return self.redact(await self.operator.transact(read))
+
+    def redact(self, value: T, name: str = "") -> T:
+        """Remove payloads unless the session may read them. A URL keeps only its host, as it can contain a token."""
+        if self.grant.may_read_payloads or value is None:
+            return value
+        redacted: Any = value
+        if name in PAYLOAD_FIELDS:
+            redacted = HIDDEN
+        elif name == "url":
+            url = urlsplit(str(value))
+            redacted = f"{url.scheme}://{url.hostname}/…"
+        elif isinstance(value, Struct):
+            fields = structs.asdict(value).items()
+            redacted = structs.replace(value, **{field: self.redact(each, field) for field, each in fields})
+        elif isinstance(value, list):
+            redacted = [self.redact(each) for each in cast("list[Any]", value)]
+        return redacted
+
+    def url(self, page: str, /, **parameters: object) -> str:
+        """Link to a page of this project."""
+        return _with_query(f"/{self.tenant}/{self.project}/{page}", parameters)
+
+    def here(self, **changes: object) -> str:
+        """Link to the start of this list with some parameters changed. None removes a parameter."""
+        return _with_query(self.path, {**self.query, "before": None, "after": None, **changes})
+
+
+def _with_query(path: str, parameters: Mapping[str, object]) -> str:
+    query = urlencode({name: value for name, value in parameters.items() if value not in (None, "")})
+    return f"{path}?{query}" if query else path

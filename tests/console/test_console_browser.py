@@ -1,0 +1,262 @@
+"""The console in Chromium. Every test also fails on a script error or a violation of the content security policy.
+
+Live updates are paused unless a test is about them, so that a page changes only after an action.
+"""
+
+import json
+import shutil
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from importlib.resources import files
+from urllib.parse import quote
+
+import pytest
+from console_site import HOSTILE, ConsoleSite, Tenant
+from playwright.sync_api import Locator, Page, expect, sync_playwright
+
+from fleet import issue
+from outgoing import decision, insert_intent
+from until import PATIENCE_S
+
+AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
+RUN_AXE = """async (options) => (await axe.run({resultTypes: ['violations'], preload: false, ...options}))
+    .violations.map((each) => `${each.id}: ${each.nodes[0].html}`)"""
+DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 360, "height": 740}
+
+
+@pytest.fixture(scope="module")
+def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
+    """One signed-in tab, and its errors. Playwright's event loop must end before other modules run theirs."""
+    chromium = shutil.which("chromium")
+    assert chromium, "These tests need Chromium: apt-get install chromium"
+    expect.set_options(timeout=PATIENCE_S * 1000)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
+        page, errors = browser.new_page(base_url=site.url, viewport=DESKTOP), list[str]()
+        page.set_default_timeout(PATIENCE_S * 1000)
+        page.add_init_script("localStorage.paused = 'yes'")
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
+        yield page, errors
+        browser.close()
+
+
+@pytest.fixture
+def page(site: ConsoleSite, tab: tuple[Page, list[str]]) -> Iterator[Page]:
+    """The tab, with a session for all tenants."""
+    page, errors = tab
+    errors.clear()
+    if not page.context.cookies():
+        page.goto(site.link())
+        follow(page, page.get_by_role("button", name="Continue"))
+    yield page
+    assert errors == []
+
+
+def follow(page: Page, target: Locator | str) -> None:
+    """Click a link, and wait until the next page's script has run."""
+    with page.expect_event("load"):
+        (page.get_by_role("link", name=target).first if isinstance(target, str) else target).click()
+
+
+def open_form(page: Page, button: str, row: str = "") -> Locator:
+    scope = page.locator("tr", has_text=row) if row else page.locator("main")
+    link = scope.locator(f"a[data-dialog]:text-is('{button}')").first
+    if not link.is_visible():
+        page.locator(".menu summary").click()
+    link.click()
+    expect(page.locator("dialog form")).to_be_visible()
+    return page.locator("dialog")
+
+
+def submit(page: Page, **fields: str) -> str:
+    """Fill in and submit the dialog, and wait for the page to show the change. Returns the result's text."""
+    for name, value in fields.items():
+        page.locator(f"#field-{name}").evaluate("(input, value) => input.value = value", value)
+    page.locator("main h1").evaluate("(heading) => heading.id = 'before'")
+    page.locator("dialog button[type=submit]").click()
+    page.wait_for_selector("dialog form", state="detached")
+    result = page.evaluate("document.querySelector('dialog[open], #toast').innerText")
+    page.keyboard.press("Escape")
+    page.wait_for_selector("#before", state="detached")
+    return result
+
+
+def act(page: Page, button: str, row: str = "", **fields: str) -> str:
+    open_form(page, button, row)
+    return submit(page, **fields)
+
+
+def check_accessibility(page: Page) -> None:
+    """Run axe-core in light colours. Then check the contrast and the width on a phone in dark colours."""
+    page.evaluate(AXE)
+    assert page.evaluate(RUN_AXE, {}) == [], page.url
+    page.emulate_media(color_scheme="dark")
+    page.set_viewport_size(PHONE)
+    assert page.evaluate(RUN_AXE, {"runOnly": ["color-contrast", "link-name"]}) == [], page.url
+    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], page.url
+    page.emulate_media(color_scheme="light")
+    page.set_viewport_size(DESKTOP)
+
+
+@pytest.mark.parametrize(
+    "section", ["now", "devices", "events", "deliveries", "destinations", "audit", "projects", "operations"]
+)
+def test_pages_are_accessible_and_hostile_strings_are_inert(page: Page, sample: Tenant, section: str):
+    for path in sample.pages():
+        if path.startswith(sample.base + section):
+            assert page.goto(path).status == 200
+            assert page.locator("#injected, body script").count() == 0
+            assert "\u202e" not in page.content()
+            check_accessibility(page)
+
+
+def test_hostile_input_is_shown_as_text(page: Page, sample: Tenant):
+    page.goto(f"{sample.base}deliveries?search={quote(HOSTILE)}")
+    expect(page.get_by_label("ID or idempotency key")).to_have_value(HOSTILE)
+    dialog = open_form(page, "New delivery")
+    for label in ("Destination", "Data"):
+        dialog.get_by_label(label).fill(HOSTILE)
+    dialog.get_by_role("button").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("Data: expected JSON")
+    expect(dialog.get_by_label("Data")).to_have_value(HOSTILE)
+    assert page.locator("#injected").count() == 0
+    check_accessibility(page)
+
+
+def test_find_a_silent_device_and_who_revoked_its_key(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "devices")
+    assert "--code pse_" in act(page, "Invite device", device="fan")
+    assert "pse_" not in page.content()
+    tomorrow = f"{datetime.now(UTC) + timedelta(days=1):%Y-%m-%dT%H:%M}"
+    assert "psf_" in act(page, "New fleet code", fleet="fans", max_devices="9", expires_at_ms=tomorrow)
+    follow(page, "Silent")
+    expect(page.locator("tbody .name")).to_have_text(["valve"])
+    follow(page, "valve")
+    expect(page.locator("main")).to_contain_text("This device is silent")
+    for button in ("Retire", "Revoke", "Invite with a new key", "Retire device"):
+        act(page, button)
+    expect(page.locator(".top .badge")).to_have_text("Retired")
+    follow(page, "History")
+    expect(page.locator("tr", has_text="key.revoke")).to_contain_text("os:ada")
+    assert tenant.changes()[2:] == ["key.retire", "key.revoke", "device.invite", "device.retire"]
+
+
+def test_close_gaps_and_follow_the_feed(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "devices/pump")
+    expect(page.locator("dd .count")).to_have_text("3\N{EN DASH}4")
+    act(page, "Close gaps", floor="4", reason="The disk was lost")
+    expect(page.locator("dd .count")).to_have_count(0)
+    act(page, "Retry all")
+    act(page, "Send command", kind="test.note", data='{"note": "hello"}')
+    expect(page.locator(".timeline")).to_contain_text("Command #2")
+    follow(page, "Events")
+    assert tenant.send(6) == 201
+    page.get_by_role("button", name="Live").click()
+    expect(page.locator("tbody td:first-child")).to_have_text(["pump #6", "pump #5", "pump #2", "pump #1"])
+
+
+def test_manage_subscriptions(page: Page, tenant: Tenant):
+    tenant.sql("UPDATE webhooks SET failures = 1, failing_since = now(), last_code = 'tls_failed' WHERE tenant = %s")
+    page.goto(tenant.base + "now")
+    expect(page.locator(".lines")).to_contain_text("valve is silent")
+    follow(page, page.locator("li", has_text="Webhook lake is failing").get_by_role("link"))
+    act(page, "Send now")
+    open_form(page, "Seek").get_by_label("Position").fill("1")
+    page.get_by_role("button", name="Continue").click()
+    expect(page.locator("dialog .notice")).to_contain_text("?")
+    submit(page)
+    assert "whsec_" in act(page, "New webhook", subscription="search", url="https://127.0.0.1/", start="now")
+    assert tenant.sql("SELECT position FROM subscription_cursors WHERE tenant = %s ORDER BY subscription") == [1, 2]
+
+
+def test_find_why_deliveries_failed_and_retry_one_destination(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "now")
+    follow(page, page.locator("li", has_text="3 dead letters for orders").get_by_role("link", name="View"))
+    assert "Redrive 3 dead letters?" in open_form(page, "Retry all").inner_text()
+    submit(page)
+    expect(page.locator("main")).to_contain_text("No deliveries")
+    assert tenant.sql("SELECT stream FROM settlements WHERE tenant = %s") == [tenant.ledger.stream]
+    page.goto(f"{tenant.base}deliveries/{tenant.deliveries[-1]}")
+    expect(page.locator(".notice.bad")).to_contain_text("The receiver failed")
+    expect(page.locator(".timeline")).to_contain_text("Attempt 2 failed status_5xx")
+    for button in ("Retry", "Send now", "Cancel"):
+        act(page, button)
+    expect(page.locator(".top .badge")).to_have_text("Cancelled")
+
+
+def test_change_many_deliveries(page: Page, tenant: Tenant):
+    insert_intent(tenant.site.access, tenant=tenant.name)
+    page.goto(f"{tenant.base}deliveries/{tenant.deliveries[0]}")
+    act(page, "Dismiss")
+    follow(page, "Deliveries")
+    act(page, "New delivery", destination="ledger", data=json.dumps(decision()))
+    for view, buttons in {
+        "Dead letters": ["Dismiss all"],
+        "Pending": ["Send all now", "Cancel all"],
+        "Unsigned": ["Cancel all"],
+    }.items():
+        follow(page, view)
+        for button in buttons:
+            act(page, button)
+        expect(page.locator("tbody tr")).to_have_count(0)
+    assert tenant.sql("SELECT state FROM settlements WHERE tenant = %s") == ["cancelled"] * 7
+
+
+def test_manage_a_destination(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations")
+    assert "whsec_" in act(page, "New destination", destination="billing", url="https://127.0.0.1/hook")
+    follow(page, "billing")
+    assert "address_refused" in act(page, "Test")
+    assert "whsec_" in act(page, "Rotate secret")
+    act(page, "Change", max_pending="7")
+    assert tenant.sql("SELECT unordered FROM destinations WHERE tenant = %s AND max_pending = 7") == [True]
+    act(page, "Disable")
+    act(page, "Enable")
+    follow(page, open_form(page, "Delete").get_by_role("button"))
+    expect(page.locator("tbody a.name")).to_have_text(["ledger", "orders"])
+    verbs = ("create", "test", "rotate-secret", "change", "disable", "enable", "disable", "delete")
+    assert tenant.changes() == [f"destination.{verb}" for verb in verbs]
+
+
+def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "audit/credentials")
+    act(page, "New credential", role="sender", account="shop")
+    act(page, "Revoke", "shop")
+    follow(page, "Holds")
+    act(page, "Place hold", hold="case-8", reason="A court order")
+    act(page, "Release", "case-7", reason="Settled")
+    act(page, "Set retention", days="30")
+    assert tenant.changes() == ["credential.create", "credential.revoke", "hold.place", "hold.release", "retention.set"]
+    follow(page, "Log")
+    with page.expect_event("load"):
+        page.get_by_label("Action").select_option("hold.release")
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Export").click()
+    assert json.loads(download.value.path().read_text())["account"] == "os:ada"
+
+
+def test_set_up_a_tenant(page: Page):
+    page.goto("/-/-/projects")
+    act(page, "New tenant", name="fresh")
+    act(page, "New project", "fresh", name="first")
+    follow(page, "first")
+    expect(page.locator("main")).to_contain_text("No refusals")
+    page.goto("/fresh/first/audit/keys")
+    act(page, "Create keys")
+    act(page, "Rotate")
+    expect(page.locator("tbody")).to_contain_text("Retiring")
+
+
+def test_sign_out_and_in_by_keyboard(page: Page, tenant: Tenant):
+    page.goto("/")
+    follow(page, page.get_by_role("button", name="Sign out"))
+    check_accessibility(page)
+    page.get_by_label("Operator credential").fill(
+        issue(tenant.site.access, tenant.name, None, ["apollo"], "operator").reveal()
+    )
+    with page.expect_event("load"):
+        for key in ("Tab", "Tab", "Space", "Enter"):
+            page.keyboard.press(key)
+    expect(page.locator(".account")).to_contain_text("Read-only")
+    page.context.clear_cookies()

@@ -1,0 +1,168 @@
+"""The console's lists, forms and counters, as a browser without scripts sees them."""
+
+import json
+import re
+from importlib.resources import files
+from pathlib import Path
+
+import pytest
+from console_site import NOTE, ConsoleSite, Tenant
+
+from outgoing import insert_intent
+from postseal.console import audit, deliveries, events, visit
+from postseal.console.charts import axis_top
+from postseal.registry import audit as audit_log
+from postseal.registry.counters import Outcomes, save
+
+DELIVERY = r'class="name">(\w+ #\d+)'
+EVENT = r'href="[^"]+/events/pump/(\d+)"'
+
+
+def test_every_operation_has_a_form(site: ConsoleSite, sample: Tenant):
+    visitor = site.sign_in()
+    paths = visitor.get(sample.base + "operations").find(r'href="([^"]+/operations/[^"]+)"')
+    assert len(paths) == len(visit.operations())
+    assert [path for path in paths if visitor.get(path).status not in (200, 404)] == []
+    assert sample.changes() == []
+
+
+def test_buttons_name_existing_operations_and_fields():
+    """A misspelt filter would be ignored, and widen a bulk change."""
+    for template in (files("postseal.console") / "templates").iterdir():
+        for name, arguments in re.findall(r'ui\.action\("([\w.]+)"([^)]*)', template.read_text()):
+            assert set(re.findall(r"(\w+)=", arguments)) <= visit.operations()[name].fields.keys(), name
+
+
+def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: Path):
+    """On the command line, this field is the name of a file."""
+    visitor, path, file = site.sign_in(), tenant.base + "operations/kinds.put_kind", tmp_path / "note.json"
+    file.write_text(json.dumps(NOTE))
+    assert visitor.post(path, schema=str(file)).status == 400
+    assert visitor.post(path, schema=file.read_text()).status == 200
+
+
+def test_a_bulk_change_confirms_the_filter_that_was_counted(site: ConsoleSite, tenant: Tenant):
+    visitor, path = site.sign_in(), tenant.base + "operations/dead_letters.dismiss_all"
+    question = visitor.post(path, destination="orders")
+    assert "Dismiss 3 dead letters?" in question.text
+    [confirmed] = question.find(r'name="confirmed" value="(\w+)"')
+    assert "Dismiss 4 dead letters?" in visitor.post(path, confirmed=confirmed).text
+    assert "Nothing matches" in visitor.post(path, destination="pump").text
+    assert tenant.changes() == []
+    assert "3 dismissed" in visitor.post(path, destination="orders", confirmed=confirmed).text
+
+
+@pytest.mark.parametrize("max_scanned", [2, 2000])
+def test_deliveries_are_filtered_and_paged(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch, max_scanned: int
+):
+    monkeypatch.setattr(deliveries, "MAX_SCANNED", max_scanned)
+    monkeypatch.setattr(deliveries, "PAGE_ROWS", 3)
+    visitor, key = site.sign_in(), sample.orders.rows()[0].idempotency_key
+    orders = [f"orders #{sequence}" for sequence in (5, 4, 3, 2, 1)]
+    for query, expected in {
+        "": ["ledger #1", *orders],
+        "destination=orders": orders,
+        "state=dead": ["ledger #1", *orders[2:]],
+        "state=dead&destination=orders": orders[2:],
+        "state=pending": orders[:2],
+        "state=pending&destination=orders": orders[:2],
+        "state=delivered": [],
+        "code=tls_failed": orders[:2],
+        f"search={key}": ["orders #1"],
+        f"search={key}&destination=orders": ["orders #1"],
+    }.items():
+        assert visitor.walk(f"{sample.base}deliveries?{query}", DELIVERY) == expected, query
+    found = visitor.get(f"{sample.base}deliveries?search={sample.deliveries[0]}")
+    assert found.headers["Location"] == f"{sample.base}deliveries/{sample.deliveries[0]}"
+
+
+def test_an_intent_says_why_it_waits(site: ConsoleSite, tenant: Tenant):
+    insert_intent(site.access, tenant=tenant.name)
+    visitor = site.sign_in()
+    [path] = visitor.get(tenant.base + "deliveries?state=unsigned").find(r'href="([^"]+/deliveries/[^"]+)"')
+    assert "Waiting for a worker to sign it." in visitor.get(path).text
+
+
+def test_events_are_filtered_and_paged(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(events, "PAGE_ROWS", 2)
+    monkeypatch.setattr(events, "MAX_EVENTS", 2)
+    visitor = site.sign_in()
+
+    def sequences(query: str) -> str:
+        return "".join(visitor.walk(f"{tenant.base}events?{query}", EVENT))
+
+    assert (sequences(""), sequences("device=pump"), sequences("device=valve")) == ("21", "521", "")
+    assert [tenant.send(4), tenant.send(3)] == [201, 201]  # 3 to 5 enter the feed as one range.
+    assert (sequences(""), sequences("kind=test.note")) == ("54321", "521")
+    tenant.sql("UPDATE identities SET accepted_at = to_timestamp(60 * sequence) WHERE tenant = %s")
+    tenant.sql("UPDATE feed_ranges SET appended_at = to_timestamp(60 * last_position) WHERE tenant = %s")
+    for device in ("", "pump"):
+        found = [sequences(f"device={device}&until_ms=1970-01-01T00:0{minute}") for minute in (0, 2, 9)]
+        assert found == ["", "21", "54321"]
+
+
+def test_an_event_is_verified_when_it_is_shown(site: ConsoleSite, tenant: Tenant):
+    visitor, path = site.sign_in(), tenant.base + "events/pump/3"
+    assert visitor.get(path).status == 404
+    assert tenant.send(3) == 201
+    assert "Signature verified" in visitor.get(path).text
+    tenant.sql("UPDATE payloads SET signature = sha512(signature), expires_at = '2000-01-01' WHERE tenant = %s")
+    assert "does not match" in visitor.get(path).text
+    tenant.run("retention.release_hold", hold="case-7", reason="closed")
+    assert "payload has expired" in visitor.get(path).text
+
+
+def test_changes_are_found_behind_any_number_of_envelopes(
+    site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(audit_log, "MAX_SCANNED", 1)
+    visitor = site.sign_in()
+    for query, action in (("", "hold.place"), ("action=kind.put", "kind.put"), ("outcome=refused", "envelope")):
+        assert visitor.get(f"{sample.base}audit?{query}").find(r'class="tag">([^<]+)')[:1] == [action]
+
+
+def test_an_export_says_where_it_continues(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(audit, "EXPORT_PAGE_ROWS", 1)
+    visitor = site.sign_in()
+    *lines, last = map(json.loads, visitor.get(sample.base + "audit/export?outcome=any").text.splitlines())
+    lines += map(json.loads, visitor.get(last["next"]).text.splitlines())
+    assert [line["id"] for line in lines] == sample.sql(
+        "SELECT id FROM audit_events WHERE tenant = %s ORDER BY id DESC"
+    )
+
+
+def test_invalid_parameters_are_explained(site: ConsoleSite, sample: Tenant):
+    visitor = site.sign_in()
+    for page in ("now?period=1y", "devices?search=%00", "events?until_ms=x", "deliveries?before=1", "events/pump/-1"):
+        assert visitor.get(sample.base + page).status == 400, page
+
+
+def test_a_slow_list_is_cancelled(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    visitor = site.sign_in()
+    monkeypatch.setattr(visit, "LIMIT_TIME", visit.LIMIT_TIME.replace("2s", "100ms"))
+    monkeypatch.setattr(audit, "ACTIONS", "SELECT pg_sleep(4)::text AS action")
+    reply = visitor.get(sample.base + "audit")
+    assert (reply.status, "narrow the filters" in reply.text) == (503, True)
+
+
+def test_counters_add_up_and_are_thinned_out(site: ConsoleSite, tenant: Tenant):
+    for width_s, days in ((60, 2), (1800, 2), (1800, 32)):
+        tenant.sql(
+            "INSERT INTO counters VALUES (%s, 'apollo', %s, now() - %s * interval '1 day', 'accepted', 1000)",
+            width_s,
+            days,
+        )
+    unsaved = Outcomes({(tenant.name, "apollo", "accepted"): 10})
+    for _ in range(2):
+        site.portal.call(save, site.service.delivery, unsaved)
+    assert tenant.sql("SELECT width_s FROM counters WHERE tenant = %s AND count = 1000") == [1800]
+    visitor = site.sign_in()
+    for period, accepted in (("1h", 13), ("24h", 13), ("7d", 1013), ("30d", 1013)):
+        assert (
+            f"Accepted: {accepted}. Duplicate: 0. Refused: 1." in visitor.get(f"{tenant.base}now?period={period}").text
+        )
+
+
+def test_an_axis_ends_at_a_round_number():
+    assert [axis_top(highest) for highest in (0, 3, 20, 21, 2301, 19_999)] == [2, 4, 20, 30, 3000, 20_000]
