@@ -131,6 +131,13 @@ class Unavailable(PostsealError):
     """The outcome is unknown. The same request can be retried."""
 
 
+class TenantFenced(Unavailable):
+    """The tenant is not active in this cell. Nothing was changed."""
+
+    def __init__(self) -> None:
+        super().__init__("the tenant is moving or has moved to another cell")
+
+
 class AdminError(PostsealError):
     """An administrative operation was refused with `not_found`, `conflict` or `request_invalid`."""
 

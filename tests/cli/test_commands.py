@@ -47,9 +47,9 @@ def test_tenants_and_projects_are_created_and_listed(on_database: Cli) -> None:
     listed = on_database("tenant", "list", "--json").document["items"]
     assert [(row["tenant"], row["createdAtMs"]) for row in listed] == [("acme", near_ms(0)), ("beta", near_ms(0))]
     header, acme, beta = on_database("tenant", "list").text.splitlines()
-    assert header.split() == ["tenant", "createdAt"]
+    assert header.split() == ["tenant", "createdAt", "state", "peerCell"]
     assert acme.startswith("acme    20")
-    assert acme.endswith("Z")
+    assert "Z  active" in acme
     assert beta.startswith("beta    20")
     projects = on_database("project", "list", "acme", "--json").document
     assert [row["project"] for row in projects["items"]] == ["apollo"]

@@ -98,6 +98,7 @@ PROBES: dict[str, dict[str, set[str]]] = {
     LOCK_STREAMS: {
         "streams_pkey": {"tenant", "stream"},
         "projects_pkey": {"tenant", "project"},
+        "fences_pkey": {"tenant"},
         "tenants_pkey": {"tenant"},
     },
     READ_KEYS: {"keys_pkey": {"tenant", "keyid"}},
@@ -113,7 +114,7 @@ def require_probes(access: Access, statement: str) -> None:
     """Assert that the plan uses only nested loops over index probes."""
     plan = planned(access, statement)
     assert plan.probes == sorted(PROBES[statement].items())
-    assert plan.filters == []
+    assert len(plan.filters) == (statement is LOCK_STREAMS)  # the fence
     scans = {kind for kind in plan.types if "Scan" in kind}
     assert scans <= {"Index Scan", "Index Only Scan", "Function Scan", "Subquery Scan", "CTE Scan"}
     assert not {kind for kind in plan.types if "Join" in kind or "Hash" in kind}

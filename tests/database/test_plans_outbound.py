@@ -99,6 +99,7 @@ DESTINATION = ("destinations_pkey", {"tenant", "stream"})
 HEALTH = ("destination_health_pkey", {"tenant", "stream"})
 NAME = ("destinations_tenant_project_destination_key", {"tenant", "project", "destination"})
 ID = ("deliveries_tenant_delivery_key", {"tenant", "delivery"})
+FENCE = ("fences_pkey", {"tenant"})
 INTENT = ("intents_pkey", {"tenant", "delivery"})
 
 
@@ -126,7 +127,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
-    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
+    ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),
     ("lock", LOCK_DESTINATIONS, [NAME, DESTINATION]),
     ("read settled", READ_SETTLED, [NAME, HEALTH]),
     (
@@ -167,6 +168,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
         "date",
         SET_EXPIRIES,
         [
+            FENCE,
             ("settlements_without_expiry", set()),
             DESTINATION,
             ("projects_pkey", {"tenant", "project"}),
@@ -178,7 +180,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     (
         "lock tenants",
         LOCK_TENANTS,
-        [("tenants_pkey", {"tenant"}), EXPIRED, ("holds_pkey", {"tenant"}), ("tenants_pkey", {"tenant"})],
+        [FENCE, ("tenants_pkey", {"tenant"}), EXPIRED, ("holds_pkey", {"tenant"}), ("tenants_pkey", {"tenant"})],
     ),
     ("delete expired", DELETE_EXPIRED, [EXPIRED, ("holds_pkey", {"tenant"}), PAYLOAD]),
     ("send now", SEND_NOW, [QUEUE, QUEUE]),

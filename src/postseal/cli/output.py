@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn, cast
 from uuid import UUID
 
-from postseal.errors import PostsealError, Unavailable
+from postseal.errors import PostsealError, TenantFenced, Unavailable
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
 
@@ -109,6 +109,8 @@ def one_line_errors() -> Generator[None]:
     """Report expected errors in one line and exit with 1. Bugs keep their traceback."""
     try:
         yield
+    except TenantFenced as error:
+        fail(f"{error}: see `postseal tenant list`")
     except Unavailable as error:
         fail(f"{error}. The outcome is unknown: check the state, then try again")
     except PostsealError as error:

@@ -241,9 +241,13 @@ def migrate(
         bool,
         Option("--new-deployment-key", help="Replace a lost deployment key. Push destinations then need new secrets."),
     ] = False,
+    cell: Annotated[
+        int | None, Option(min=0, max=4095, metavar="NUMBER", help="Number a new cell, so that tenants can move to it.")
+    ] = None,
 ) -> None:
     """Apply pending migrations as the database's owner. An embedded database migrates automatically."""
     from postseal.delivery.destination_secrets import deployment_key_file
+    from postseal.recovery.cells import number_cell
 
     key_file = deployment_key_file(session.settings)
     with session.access(creates=not plan) as access:
@@ -257,6 +261,8 @@ def migrate(
             migrations = access.migrate(new_passwords=new_passwords)
             # Only after migrating, which fails if the roles file, and therefore the key, is on another machine.
             _prepare_key(key_file, access, is_new=new_deployment_key)
+            if cell is not None:
+                run_until_signal(number_cell(access, cell))
     if new_deployment_key and not plan:
         session.transact(
             partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})

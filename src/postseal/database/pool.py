@@ -223,9 +223,12 @@ class Database:
         failures by `kind`, by default the name of `work`. A wrapper that serves several operations must pass it.
 
         Raises Unavailable if the database is unreachable or too slow, or the commit is not confirmed. Other database
-        errors propagate.
+        errors propagate. Raises TenantFenced for a tenant that is not active here; the service's own work must skip the
+        tenants in `fences` itself.
         """
-        return await self.exchange(lambda c: in_transaction(c, work), tenant=tenant, kind=kind or _name_of(work))
+        return await self.exchange(
+            lambda c: in_transaction(c, work, tenant), tenant=tenant, kind=kind or _name_of(work)
+        )
 
     def _log_failure(self, error: psycopg.Error, kind: str | None = None) -> None:
         now_s, name = asyncio.get_running_loop().time(), f"{kind} {type(error).__name__}"
@@ -244,7 +247,7 @@ class Database:
     async def exchange(
         self, work: Callable[[Connection], Coroutine[Any, Any, T]], *, tenant: str | None, kind: str = ""
     ) -> T:
-        """Like `transact`, but `work` begins and commits the transaction itself."""
+        """Like `transact`, but `work` begins and commits the transaction and checks the fence itself."""
         kind = kind or _name_of(work)
 
         async def run(connection: Connection) -> T:

@@ -24,7 +24,7 @@ from psycopg.rows import TupleRow
 
 from postseal.database import arrays
 from postseal.database.exchange import Call, Connection, Result, Statement, exchange
-from postseal.errors import Unavailable
+from postseal.errors import TenantFenced, Unavailable
 
 T = TypeVar("T")
 
@@ -93,6 +93,9 @@ BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS_AND_PLANS)())
 COMMIT: Final = Statement("COMMIT")()
 _ANY_BEGINNING: Final = (Statement(BEGIN)(), Statement(SET_BOUNDS)())
 _ROLLBACK: Final = Statement("ROLLBACK")()
+# A fence needs no lock: after setting it, `postseal tenant move` waits for the transactions that began earlier.
+_READ_FENCE: Final = Statement("SELECT true FROM fences WHERE tenant = %(tenant)s::text")
+_REQUIRE_ACTIVE: Final = Statement("SELECT require_active(%(tenant)s::text)")
 
 
 class NotBegun(psycopg.OperationalError):
@@ -110,16 +113,21 @@ async def beginning(connection: Connection) -> AsyncGenerator[None]:
         raise
 
 
-async def in_transaction(connection: Connection, work: Callable[[Connection], Awaitable[T]]) -> T:
+async def in_transaction(
+    connection: Connection, work: Callable[[Connection], Awaitable[T]], tenant: str | None = None
+) -> T:
     """Run `work` in a transaction and return its result once the commit is confirmed.
 
     An exception rolls the transaction back. After NotBegun nothing has changed. After any other OperationalError, or
-    Unavailable, the outcome is unknown.
+    Unavailable, the outcome is unknown. Raises TenantFenced unless `tenant` is active in this cell.
     """
+    fence = [_READ_FENCE(tenant=tenant.encode())] if tenant else []
     with CommitWitness(connection) as witness:
         try:
             async with beginning(connection):
-                await exchange(connection, _ANY_BEGINNING)
+                *_, last = await exchange(connection, [*_ANY_BEGINNING, *fence])
+            if fence and last.rows:
+                raise TenantFenced
             result = await work(connection)
             [committed] = await exchange(connection, [COMMIT])
             witness.require_commit(committed.tag)
@@ -129,16 +137,26 @@ async def in_transaction(connection: Connection, work: Callable[[Connection], Aw
     return result
 
 
-async def in_one_exchange(connection: Connection, calls: Sequence[Call]) -> list[Result]:
+async def in_one_exchange(connection: Connection, calls: Sequence[Call], tenant: str | None = None) -> list[Result]:
     """Like `in_transaction`, but run `calls` in a single round trip. Any exception closes the connection."""
+    begin = [*BEGINNING, _REQUIRE_ACTIVE(tenant=tenant.encode())] if tenant else BEGINNING
     with CommitWitness(connection) as witness:
         try:
-            _, _, *results, committed = await exchange(connection, [*BEGINNING, *calls, COMMIT])
+            *results, committed = await exchange(connection, [*begin, *calls, COMMIT])
             witness.require_commit(committed.tag)
-        except BaseException:
+        except BaseException as error:
             await abort(connection)
+            if isinstance(error, psycopg.errors.ObjectInUse):
+                raise TenantFenced from None
             raise
-    return results
+    return results[len(begin) :]
+
+
+async def require_active(connection: Connection, tenant: str) -> None:
+    """Raise TenantFenced unless the tenant is active in this cell. For transactions that learn their tenant late."""
+    [fence] = await exchange(connection, [_READ_FENCE(tenant=tenant.encode())])
+    if fence.rows:
+        raise TenantFenced
 
 
 async def _roll_back(connection: Connection, error: BaseException) -> None:

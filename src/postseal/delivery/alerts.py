@@ -211,7 +211,7 @@ class _Webhook(Struct):
 
 CREATE_FEEDS: LiteralString = """
 INSERT INTO alert_feeds (tenant)
-(SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds) ORDER BY tenant
+(SELECT tenant FROM tenants EXCEPT SELECT tenant FROM alert_feeds EXCEPT SELECT tenant FROM fences) ORDER BY tenant
 ON CONFLICT DO NOTHING
 """
 # A claim only spreads the work. The second comparison applies after the clock was set back.
@@ -221,6 +221,7 @@ WHERE tenant = (
     SELECT tenant FROM alert_feeds
     WHERE tenant > %(after)s AND (evaluated_at <= now() - make_interval(secs => %(every_s)s)
                                   OR evaluated_at > clock_timestamp())
+      AND tenant NOT IN (SELECT tenant FROM fences)
     ORDER BY tenant LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
 )
 RETURNING tenant

@@ -116,5 +116,7 @@ async def finish(connection: Connection, tenant: str) -> None:
 
 async def list_tenants(connection: Connection) -> list[str]:
     """Return the tenants that have unfinished broadcasts."""
-    cursor = await connection.execute("SELECT DISTINCT tenant FROM broadcasts WHERE request IS NOT NULL")
+    cursor = await connection.execute(
+        "SELECT DISTINCT tenant FROM broadcasts WHERE request IS NOT NULL EXCEPT SELECT tenant FROM fences"
+    )
     return [tenant for (tenant,) in await cursor.fetchall()]

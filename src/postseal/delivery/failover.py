@@ -135,7 +135,8 @@ UPDATE timelines SET seen_at = clock_timestamp() WHERE timeline = (
 # A receiver that is still overloaded asks for a new pause. Returns the number of locked rows that were skipped.
 END_PAUSES: LiteralString = """
 WITH paused AS MATERIALIZED (
-    SELECT tenant, stream FROM destination_health WHERE paused_until > clock_timestamp()
+    SELECT tenant, stream FROM destination_health
+    WHERE paused_until > clock_timestamp() AND tenant NOT IN (SELECT tenant FROM fences)
 ), locked_rows AS MATERIALIZED (
     SELECT h.ctid AS row_id FROM paused p JOIN destination_health h USING (tenant, stream)
     WHERE h.paused_until > clock_timestamp()
@@ -153,6 +154,7 @@ WITH scanned AS MATERIALIZED (
     FROM {table} WHERE ({key}) > ({after}) ORDER BY {key} LIMIT 1000
 ), late AS MATERIALIZED (
     SELECT * FROM scanned WHERE due_at > clock_timestamp() + longest AND due_at < 'infinity'
+      AND (SELECT true FROM fences WHERE fences.tenant = scanned.tenant) IS NULL
 ), locked_rows AS MATERIALIZED (
     SELECT t.ctid AS row_id, l.longest
     FROM late l JOIN {table} t USING ({key})

@@ -330,6 +330,7 @@ SELECT tenant, stream, array_agg(sequence)
 FROM (
     SELECT tenant, stream, sequence FROM queue
     WHERE expires_at <= statement_timestamp() AND (stage <> 'leased' OR due_at <= statement_timestamp())
+      AND (SELECT true FROM fences WHERE fences.tenant = queue.tenant) IS NULL
     ORDER BY expires_at LIMIT %(rows)s
 ) AS expired
 GROUP BY tenant, stream

@@ -200,7 +200,7 @@ FROM (
     JOIN feeds f USING (tenant, project)
     CROSS JOIN LATERAL (SELECT {is_due}) AS d (is_due)
 ) AS ranked
-WHERE is_due AND place <= %(per_tenant)s
+WHERE is_due AND place <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
 ORDER BY tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
 

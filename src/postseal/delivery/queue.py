@@ -271,7 +271,7 @@ async def claim(
         "lease": arrays.interval(timedelta(seconds=lease_s)),
         "token": arrays.uuid(token.bytes),
     }
-    rows = await _execute(connection, CLAIM[mode], parameters, commit=commit)
+    rows = await _execute(connection, CLAIM[mode], parameters, commit_for=tenant if commit else None)
     leases = [Lease(tenant, *row[3:-1], token=token, lease_ends=row[1], is_ordered=row[-1]) for row in rows if row[1]]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
@@ -404,7 +404,7 @@ async def settle(
         "delay_ms": arrays.int8s([round(each.delay_s * 1000) for each in settlements]),
         "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
     }
-    rows = await _execute(connection, SETTLE, parameters, commit=commit)
+    rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(
         fenced={(each.stream, each.sequence) for each in settlements}.difference(row[:2] for row in rows),
         changes=[StateChange(stream, state, lasted_s) for stream, _, state, lasted_s in rows if state is not None],
@@ -570,11 +570,11 @@ _parse_statement = cache(Statement)
 
 
 async def _execute(
-    connection: Connection, sql: LiteralString, parameters: dict[str, Any], *, commit: bool = False
+    connection: Connection, sql: LiteralString, parameters: dict[str, Any], *, commit_for: str | None = None
 ) -> list[TupleRow]:
-    """Run a statement in one round trip, with BEGIN and COMMIT if `commit`."""
-    if commit:
-        return (await in_one_exchange(connection, [_parse_statement(sql)(**parameters)]))[-1].rows
+    """Run a statement in one round trip. With `commit_for`, it is a whole transaction of that tenant."""
+    if commit_for:
+        return (await in_one_exchange(connection, [_parse_statement(sql)(**parameters)], commit_for))[-1].rows
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
         cursor = await connection.execute(sql, parameters, binary=True)

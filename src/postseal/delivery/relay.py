@@ -127,8 +127,7 @@ class Relay:
         count, after = 0, ""
 
         async def next_page(connection: Connection) -> list[str]:
-            query = "SELECT tenant FROM tenants WHERE tenant > %s ORDER BY tenant LIMIT 1000"
-            return [tenant for (tenant,) in await (await connection.execute(query, [after])).fetchall()]
+            return [tenant for (tenant,) in await (await connection.execute(ACTIVE_TENANTS, [after])).fetchall()]
 
         async def serve(shared: Iterator[str]) -> int:
             return sum([await self._serve(tenant) for tenant in shared if not stop.is_set()])
@@ -241,6 +240,10 @@ async def _sleep(seconds: float, stop: asyncio.Event) -> None:
         async with asyncio.timeout(seconds):
             await stop.wait()
 
+
+ACTIVE_TENANTS: LiteralString = """
+SELECT tenant FROM tenants WHERE tenant > %s AND tenant NOT IN (SELECT tenant FROM fences) ORDER BY tenant LIMIT 1000
+"""
 
 # Uncommitted rows, and deleted rows that an old snapshot can still see, keep their index entries. The search for a
 # tenant's first due intent must skip all of them, which can take seconds.

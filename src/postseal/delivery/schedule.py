@@ -94,7 +94,7 @@ LEFT JOIN LATERAL (
         WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL ({due_pushes}) AS q
-    WHERE d.disabled_at IS NULL AND (
+    WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL AND (
         SELECT h.paused_until > statement_timestamp() IS NOT TRUE FROM destination_health h
         WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
     )

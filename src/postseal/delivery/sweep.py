@@ -54,7 +54,7 @@ SET_EXPIRIES: LiteralString = """
 WITH ended AS MATERIALIZED (
     SELECT s.tenant, s.stream, s.sequence, s.settled_at
     FROM settlements s
-    WHERE NOT s.has_expiry
+    WHERE NOT s.has_expiry AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
     ORDER BY s.settled_at LIMIT %(most)s
     FOR NO KEY UPDATE SKIP LOCKED
 ), kept AS MATERIALIZED (
@@ -108,6 +108,7 @@ WITH scanned AS MATERIALIZED (
         ORDER BY p.expires_at LIMIT 1
     ) AS has_expired
     WHERE (SELECT true FROM holds h WHERE h.tenant = w.tenant ORDER BY h.hold LIMIT 1) IS NULL
+      AND (SELECT true FROM fences WHERE fences.tenant = w.tenant) IS NULL
     ORDER BY w.tenant LIMIT %(tenants)s
 ), locked AS MATERIALIZED (
     SELECT t.tenant FROM candidates s JOIN tenants t ON t.tenant BETWEEN s.tenant AND s.tenant

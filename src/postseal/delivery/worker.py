@@ -29,7 +29,7 @@ from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler
-from postseal.errors import StartupError, Unavailable
+from postseal.errors import StartupError, TenantFenced, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
 from postseal.registry.counters import Outcomes
@@ -400,8 +400,9 @@ class Worker:
         settle = partial(queue.settle, tenant=batch.tenant, settlements=list(results.values()), commit=True)
         try:
             settled = await self._database.exchange(settle, tenant=batch.tenant)
-        except Unavailable:
-            expired = {push for push in results if self._clock() >= push.leased_until_s}
+        except Unavailable as error:
+            is_fenced = isinstance(error, TenantFenced)
+            expired = {push for push in results if is_fenced or self._clock() >= push.leased_until_s}
             batch.counts.left += len(expired)
             batch.unsettled -= expired
         else:
@@ -502,7 +503,7 @@ class Worker:
             with _logging_errors("expiry_failed"):
                 for found in await self._database.transact(find_expired, tenant=None):
                     with _logging_errors("expiry_failed"):
-                        step = await self._database.transact(lambda c, found=found: expire(c, *found), tenant=None)
+                        step = await self._database.transact(lambda c, found=found: expire(c, *found), tenant=found[0])
                         settled += step.changed
 
 

@@ -299,9 +299,8 @@ class CommitConnection:
     ) -> tuple[Group, list[Verdict | None]]:
         with CommitWitness(connection) as witness:
             async with beginning(connection):
-                arrivals = [entry for entry in entries if isinstance(entry, Arrival)]
                 group = await open_group(
-                    connection, arrivals, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
+                    connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
                 )
             verdicts = [decide_entry(group, entry, self._window) for entry in entries]
             uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.retained}
@@ -343,11 +342,13 @@ def _is_retryable(error: Exception) -> bool:
 
 
 def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
-    """Add an entry's rows to the group and return its verdict, or None if another transaction has locked its stream.
+    """Add an entry's rows to the group and return its verdict, or None if its stream is locked elsewhere or fenced.
 
     Each envelope sees the effects of the earlier ones, as if it had its own transaction.
     """
     if isinstance(entry, AuditOnly):
+        if entry.caller.tenant in group.fenced:
+            return unavailable(entry.correlation_id, entry.event_identity)
         group.audits.append((entry, "refused", entry.reason))
         return Refusal(entry.reason, entry.correlation_id, entry.detail, event_identity=entry.event_identity)
     key, identity = entry.stream, entry.event_identity

@@ -90,6 +90,7 @@ class Group(Struct, frozen=True):
     keys: dict[tuple[str, str], KeyState] = {}  # by tenant and keyid; a missing key was removed
     identity_of_event: dict[tuple[StreamKey, bytes], bytes] = {}
     event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes] = {}
+    fenced: set[str] = set()  # tenants; read only for refusals, because their streams are missing anyway
 
     retained: list[Arrival] = []
     audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
@@ -104,6 +105,7 @@ FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, strea
 JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
 LEFT JOIN projects p ON p.tenant = s.tenant AND p.project = s.project
 LEFT JOIN tenants t ON t.tenant = s.tenant
+WHERE (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
 ORDER BY s.stream
 FOR NO KEY UPDATE OF s
 """
@@ -147,20 +149,25 @@ GROUP_BEGINNING = (BEGINNING[0], Statement(GROUP_BOUNDS)())
 _LOCK_STREAMS = Statement(LOCK_STREAMS)
 _LOCK_FREE_STREAMS = Statement(f"{LOCK_STREAMS} SKIP LOCKED")
 _READ_KEYS = Statement(READ_KEYS)
+_READ_FENCES = Statement("SELECT tenant FROM fences WHERE tenant = ANY (%(tenants)s::text[])")
 _LOOK_UP = Statement(LOOK_UP)
 
 
 async def open_group(
-    connection: Connection, arrivals: Sequence[Arrival], *, default_retention_s: int, skip_locked: bool
+    connection: Connection, entries: Sequence[Entry], *, default_retention_s: int, skip_locked: bool
 ) -> Group:
-    """Begin a transaction, lock the streams of `arrivals`, and read their keys and matching identities.
+    """Begin a transaction, lock the streams of `entries`, and read their keys and matching identities.
 
     With `skip_locked`, streams that another transaction has locked are missing from the result, and other locks have
-    the usual timeout.
+    the usual timeout. The streams of a fenced tenant are always missing.
     """
     group = Group()
+    arrivals = [entry for entry in entries if isinstance(entry, Arrival)]
+    refused = list({entry.caller.tenant for entry in entries if isinstance(entry, AuditOnly)})
+    read_fences = [_READ_FENCES(tenants=arrays.texts(refused))] if refused else []
     if not arrivals:
-        await exchange(connection, BEGINNING)
+        _, _, *fences = await exchange(connection, [*BEGINNING, *read_fences])
+        group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
         return group
     streams = list({each.stream for each in arrivals})
     keys = list({(each.stream.tenant, each.keyid) for each in arrivals})
@@ -179,7 +186,8 @@ async def open_group(
         event_ids=arrays.uuids([each.event_id for each in arrivals]),
         hashes=arrays.uuids([each.idempotency_hash for each in arrivals]),
     )
-    *_, locked, states, found = await exchange(connection, [*begin, lock, read, look_up])
+    _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
+    group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
     for tenant, stream, floor, contiguous, highest, above, retired, retention_s in locked.rows:
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
         kept_s = default_retention_s if retention_s is None else retention_s

@@ -400,14 +400,19 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
         raise ArchiveError(f"{archive} and this release's schema differ in the table {min(different)}.")
     await connection.execute(sql.SQL("TRUNCATE {}").format(tables))
 
-    order = TopologicalSorter[str]({name: [] for name in names})
-    async for name, referenced in await connection.execute(FOREIGN_KEYS):
-        order.add(name, referenced)
-    for name in order.static_order():
+    for name in await sort_tables(connection, names):
         await _load_table(connection, name, archive, manifest)
 
     await connection.execute(SET_SEQUENCES, [list(manifest.sequences), list(manifest.sequences.values())])
     await connection.execute(sql.SQL("ANALYZE {}").format(tables))
+
+
+async def sort_tables(connection: Connection, names: list[str]) -> list[str]:
+    """Order tables so that each follows the tables that it references."""
+    order = TopologicalSorter[str]({name: [] for name in names})
+    async for name, referenced in await connection.execute(FOREIGN_KEYS):
+        order.add(name, referenced)
+    return [name for name in order.static_order() if name in names]
 
 
 async def _load_table(connection: Connection, table: str, archive: Path, manifest: Manifest) -> None:

@@ -50,7 +50,8 @@ class Invariant(StrEnum):
 CHECKS: dict[str, LiteralString] = {}
 
 # Returns a name and a query for the checks that apply to every table, so that a new table needs no entry here.
-# * No sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal.
+# * No sequence is behind a column that it fills. Sequences ignore snapshots, so being ahead is normal. Stream ids
+#   from the range of another cell came with a tenant, and do not count.
 # * Each row's tenant exists.
 # Tables with row security are left out, because a read-only login cannot scan them.
 CATALOGUE_CHECKS: LiteralString = """
@@ -65,8 +66,10 @@ WITH columns AS (
 SELECT 'id sequences', string_agg(format($$
     SELECT 'numbers_behind', NULL, NULL, NULL, NULL, NULL,
            concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
-    FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I) AS t WHERE last_value + is_called::int <= used
-$$, generator, attname, relname), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
+    FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I WHERE %4$s) AS t WHERE last_value + is_called::int <= used
+$$, generator, attname, relname, CASE generator
+    WHEN 'stream_ids'::regclass THEN 'stream >> 40 = (SELECT last_value >> 40 FROM stream_ids)' ELSE 'true'
+END), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
 UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')

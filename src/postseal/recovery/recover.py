@@ -4,6 +4,7 @@ Recovery never resets an attempt count, cursor or replay floor, and never redriv
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -14,6 +15,7 @@ from psycopg.rows import TupleRow
 from postseal.database.pool import Database, connect
 from postseal.database.transaction import Connection
 from postseal.delivery.failover import begin_timeline, detect_rollback, last_rollback
+from postseal.errors import TenantFenced
 from postseal.recovery.verify import open_snapshot
 from postseal.registry.operation import record_event
 from postseal.registry.streams import COLUMNS, Stream, stream_of
@@ -161,8 +163,9 @@ async def recover(
         await connection.execute("COMMIT")
     released = 0
     for tenant in tenants if writes else ():
-        while count := await delivery.transact(partial(_release, tenant=tenant, account=account), tenant=None):
-            released += count
+        with suppress(TenantFenced):
+            while count := await delivery.transact(partial(_release, tenant=tenant, account=account), tenant=tenant):
+                released += count
     return Recovery(at, went_back, since, leases, dead_letters, gaps, quiet, released)
 
 

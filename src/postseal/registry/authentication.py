@@ -18,7 +18,7 @@ from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.errors import Reason, Refused
+from postseal.errors import Reason, Refused, TenantFenced
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.wire.identity import parse_credential, parse_signature
 
@@ -71,7 +71,8 @@ class CredentialVerifier(Protocol):
 
 
 FIND_CREDENTIAL: LiteralString = """
-SELECT secret_hash, tenant, account, device, role, projects
+SELECT secret_hash, tenant, account, device, role, projects,
+       (SELECT true FROM fences WHERE fences.tenant = credentials.tenant)
 FROM credentials
 WHERE credential_id = %(id)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
 """
@@ -97,7 +98,9 @@ class TokenVerifier:
             # An unknown id costs the same comparison as a known one.
             if not hmac.compare_digest(token.secret_hash, row[0] if row else bytes(32)) or row is None:
                 return None
-            _, tenant, account, device, role, projects = row
+            _, tenant, account, device, role, projects, is_fenced = row
+            if is_fenced:
+                raise TenantFenced
             return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
         identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or UNKNOWN_TENANT)

@@ -10,6 +10,7 @@ from typing import Any, LiteralString, NoReturn
 from uuid import UUID
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
+from postseal.database.transaction import require_active
 from postseal.errors import Reason, Refused
 from postseal.registry import credentials, devices, fleet_codes, keys
 from postseal.registry.authentication import Role, VerifiedIdentity
@@ -119,6 +120,7 @@ async def enrol(
         tenant, device, projects = invitation.tenant, invitation.device, invitation.projects
         if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
             _refuse()
+        await require_active(connection, tenant)
         is_repeat = invitation.keyid is not None
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
@@ -285,6 +287,7 @@ async def recover_credential(
         _refuse()
 
     async def work(connection: Connection) -> datetime:
+        await require_active(connection, tenant)
         # The key is looked up first, so that a stranger cannot lock the device.
         if not (
             await keys.find(connection, tenant, device, keyid) and await _lock_if_active(connection, tenant, device)

@@ -347,7 +347,7 @@ class FeedReader:
     async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
         async def read_feed(connection: Connection) -> list[tuple[Any, ...]]:
             async with beginning(connection):  # A read can be repeated on another connection.
-                return (await in_one_exchange(connection, [call]))[0].rows
+                return (await in_one_exchange(connection, [call], self._feed.tenant))[0].rows
 
         return await self._database.exchange(read_feed, tenant=self._feed.tenant)
 
@@ -384,7 +384,9 @@ WITH walked AS MATERIALIZED (
     SELECT f.tenant, f.project, least(f.head, (
                SELECT min(position) FROM subscription_cursors c WHERE c.tenant = f.tenant AND c.project = f.project
            )) AS acknowledged
-    FROM feeds f WHERE (f.tenant, f.project) > (%(tenant)s, %(project)s) ORDER BY f.tenant, f.project LIMIT %(feeds)s
+    FROM feeds f WHERE (f.tenant, f.project) > (%(tenant)s, %(project)s)
+      AND (SELECT true FROM fences WHERE fences.tenant = f.tenant) IS NULL
+    ORDER BY f.tenant, f.project LIMIT %(feeds)s
 ), removable AS MATERIALIZED (
     SELECT w.tenant, w.project, coalesce(first_kept.last_position - 1, w.acknowledged) AS through
     FROM walked w

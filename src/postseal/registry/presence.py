@@ -55,7 +55,7 @@ FROM (
     FROM jsonb_to_recordset(%(rows)s::jsonb)
          AS r (tenant text, device text, seen_s float8, accepted jsonb, refused jsonb, has_conflict boolean)
 ) AS a
-WHERE p.tenant = a.tenant AND p.device = a.device
+WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences WHERE fences.tenant = a.tenant) IS NULL
 """
 
 # `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.

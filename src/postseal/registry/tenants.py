@@ -29,10 +29,12 @@ async def create_tenant(operator: Operator, request: NewTenant) -> None:
 
 
 class Tenant(Result):
-    """A tenant."""
+    """A tenant. Its `state` in this cell is active, leaving, arriving or moved; `peerCell` is the other cell."""
 
     tenant: str
     created_at_ms: int
+    state: str
+    peer_cell: int | None
 
 
 class TenantList(Result):
@@ -41,10 +43,16 @@ class TenantList(Result):
     items: list[Tenant]
 
 
+LIST_TENANTS: LiteralString = """
+SELECT tenant, created_at, coalesce(state, 'active') AS state, peer AS peer_cell
+FROM tenants LEFT JOIN fences USING (tenant) ORDER BY tenant
+"""
+
+
 @operation("GET", command="tenant list")
 async def list_tenants(operator: Operator, _: Request) -> TenantList:
     """List all tenants."""
-    return TenantList(await operator.fetch(Tenant, "SELECT tenant, created_at FROM tenants ORDER BY tenant"))
+    return TenantList(await operator.fetch(Tenant, LIST_TENANTS))
 
 
 class NewProject(Request):

@@ -37,6 +37,27 @@ GRANT SELECT ON tenants TO {prefix}_ingest;
 GRANT SELECT (tenant) ON tenants TO {prefix}_delivery;
 GRANT SELECT (tenant), UPDATE (sweep_lock) ON tenants TO {prefix}_sweep;
 
+-- Tenants that this cell must not serve, because they are moving or have moved. Only `postseal tenant move` writes here.
+CREATE TABLE fences (
+    tenant text COLLATE "C" PRIMARY KEY,
+    state  text NOT NULL CHECK (state IN ('leaving', 'arriving', 'moved')),
+    move   uuid NOT NULL,
+    -- The number of the other cell.
+    peer   integer NOT NULL
+);
+GRANT SELECT ON fences TO {prefix}_admin, {prefix}_delivery, {prefix}_ingest, {prefix}_sweep;
+
+-- Aborts a transaction of a fenced tenant, for clients that do not wait for an answer before they commit.
+CREATE FUNCTION require_active(wanted_tenant text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF EXISTS (SELECT FROM postseal.fences WHERE tenant = wanted_tenant) THEN
+        RAISE object_in_use USING MESSAGE = 'the tenant is moving or has moved to another database: retry later';
+    END IF;
+    RETURN true;
+END $$;
+REVOKE ALL ON FUNCTION require_active FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION require_active(text) TO {prefix}_delivery, {prefix}_ingest;
+
 CREATE TABLE projects (
     tenant            text COLLATE "C" NOT NULL REFERENCES tenants,
     project           text COLLATE "C" NOT NULL CHECK (project ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
@@ -216,7 +237,8 @@ GRANT SELECT ON keysets TO {prefix}_delivery;
 
 -- Streams and events
 
--- Shared by streams and destinations, because both store their envelopes in `payloads`.
+-- Shared by streams and destinations, because both store their envelopes in `payloads`. The bits above the
+-- lowest 40 are the number of the cell, so a tenant keeps its ids when it moves.
 CREATE SEQUENCE stream_ids AS bigint;
 GRANT USAGE ON SEQUENCE stream_ids TO {prefix}_admin;
 
@@ -549,10 +571,10 @@ GRANT SELECT (tenant, delivery, project, destination, idempotency_key, expires_a
 -- An application reads nothing, and inserts only into its own projects.
 CREATE FUNCTION may_enqueue(wanted_tenant text, wanted_project text) RETURNS boolean
     LANGUAGE sql STABLE SECURITY DEFINER SET search_path = postseal, pg_temp
-    RETURN EXISTS (
-        SELECT FROM enqueue_logins
+    RETURN (
+        SELECT require_active(tenant) FROM enqueue_logins
         WHERE login = session_user AND tenant = wanted_tenant AND wanted_project = ANY (projects)
-    );
+    ) IS TRUE;
 REVOKE ALL ON FUNCTION may_enqueue FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION may_enqueue(text, text) TO {prefix}_enqueue;
 ALTER TABLE intents ENABLE ROW LEVEL SECURITY;

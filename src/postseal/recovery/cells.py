@@ -1,0 +1,97 @@
+"""Cells, and the owner's session for long work on one tenant.
+
+A cell is a database with some of the tenants. Its number is the high bits of its sequence `stream_ids`, so stream ids
+are unique across cells, and a backup includes the number.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, LiteralString
+
+import psycopg
+from psycopg import sql
+from psycopg.conninfo import make_conninfo
+from psycopg.rows import TupleRow
+
+from postseal.database.access import Access, connect_at_startup
+from postseal.database.migrate import check_durability, require_current_schema
+from postseal.database.pool import connect
+from postseal.database.transaction import BEGIN, CommitWitness, Connection
+from postseal.errors import AdminError, Reason
+
+CELL_BITS = 40
+
+# Both ends of a copy must print values in the same way. A session may wait long for the other cell or for a disk, and
+# must end soon after its client is killed.
+SESSION_SETTINGS: LiteralString = """
+SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
+    ('search_path', 'postseal'), ('row_security', 'off'), ('jit', 'off'), ('work_mem', '64MB'),
+    ('TimeZone', 'UTC'), ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('bytea_output', 'hex'),
+    ('client_encoding', 'UTF8'), ('lock_timeout', '15s'), ('statement_timeout', '0'), ('transaction_timeout', '0'),
+    ('idle_in_transaction_session_timeout', '0'), ('idle_session_timeout', '0'),
+    ('client_connection_check_interval', '1s')
+) AS wanted (name, value) USING (name)
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """The only session that moves or archives `tenant` in one cell. Statements get the parameter `tenant`."""
+
+    connection: Connection
+    prefix: str
+    number: int
+    tenant: str
+
+    async def query(self, statement: LiteralString | sql.Composed, **parameters: Any) -> list[TupleRow]:
+        """Run a statement and return its rows, if it has any."""
+        cursor = await self.connection.execute(statement, {"tenant": self.tenant, **parameters})
+        return await cursor.fetchall() if cursor.description else []
+
+    @asynccontextmanager
+    async def transaction(self, begin: LiteralString = BEGIN) -> AsyncGenerator[None]:
+        """Commit the block, or raise Unavailable. After any exception, the session must end."""
+        with CommitWitness(self.connection) as witness:
+            await self.connection.execute(begin)
+            yield
+            witness.require_commit((await self.connection.execute("COMMIT")).statusmessage)
+
+
+@asynccontextmanager
+async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
+    """Connect as the owner and lock the tenant for this session. Raises StartupError and AdminError."""
+    with connect_at_startup(access.owner) as checked:
+        require_current_schema(checked)
+        check_durability(checked)
+    # Under the usual name, the reaper would take a waiting session for a frozen one.
+    conninfo = make_conninfo(access.owner, application_name="postseal maintenance")
+    async with await connect(conninfo, prepare=False) as connection:
+        if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
+            raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
+        await connection.execute(SESSION_SETTINGS)
+        try:
+            await connection.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext(%s))", [tenant])
+        except psycopg.errors.LockNotAvailable:
+            raise conflict(f"Another command is moving or archiving tenant {tenant}. Wait until it ends.") from None
+        await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
+        [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
+        yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
+
+
+async def number_cell(access: Access, number: int) -> None:
+    """Give a cell its range of stream ids. Raises AdminError if it already has tenants under another number."""
+    async with open_cell(access, "") as cell, cell.transaction():
+        if cell.number == number:
+            return
+        await cell.query("LOCK TABLE tenants IN SHARE MODE")
+        if await cell.query("SELECT 1 FROM tenants LIMIT 1"):
+            raise conflict(f"This database is cell {cell.number} and has tenants. Number a cell before it is used.")
+        await cell.query(sql.SQL("ALTER SEQUENCE stream_ids RESTART {}").format((number << CELL_BITS) + 1))
+        # A backup leaves out a sequence that was never used.
+        await cell.query("SELECT nextval('stream_ids')")
+
+
+def conflict(message: str) -> AdminError:
+    """Return the error for a command that the state of a cell does not allow."""
+    return AdminError(Reason.CONFLICT, message)

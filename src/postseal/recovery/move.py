@@ -1,0 +1,321 @@
+"""Move a tenant to another cell while the services of both cells run.
+
+A tenant is active in a cell that has its row in `tenants` and none in `fences`. Each step commits in one cell:
+
+    step        source     target
+    pause       leaving
+    copy        leaving    arriving
+    switch      moved      arriving
+    activate    moved      active
+    delete      moved      active
+
+The switch decides the move. Before it, a repeated command copies again and an abort resumes the source. After it, the
+move can only be finished. Tables and sequences come from the catalogue, so a new table needs no change here.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import LiteralString, NamedTuple
+from uuid import UUID, uuid4
+
+from psycopg import sql
+
+from postseal.delivery.destination_secrets import INSERT_FINGERPRINT, deployment_key_file, read_fingerprint
+from postseal.delivery.failover import READ_TIMELINE, check_timeline
+from postseal.delivery.push.secrets import load_deployment_key
+from postseal.errors import AdminError, Reason
+from postseal.recovery.backup import sort_tables
+from postseal.recovery.cells import CELL_BITS, Cell, conflict
+from postseal.registry.operation import record_event
+from postseal.registry.signing_keys import PemFolder, SigningFailed, folder_of, path_of
+from postseal.settings import Settings
+
+DRAIN_S = 30.0
+DRAIN_POLL_S = 0.02
+COPY_CHUNK_BYTES = 128 * 1024
+KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
+"""These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
+
+
+class Fence(NamedTuple):
+    """A row of `fences`."""
+
+    state: str
+    move: UUID
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A move between two open cells. `settings` are the target's, and name its key files."""
+
+    source: Cell
+    target: Cell
+    settings: Settings
+    account: str
+    has_key_store: bool = False
+    """Whether signing keys are in a custom store, and so cannot be checked."""
+    on_step: Callable[[str], None] = lambda _step: None
+
+    async def run(self) -> None:
+        """Start or continue the move. After any error or crash, run it again or abort it."""
+        source, target = self.source, self.target
+        fence = await read_fence(source)
+        if fence and (fence.state == "arriving" or fence.peer != target.number):
+            raise conflict(
+                f"Tenant {source.tenant} is in state {fence.state} here, in a move with cell {fence.peer}. "
+                "Repeat or abort that move, or start from the cell where the tenant is active."
+            )
+        move = fence.move if fence else uuid4()
+        if fence is None or fence.state == "leaving":
+            await _check_cells(source, target)
+            await self._check_keys()
+            async with source.transaction():
+                await self._set_fence(source, Fence("leaving", move, target.number))
+            self.on_step("paused")
+            await _drain(source)
+            await self._check_keys()  # An operator may have added one before the pause.
+            await self._copy(move)
+            self.on_step("verified")
+
+        is_arriving = await read_fence(target) == ("arriving", move, source.number)
+        if not (is_arriving or await target.query(FIND_ACTIVATION, move=str(move))):
+            raise conflict(f"The target has no copy of tenant {source.tenant} from this move. Check --to.")
+        # A repeated command writes in both cells again, because the earlier commits may not have reached a standby.
+        async with source.transaction():
+            await self._set_fence(source, Fence("moved", move, target.number))
+        self.on_step("switched")
+        async with target.transaction():
+            if is_arriving:
+                await target.query(DELETE_FENCE)
+            await _audit(target, self.account, Fence("active", move, source.number))
+        self.on_step("activated")
+        async with source.transaction():
+            await _delete_rows(source, keep=KEPT_TABLES)
+        self.on_step("deleted")
+
+    async def abort(self) -> bool:
+        """Resume the tenant in the source and discard the copy. After the switch, finish instead and return False."""
+        fence = await read_fence(self.source)
+        if fence and fence.state == "moved":
+            await self.run()
+            return False
+        await resume(self.source, self.account)
+        self.on_step("resumed")
+        copy = await read_fence(self.target)
+        if copy and (copy.state, copy.peer) == ("arriving", self.source.number):
+            await _check_cells(self.source, self.target)
+            async with self.target.transaction():
+                await _delete_rows(self.target, keep=KEPT_TABLES)
+                await self._set_fence(self.target, copy._replace(state="moved", move=uuid4()))
+        return True
+
+    async def _set_fence(self, cell: Cell, fence: Fence) -> None:
+        await cell.query(SET_FENCE, **fence._asdict())
+        await _audit(cell, self.account, fence)
+
+    async def _check_keys(self) -> None:
+        """Require that the target can sign the tenant's deliveries and decrypt its webhook secrets."""
+        source, target, folder = self.source, self.target, folder_of(self.settings)
+        for (keyid,) in [] if self.has_key_store else await source.query(PRIVATE_KEYS):
+            try:
+                await PemFolder(folder).sign(source.tenant, keyid, b"")
+            except SigningFailed:
+                path = path_of(folder, source.tenant, keyid)
+                raise conflict(f"The target cannot use the signing key {path}. Copy it with mode 0600.") from None
+        if not await source.query("SELECT 1 FROM destination_secrets WHERE tenant = %(tenant)s LIMIT 1"):
+            return
+        fingerprint = await read_fingerprint(source.connection)
+        advice = "The target has another deployment key, so it cannot read the webhook secrets. Use one in all cells."
+        if load_deployment_key(deployment_key_file(self.settings), make=False).fingerprint != fingerprint:
+            raise conflict(advice)
+        await target.connection.execute(INSERT_FINGERPRINT, [fingerprint])
+        if await read_fingerprint(target.connection) != fingerprint:
+            raise conflict(advice)
+
+    async def _copy(self, move: UUID) -> None:
+        """Replace the target's rows with one snapshot of the source, and commit only if both cells then agree."""
+        source, target = self.source, self.target
+        tables = await _list_tables(source)
+        old_timeline, new_timeline = await _read_timeline(source), await _read_timeline(target)
+        async with target.transaction():
+            # Without a fence, the rows would belong to a tenant that was created since the checks.
+            if await read_fence(target):
+                await _delete_rows(target)
+            await self._set_fence(target, Fence("arriving", move, source.number))
+            async with source.transaction("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"):
+                for table in tables:
+                    await _copy_table(source, target, table)
+            self.on_step("copied")
+            # The source is read again outside the snapshot, which also exposes a writer that ignored the fence.
+            for table in tables:
+                digest = sql.SQL(DIGEST).format(sql.Identifier(table))
+                if await source.query(digest) != await target.query(digest):
+                    raise conflict(f"The table {table} differs from its copy. Repeat the move, or abort it.")
+            await target.query(MAP_TIMELINE, old=old_timeline, new=new_timeline)
+            for table, column, sequence in await target.query(IDENTITY_COLUMNS, tables=tables):
+                advance = sql.SQL(ADVANCE_SEQUENCE).format(sql.Identifier(column), sql.Identifier(table))
+                await target.query(advance, sequence=sequence)
+
+
+SET_FENCE: LiteralString = """
+INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(move)s, %(peer)s)
+ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer
+"""
+DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
+FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
+FIND_ACTIVATION: LiteralString = """
+SELECT 1 FROM platform_audit_events
+WHERE action = 'tenant.move' AND detail->>'move' = %(move)s AND detail->>'state' = 'active'
+"""
+PRIVATE_KEYS: LiteralString = """
+SELECT keyid FROM signing_keys
+WHERE tenant = %(tenant)s AND (state IN ('next', 'active') OR accept_until > now())
+"""
+# A sum does not depend on the order of the rows.
+DIGEST: LiteralString = """
+SELECT count(*), sum(('x' || encode(substr(sha256(convert_to(t::text, 'UTF8')), 1, 8), 'hex'))::bit(64)::bigint)
+FROM {} AS t WHERE tenant = %(tenant)s
+"""
+# Each cell counts its own timelines. Only a destination that had to skip ahead in the source does so in the target.
+MAP_TIMELINE: LiteralString = """
+UPDATE destinations SET timeline = CASE WHEN timeline < %(old)s THEN 0 ELSE %(new)s END WHERE tenant = %(tenant)s
+"""
+IDENTITY_COLUMNS: LiteralString = """
+SELECT relname, attname, pg_get_serial_sequence(relname::text, attname)
+FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+WHERE relnamespace = 'postseal'::regnamespace AND relname = ANY (%(tables)s) AND attidentity <> ''
+"""
+# Other tenants draw numbers between nextval and setval. The margin keeps the sequence from going back.
+ADVANCE_SEQUENCE: LiteralString = """
+SELECT setval(%(sequence)s::regclass, used + 1000000)
+FROM (SELECT max({}) AS used FROM {} WHERE tenant = %(tenant)s) AS t WHERE nextval(%(sequence)s::regclass) < used
+"""
+
+
+async def read_fence(cell: Cell) -> Fence | None:
+    """Return the tenant's fence in a cell."""
+    rows = await cell.query("SELECT state, move, peer FROM fences WHERE tenant = %(tenant)s")
+    return Fence(*rows[0]) if rows else None
+
+
+async def resume(source: Cell, account: str) -> None:
+    """Abort a move without the target, where a copy may remain but stays fenced. Raises AdminError after the switch."""
+    await _find_tenant(source)
+    if (fence := await read_fence(source)) is None:
+        return
+    if fence.state != "leaving":
+        raise conflict(f"Tenant {source.tenant} belongs to cell {fence.peer}. Repeat the move with --to to finish it.")
+    async with source.transaction():
+        await source.query(DELETE_FENCE)
+        await _audit(source, account, fence._replace(state="aborted"))
+
+
+async def _audit(cell: Cell, account: str, fence: Fence) -> None:
+    detail = {"tenant": cell.tenant, "state": fence.state, "move": str(fence.move), "peerCell": fence.peer}
+    await record_event(cell.connection, tenant=None, account=account, action="tenant.move", detail=detail)
+
+
+async def _find_tenant(cell: Cell) -> object:
+    """Return the tenant's time of creation, which distinguishes it from another cell's tenant of the same name."""
+    if found := await cell.query(FIND_TENANT):
+        return found
+    raise AdminError(Reason.NOT_FOUND, f"there is no tenant {cell.tenant!r}: see `postseal tenant list`")
+
+
+_STREAM_IDS: LiteralString = """
+SELECT stream FROM (
+    SELECT tenant, stream FROM streams
+    UNION ALL SELECT tenant, stream FROM destinations
+    UNION ALL SELECT tenant, stream FROM webhooks
+) AS ids
+"""
+OWN_IDS: LiteralString = _STREAM_IDS + "WHERE tenant = %(tenant)s"
+# Ids that the cell has given to another tenant, or will give out later.
+CLASHING_IDS: LiteralString = """
+{stream_ids} WHERE tenant <> %(tenant)s AND stream = ANY (%(ids)s::bigint[])
+UNION ALL
+SELECT id FROM unnest(%(ids)s::bigint[]) AS id, stream_ids
+WHERE id >> %(bits)s = last_value >> %(bits)s AND id >= last_value + is_called::int
+LIMIT 1
+""".replace("{stream_ids}", _STREAM_IDS)
+
+
+async def _check_cells(source: Cell, target: Cell) -> None:
+    ours, theirs = await _find_tenant(source), await target.query(FIND_TENANT)
+    ids = [stream for (stream,) in await source.query(OWN_IDS)]
+    if source.number == target.number or await target.query(CLASHING_IDS, ids=ids, bits=CELL_BITS):
+        raise conflict("The cells share a range of stream ids. Number each new cell with `postseal migrate --cell`.")
+    fence = await read_fence(target)
+    if theirs and (theirs != ours or fence is None or fence.state == "leaving"):
+        raise conflict(f"Cell {target.number} has its own tenant {source.tenant}. Choose another cell.")
+
+
+# The open transactions of the service and of applications, except logins that serve only other tenants. An application
+# with an old snapshot does not see the fence, so it counts even if it has not written yet.
+OPEN_TRANSACTIONS: LiteralString = """
+SELECT l.virtualxid, format('session %%s of %%s', pid, a.usename)
+FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = current_database()
+  AND NOT pg_has_role(a.usesysid, current_user, 'MEMBER')
+  AND EXISTS (
+      SELECT FROM pg_roles r
+      WHERE starts_with(r.rolname, %(prefix)s || '_') AND pg_has_role(a.usesysid, r.oid, 'MEMBER')
+  )
+  AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
+"""
+PREPARED_TRANSACTIONS: LiteralString = """
+SELECT transaction::text, format('a prepared transaction of %%s', owner)
+FROM pg_prepared_xacts WHERE database = current_database()
+"""
+
+
+async def _drain(source: Cell) -> None:
+    """Wait for the transactions that may have missed the fence, as CREATE INDEX CONCURRENTLY does."""
+    give_up_s = time.monotonic() + DRAIN_S
+    for query in (OPEN_TRANSACTIONS, PREPARED_TRANSACTIONS):
+        older = set(await source.query(query, prefix=source.prefix))
+        while older := older.intersection(await source.query(query, prefix=source.prefix)):
+            if time.monotonic() > give_up_s:
+                raise conflict(f"The tenant is paused, but {min(older)[1]} is still open. End it and repeat, or abort.")
+            await asyncio.sleep(DRAIN_POLL_S)
+
+
+TENANT_TABLES: LiteralString = """
+SELECT relname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attname = 'tenant'
+WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r' AND relname <> 'fences' ORDER BY relname
+"""
+
+
+async def _list_tables(cell: Cell) -> list[str]:
+    return await sort_tables(cell.connection, [name for (name,) in await cell.query(TENANT_TABLES)])
+
+
+async def _read_timeline(cell: Cell) -> int:
+    [row] = await cell.query(READ_TIMELINE)
+    return await check_timeline(cell.connection, row, {})
+
+
+async def _copy_table(source: Cell, target: Cell, table: str) -> None:
+    name = sql.Identifier(table)
+    read = sql.SQL("COPY (SELECT * FROM {} WHERE tenant = {}) TO STDOUT (HEADER)").format(name, source.tenant)
+    write = sql.SQL("COPY {} FROM STDIN (HEADER MATCH)").format(name)
+    async with source.connection.cursor().copy(read) as rows, target.connection.cursor().copy(write) as copy:
+        chunk = bytearray()
+        async for row in rows:
+            chunk += row
+            if len(chunk) >= COPY_CHUNK_BYTES:
+                await copy.write(bytes(chunk))
+                chunk.clear()
+                # Otherwise libpq would buffer everything that a slower target has not read yet.
+                while target.connection.pgconn.flush():  # noqa: ASYNC110 - libpq has no event for this
+                    await asyncio.sleep(0.001)
+        await copy.write(bytes(chunk))
+
+
+async def _delete_rows(cell: Cell, keep: tuple[str, ...] = ()) -> None:
+    for table in reversed(await _list_tables(cell)):
+        if table not in keep:
+            await cell.query(sql.SQL("DELETE FROM {} WHERE tenant = %(tenant)s").format(sql.Identifier(table)))

@@ -1,0 +1,276 @@
+"""Moving a tenant between two cells: its rows, the fence, and crashes."""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import psycopg
+import pytest
+from inspection import contents
+from msgspec import structs
+
+from fleet import as_owner, enrol, local_operator
+from healthy import Healthy
+from outgoing import delivery_request, insert_intent, new_tenant
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery import queue
+from postseal.delivery.enqueue import Enqueued
+from postseal.delivery.push.secrets import load_deployment_key
+from postseal.delivery.sweep import composed_sweep
+from postseal.errors import AdminError, Reason, Receipt, Refusal, Unavailable
+from postseal.ingest import commit
+from postseal.recovery import move
+from postseal.recovery.backup import back_up, restore
+from postseal.recovery.cells import number_cell, open_cell
+from postseal.recovery.verify import verify
+from postseal.registry.authentication import TokenVerifier
+from postseal.registry.feed import FeedKey, FeedReader
+from postseal.registry.tenants import NewProject, create_project
+from postseal.service.compose import running_service
+from postseal.service.worker import composed_worker
+from postseal.settings import Settings
+
+pytestmark = pytest.mark.anyio
+
+STEPS = ("paused", "copied", "verified", "switched", "activated")
+KILLED = """
+import os, sys
+from postseal.cli import main, tenant
+step = sys.argv.pop(1)
+tenant.say = lambda done: done == step and os.kill(os.getpid(), 9)
+main()
+"""
+
+
+class Crash(Exception):
+    """Interrupts a move."""
+
+
+@dataclass(frozen=True)
+class Cells:
+    """The two ends of a move of acme."""
+
+    source: Access
+    target: Access
+    settings: Settings
+
+    async def move(self, on_step: Callable[[str], None] = lambda _: None, *, abort: bool = False) -> None:
+        """Run or abort the move."""
+        async with open_cell(self.source, "acme") as source, open_cell(self.target, "acme") as target:
+            moving = move.Move(source, target, self.settings, "os:ada", on_step=on_step)
+            await (moving.abort() if abort else moving.run())
+
+    async def stop_at(self, last: str, *, abort: bool = False) -> None:
+        """Crash after a step."""
+
+        def crash(step: str) -> None:
+            if step == last:
+                raise Crash
+
+        with pytest.raises(Crash):
+            await self.move(crash, abort=abort)
+
+    def active(self) -> list[Access]:
+        """Return the cells that serve acme."""
+        query = "SELECT tenant FROM tenants WHERE tenant = 'acme' EXCEPT SELECT tenant FROM fences"
+        return [cell for cell in (self.source, self.target) if execute(cell, query)]
+
+    def reverse(self) -> "Cells":
+        """Return the way back."""
+        return replace(self, source=self.target, target=self.source)
+
+
+def execute(access: Access, statement: str, *values: object) -> int:
+    with as_owner(access) as owner:
+        return owner.execute(statement.encode(), values).rowcount
+
+
+def rows_of(access: Access, tenant: str = "acme") -> dict[str, list[str]]:
+    tables = contents(access)
+    del tables["fences"], tables["platform_audit_events"]
+    found = {name: [row for row in rows if tenant in row[1:].split(",")] for name, rows in tables.items()}
+    # The last column, the timeline, belongs to the cell.
+    found["destinations"] = [row.rpartition(",")[0] for row in found["destinations"]]
+    return {name: rows for name, rows in found.items() if rows}
+
+
+@pytest.fixture
+async def cells(copy: Access, access: Access, signing: Path) -> Cells:
+    await number_cell(access, 1)
+    return Cells(copy, access, Settings(signing_keys_dir=str(signing), deployment_key_file=str(signing / "key")))
+
+
+async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(cells: Cells) -> None:
+    neighbour = rows_of(cells.source, "umbra")
+    execute(cells.target, "INSERT INTO timelines VALUES (7, 'restored')")
+    for sequence, way in enumerate((cells, cells.reverse()), 11):
+        before = rows_of(way.source)
+        await way.move()
+        assert way.active() == [way.target]
+        assert rows_of(way.target) == before
+        assert rows_of(way.source).keys() <= set(move.KEPT_TABLES)
+
+        device = enrol(way.target, f"new-{sequence}")
+        assert device.stream >> 40 == (way is cells)
+        async with running_service(way.settings, way.target) as service:
+            assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
+            [delivery] = await service.outbox.enqueue("acme", "apollo", [delivery_request()], "ada")
+        assert isinstance(delivery, Enqueued)
+        assert delivery.sequence == sequence
+        for cell in (way.source, way.target):
+            assert (await verify(cell.owner)).violations == []
+    assert rows_of(cells.source, "umbra") == neighbour
+    assert not rows_of(cells.target, "umbra")
+
+
+@pytest.mark.parametrize("abort", [False, True])
+async def test_an_interrupted_move_ends_in_exactly_one_cell(cells: Cells, *, abort: bool) -> None:
+    before = rows_of(cells.source)
+    for step in STEPS:
+        await cells.stop_at(step)
+        assert cells.active() == ([cells.target] if step == "activated" else [])
+        await cells.move(abort=abort)
+        if not abort or step in ("switched", "activated"):
+            cells = cells.reverse()
+        assert cells.active() == [cells.source]
+        assert rows_of(cells.source) == before
+        assert rows_of(cells.target).keys() <= set(move.KEPT_TABLES)
+
+
+async def test_the_command_continues_after_it_is_killed_at_each_step(cells: Cells, tmp_path: Path) -> None:
+    before, file = rows_of(cells.source), tmp_path / "target.toml"
+    values = {"database_url": cells.target.owner, "signing_keys_dir": cells.settings.signing_keys_dir}
+    file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
+    arguments = ["tenant", "move", "acme", "--to", str(file), "--database-url", cells.source.owner, "--json"]
+
+    def run(step: str) -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run([sys.executable, "-c", KILLED, step, *arguments], capture_output=True, check=False)
+
+    for step in STEPS:
+        killed = run(step)
+        assert killed.returncode == -signal.SIGKILL, killed.stderr
+        assert cells.active() == ([cells.target] if step == "activated" else [])
+    assert json.loads(run("never").stdout) == {"tenant": "acme", "cell": 1}
+    assert cells.active() == [cells.target]
+    assert rows_of(cells.target) == before
+
+
+async def test_the_copy_of_an_aborted_move_never_becomes_active(cells: Cells) -> None:
+    await cells.stop_at("verified")
+    await cells.stop_at("resumed", abort=True)
+    for abort in (False, True):
+        with pytest.raises(AdminError):
+            await cells.reverse().move(abort=abort)
+    assert cells.active() == [cells.source]
+    enrol(cells.source, "later")
+    before = rows_of(cells.source)
+    await cells.move()
+    assert rows_of(cells.target) == before
+
+
+async def test_the_source_keeps_its_rows_if_the_target_has_lost_the_copy(cells: Cells) -> None:
+    before = rows_of(cells.source)
+    await cells.stop_at("switched")
+    execute(cells.target, "UPDATE fences SET move = gen_random_uuid()")
+    with pytest.raises(AdminError, match="no copy"):
+        await cells.move()
+    assert rows_of(cells.source) == before
+
+
+async def test_a_write_that_ignores_the_fence_stops_the_move(cells: Cells) -> None:
+    def write(step: str) -> None:
+        if step == "copied":
+            execute(cells.source, "UPDATE streams SET retired = true")
+
+    with pytest.raises(AdminError, match="streams differs"):
+        await cells.move(write)
+    assert not rows_of(cells.target)
+
+
+async def test_no_part_of_the_service_touches_a_paused_tenant(
+    cells: Cells, healthy: Healthy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 0)
+    source, device, neighbour = cells.source, healthy.whole, healthy.foreign
+    insert_intent(source)
+    execute(source, "INSERT INTO presence SELECT tenant, producer, project FROM streams")
+    execute(source, "UPDATE payloads SET expires_at = now() WHERE delivery IS NULL")
+    execute(source, "DELETE FROM queue WHERE tenant = 'umbra'")
+
+    async with running_service(cells.settings, source) as service:
+        # The caller is already authenticated, as with a cached credential. This request also caches its key.
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(14))), Receipt)
+        await cells.stop_at("paused")
+        before = rows_of(source)
+        requests = [device.inbound(device.envelope(11)), device.inbound(b"{}")]
+        for verdict in await asyncio.gather(*map(service.inbox.receive, requests)):
+            assert isinstance(verdict, Refusal)
+            assert verdict.reason is Reason.UNAVAILABLE
+        assert isinstance(await service.inbox.receive(neighbour.inbound(neighbour.envelope(4))), Receipt)
+        await service.evaluator.once()
+    async with composed_sweep(cells.settings, source) as sweeper:
+        assert (await sweeper.once()).swept == 3
+    async with (
+        composed_worker(cells.settings, source) as delivery,
+        Database(source.of(Part.INGEST), prepare=True) as ingest,
+        Database(source.of(Part.ADMIN), prepare=True) as admin,
+    ):
+        assert await delivery.once() is None
+        limits = [queue.ClaimLimit(healthy.orders.stream, 9, 9)]
+        for call in (
+            TokenVerifier(ingest).verify(device.token.reveal()),
+            FeedReader(ingest, FeedKey("acme", "apollo")).read(0),
+            create_project(local_operator(admin), NewProject("gemini")),
+            delivery.outbox.enqueue("acme", "apollo", [delivery_request()], "ada"),
+            delivery.database.exchange(
+                lambda each: queue.claim(each, "acme", limits, mode="push", lease_s=9, commit=True), tenant="acme"
+            ),
+        ):
+            with pytest.raises(Unavailable, match="is moving"):
+                await call
+    assert rows_of(source) == before
+
+
+async def test_a_move_waits_for_a_transaction_in_flight(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
+    with psycopg.connect(cells.source.of(Part.ADMIN)) as service, monkeypatch.context() as patched:
+        patched.setattr(move, "DRAIN_S", 0)
+        service.execute("INSERT INTO postseal.projects VALUES ('acme', 'late')")
+        with pytest.raises(AdminError, match="postseal_admin is still open"):
+            await cells.move()
+    await cells.move()
+    assert execute(cells.target, "SELECT FROM projects WHERE project = 'late'")
+
+
+async def test_problems_are_found_before_the_pause(cells: Cells, tmp_path: Path) -> None:
+    async def refuse(problem: str, **settings: str) -> None:
+        with pytest.raises(AdminError, match=problem):
+            await replace(cells, settings=structs.replace(cells.settings, **settings)).move()
+        assert cells.source in cells.active()
+
+    await refuse("signing key", signing_keys_dir=str(tmp_path))
+    right, wrong = (load_deployment_key(tmp_path / name, make=True) for name in ("right", "wrong"))
+    execute(cells.source, "INSERT INTO destination_secrets VALUES ('acme', 1, DEFAULT, 'v1', '')")
+    execute(cells.source, "INSERT INTO deployment_key VALUES (true, %s)", right.fingerprint)
+    await refuse("deployment key", deployment_key_file=str(tmp_path / "wrong"))
+    execute(cells.target, "INSERT INTO deployment_key VALUES (true, %s)", wrong.fingerprint)
+    await refuse("deployment key", deployment_key_file=str(tmp_path / "right"))
+    await number_cell(cells.target, 0)
+    await refuse("share a range")
+    await number_cell(cells.target, 2)
+    new_tenant(cells.target)
+    await refuse("its own tenant")
+    with pytest.raises(AdminError, match="is cell 2 and has tenants"):
+        await number_cell(cells.target, 3)
+
+
+def test_a_backup_keeps_the_number_of_its_cell(access: Access, target: Access, archive: Path) -> None:
+    asyncio.run(number_cell(access, 4095))
+    back_up(access, archive)
+    restore(target, archive, "os:ada")
+    assert enrol(target).stream >> 40 == 4095
