@@ -44,7 +44,7 @@ def tail(
         Path | None, Option(metavar="FILE", help="A consumer's credential. Default: POSTSEAL_CREDENTIAL.")
     ] = None,
 ) -> None:
-    """Print a project's events: position, time, device, sequence, kind and data."""
+    """Print a project's events. A line has position, time, device, sequence, kind and data."""
     feed = FeedKey(tenant, project)
 
     async def print_from(read: Callable[[int, str, int], Awaitable[FeedPage]]) -> None:

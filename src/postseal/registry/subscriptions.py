@@ -243,7 +243,7 @@ class NewSubscription(SubscriptionSettings):
     command="subscription create TENANT PROJECT SUBSCRIPTION",
 )
 async def create_subscription(operator: Operator, request: NewSubscription) -> Subscription:
-    """Create a subscription to a project's feed, unless it exists with the same settings."""
+    """Create a subscription. Nothing changes if it exists with the same settings."""
     feed = FeedKey(operator.tenant, request.project)
     return (await ensure(operator.connection, feed, request.subscription, request, account=operator.account))[0]
 
