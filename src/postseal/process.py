@@ -142,10 +142,13 @@ def _force_exit() -> None:
 
 
 def collect_rarely() -> None:
-    """Tune the cycle collector for a long-running process. Call it once, after startup."""
+    """Tune memory management for a long-running process. Call it once, after startup."""
     gc.freeze()
     # The default threshold is reached every few requests, although requests leave almost no reference cycles.
     gc.set_threshold(50_000)
+    # After freeing a block of this size, glibc reuses smaller buffers instead of mapping new pages for each batch of
+    # large payloads. See M_MMAP_THRESHOLD in mallopt(3).
+    bytes(8 * 1024 * 1024)
 
 
 def allow_open_files(count: int) -> None:

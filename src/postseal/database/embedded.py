@@ -40,6 +40,8 @@ from postseal.settings import Settings
 MIB = 1024 * 1024
 PORT = 5432
 MAX_CONNECTIONS = 500
+# Without these, glibc maps new pages for the buffers of each group of large payloads.
+MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(4 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * MIB)}
 MAX_LOG_BYTES = 16 * MIB
 MIN_BUFFERS_MB = 16
 COMMAND_SECONDS = 120
@@ -281,7 +283,7 @@ def start_postmaster(home: Home, binaries: Binaries, server_lock: int) -> int:
     # PostgreSQL refuses to start unless it takes the process for its own ancestor.
     stale = str(recorded_pid(home) or 0)
     with home.log_file.open("ab") as log:
-        process = account.start(command, output=log, keep_fds=[server_lock], PG_GRANDPARENT_PID=stale)
+        process = account.start(command, output=log, keep_fds=[server_lock], PG_GRANDPARENT_PID=stale, **MALLOC)
     threading.Thread(target=process.wait, name="postmaster-reaper", daemon=True).start()
     return process.pid
 
