@@ -136,8 +136,23 @@ def device(found: Results) -> str:
     )
 
 
+def payloads(found: Results) -> str:
+    """What `make bench` measured with `--payload-bytes`."""
+    lines = [
+        f"`{found['command']}`:\n",
+        "| | small, per second | large | ratio | CPU per envelope |",
+        "|---|---|---|---|---|",
+    ]
+    for name, key in (("batches", "batch"), ("single requests", "single")):
+        small, large = found[key], found[f"large_{key}"]
+        cpu = " and ".join(f"{each['server_cpu_us'] + each['postgres_cpu_us']:.0f} µs" for each in (small, large))
+        lines.append(f"| {name} | {small['rate']:,.0f} | {large['rate']:,.0f} | {found[f'{key}_ratio']} | {cpu} |")
+    return "\n".join(lines) + "\n"
+
+
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "ingest": ingest,
+    "payloads": payloads,
     "feed": feed,
     "parts": parts,
     "large": large,
