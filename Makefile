@@ -110,8 +110,8 @@ build/debian:
 	mv $@.new $@
 
 lock: $(VENV)/.dev ## renew the lock files (exact versions and hashes, no addresses)
-	$(BIN)/uv pip compile $(LOCK) --extra server --group build -o requirements/server.txt pyproject.toml
-	$(BIN)/uv pip compile $(LOCK) --extra server --group dev -o requirements/dev.txt pyproject.toml
+	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --group build -o requirements/server.txt pyproject.toml
+	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --group dev -o requirements/dev.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) -o bench/peers/requirements.txt bench/peers/requirements.in
 
 LOCK := --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --no-annotate

@@ -24,6 +24,7 @@ from psycopg.conninfo import make_conninfo
 from bench.rig import HERE
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
+from postseal.delivery.destination_secrets import deployment_key
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, Outbox
 from postseal.delivery.push.http import HttpSender, PushRequest, Sender
 from postseal.delivery.push.secrets import Scheme, Secret
@@ -31,7 +32,7 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Settlement, claim, sett
 from postseal.process import collect_rarely
 from postseal.registry.signing_keys import folder_of, write_key
 from postseal.rules.delivery import AttemptResult, Verdict
-from postseal.service.worker import composed_worker, deployment_key, running_worker
+from postseal.service.worker import composed_worker, running_worker
 from postseal.settings import Settings
 from postseal.wire import ed25519
 

@@ -12,7 +12,16 @@ from msgspec import Meta, Struct
 from postseal.errors import StartupError, plain_rule
 
 ENVIRONMENT_PREFIX = "POSTSEAL_"
-OTHER_VARIABLES = {"CONFIG", "CREDENTIAL", "DEVICE_CODE", "DEVICE_HOME", "PG_BIN", "PG_BUFFERS_MB", "URL"}
+OTHER_VARIABLES = {
+    "CONFIG",
+    "CREDENTIAL",
+    "DEVICE_CODE",
+    "DEVICE_HOME",
+    "DEVICE_NATS",
+    "PG_BIN",
+    "PG_BUFFERS_MB",
+    "URL",
+}
 """Variables that share the prefix but are not settings. `POSTSEAL_TEST_*` is ignored too."""
 
 MAX_PORT = 65_535
@@ -66,6 +75,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     max_pending_body_bytes: Annotated[
         int, _meta("Memory for request bodies, once for authenticated callers and once for all others", ge=1 << 20)
     ] = 64 << 20
+    nats_url: Annotated[str | None, _meta("NATS server for envelopes and deliveries: tls://user@host:4222")] = None
 
     # Console
     console: Annotated[bool, _meta("Serve the web console in `serve`")] = True

@@ -43,6 +43,7 @@ def serve(
     host: Annotated[str | None, Option(metavar="ADDRESS", help="Address to listen on.")] = None,
     port: Annotated[int | None, Option(min=0, max=MAX_PORT, help="Port to listen on; 0 takes a free one.")] = None,
     processes: Annotated[int, Option(min=1, max=MAX_PROCESSES, help="Number of server processes.")] = 1,
+    nats: Annotated[str | None, Option(metavar="URL", help="Also receive and deliver through NATS.")] = None,
     no_worker: Annotated[bool, Option("--no-worker", help="Do not deliver; run `postseal worker`.")] = False,
     no_sweep: Annotated[bool, Option("--no-sweep", help="Do not delete expired data; run `postseal sweep`.")] = False,
 ) -> None:
@@ -55,6 +56,7 @@ def serve(
         settings,
         host=settings.host if host is None else host,
         port=settings.port if port is None else port,
+        nats_url=nats or settings.nats_url,
         worker=settings.worker and not no_worker,
         sweep=settings.sweep and not no_sweep,
     )

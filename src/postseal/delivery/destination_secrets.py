@@ -15,7 +15,7 @@ import structlog
 from psycopg import sql
 
 from postseal.database.embedded import home_of
-from postseal.database.pool import Connection
+from postseal.database.pool import Connection, Database
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, load_deployment_key, make_secret
 from postseal.errors import StartupError, Unavailable
 from postseal.registry.operation import Operator, SecretResult
@@ -59,6 +59,14 @@ def deployment_key(settings: Settings, fingerprint: bytes | None) -> DeploymentK
     return load_deployment_key(
         deployment_key_file(settings), make=settings.database_url is None, fingerprint=fingerprint
     )
+
+
+async def load_key_at_start(settings: Settings, database: Database) -> DeploymentKey:
+    """Load the deployment key, without checking its fingerprint during a database outage. Raises StartupError."""
+    try:
+        return deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
+    except Unavailable:
+        return load_deployment_key(deployment_key_file(settings), make=False)
 
 
 async def load_key(operator: Operator) -> DeploymentKey:

@@ -13,7 +13,8 @@ from postseal.delivery.destination_secrets import DestinationSecret, add_secrets
 from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
-from postseal.delivery.push.http import PushRequest, http_sender
+from postseal.delivery.push.http import PushRequest
+from postseal.delivery.push.nats import NATS_URL, configured_sender
 from postseal.delivery.push.secrets import PROBE, DeploymentKey, Scheme, SecretUnusable
 from postseal.delivery.queue import Mode, bring_forward
 from postseal.errors import AdminError, Reason, Unavailable
@@ -283,6 +284,12 @@ def _order_detail(unordered: bool | None) -> Document:
 
 def require_valid_url(operator: Operator, url: str) -> None:
     """Raise `request_invalid` for a URL that no push may use. The sender vets its addresses at each connection."""
+    if url.startswith("nats:"):
+        if not NATS_URL.fullmatch(url):
+            raise AdminError(Reason.REQUEST_INVALID, "Write nats:NAME, with up to 63 of a-z, 0-9, _ and - as the name.")
+        if not (operator.settings.nats_url or operator.is_local):  # A local command cannot see `serve --nats`.
+            raise AdminError(Reason.REQUEST_INVALID, "This service does not use NATS. Use an https:// URL.")
+        return
     try:
         check_url(url, allow_http=operator.settings.allow_http)
     except ValueError as error:
@@ -702,7 +709,7 @@ async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
         secrets = key.open_all(tenant, stream, target.secrets)
     except SecretUnusable:
         return AttemptResult(Code.SECRET_UNUSABLE)
-    async with nullcontext(operator.sender) if operator.sender else http_sender(operator.settings, 1) as sender:
+    async with nullcontext(operator.sender) if operator.sender else configured_sender(operator.settings, 1) as sender:
         return await sender.send(
             PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1)
         )

@@ -52,8 +52,13 @@ class Device:
 
     """
 
-    def __init__(self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING) -> None:
-        """Open `home`, POSTSEAL_DEVICE_HOME or the user's default home. Raises NotEnrolled and HomeUnusable."""
+    def __init__(
+        self, home: Path | str | None = None, *, max_pending: int = MAX_PENDING, nats: str | None = None
+    ) -> None:
+        """Open `home`, POSTSEAL_DEVICE_HOME or the user's default home. Raises NotEnrolled and HomeUnusable.
+
+        With a URL in `nats` or POSTSEAL_DEVICE_NATS, events go through that broker. An unusable URL raises DeviceError.
+        """
         self._home = Home(home)
         if self._home.is_new():
             raise NotEnrolled(NO_DEVICE)
@@ -63,6 +68,14 @@ class Device:
         self._wakeup = threading.Event()
         # Receiving has its own connection, so that a long poll does not delay sending.
         self._up, self._down = HttpClient(StoredSession(store, keys)), HttpClient(StoredSession(store, keys))
+        if nats := nats or os.environ.get("POSTSEAL_DEVICE_NATS"):
+            from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
+
+            try:
+                self._up = NatsClient(StoredSession(store, keys), nats)
+            except DeviceError:
+                store.close()
+                raise
         self._renewer = Renewer(self._home, store, keys, self._up)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
         self._reporter = Reporter(self._home, store, self.outbox, self._up)

@@ -245,7 +245,7 @@ class HttpClient:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
-            return self._parse(response, raw, received_s)
+            return self._parse(response.status, response.headers, raw, received_s)
         except BaseException as error:
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
@@ -264,9 +264,9 @@ class HttpClient:
         finally:
             self._is_long_poll = False
 
-    def _parse(self, response: http.client.HTTPResponse, raw: bytes, received_s: float) -> Response:
-        now_ms = _date_ms(response.headers.get("date"))
-        media_type, is_ok = response.headers.get_content_type(), response.status in self.success_statuses
+    def _parse(self, status: int, headers: http.client.HTTPMessage, raw: bytes, received_s: float) -> Response:
+        now_ms = _date_ms(headers.get("date"))
+        media_type, is_ok = headers.get_content_type(), status in self.success_statuses
 
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
@@ -277,10 +277,10 @@ class HttpClient:
         with suppress(ValueError, RecursionError):
             problem = msgspec.json.decode(raw, type=_Problem)
             if not is_ok and media_type == "application/problem+json" and problem.type == f"/problems/{problem.reason}":
-                seconds = response.headers.get("retry-after", "")
+                seconds = headers.get("retry-after", "")
                 retry_after_s = float(seconds) if seconds.isascii() and seconds.isdigit() else None
                 return Response(problem, raw, retry_after_s, now_ms, received_s, on_verified)
-        raise _foreign_response(response.status)
+        raise _foreign_response(status)
 
     @contextmanager
     def _deadline(self, timeout_s: float) -> Generator[None]:

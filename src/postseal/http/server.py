@@ -14,7 +14,7 @@ import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import cast
@@ -31,6 +31,7 @@ from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.app import App
 from postseal.http.guard import IDLE_S, Connection, Guard
+from postseal.http.nats import NatsConsumer
 from postseal.http.routing import Route
 from postseal.process import (
     FORCED_EXIT_CODE,
@@ -137,9 +138,11 @@ async def listening(
     """Serve HTTP during the block. On exit, close `listener` and give requests in flight GRACE_S to finish.
 
     Set `is_shared` if other processes accept from the same socket. The console passes its own `routes`.
+    Without them, the API also consumes from NATS if `nats_url` is set.
     """
     max_connections = MAX_CONSOLE_CONNECTIONS if routes else _max_connections(service.settings)
-    guard = Guard(App(service, routes), service.settings.receive_deadline_s, max_connections)
+    app = App(service, routes)
+    guard = Guard(app, service.settings.receive_deadline_s, max_connections)
     config = uvicorn.Config(
         guard,
         http=cast("type[asyncio.Protocol]", partial(Connection, guard)),
@@ -165,7 +168,9 @@ async def listening(
             await asyncio.wait([serving], timeout=0.005)
             if serving.done():
                 serving.result()
-        yield
+        url, key = service.settings.nats_url, service.nats_key
+        async with NatsConsumer(app, url, key).running() if url and key and not routes else nullcontext():
+            yield
     finally:
         if acceptor:
             await acceptor.close()

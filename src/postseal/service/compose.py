@@ -13,10 +13,12 @@ from functools import partial
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
 from postseal.delivery import alerts
+from postseal.delivery.destination_secrets import load_key_at_start
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
 from postseal.delivery.pull import PullQueue
-from postseal.delivery.push.http import Sender, http_sender
+from postseal.delivery.push.http import Sender
+from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.sweep import SWEEP_CONNECTIONS
 from postseal.ingest.commit import CommitConnection, Committer
 from postseal.ingest.read import LongPolls
@@ -32,6 +34,7 @@ from postseal.registry.signing_keys import SigningKeys
 from postseal.service.status import Readiness, Sampler, check_key_files, sampling
 from postseal.service.worker import push_connections, worker_connections
 from postseal.settings import Settings
+from postseal.wire.nats import ServiceKey
 from postseal.wire.payload import Kinds
 
 NOTIFY_CONNECTIONS = 2  # NOTIFY and LISTEN
@@ -61,6 +64,7 @@ class Service:
     sampler: Sampler
     readiness: Readiness
     outcomes: Outcomes
+    nats_key: ServiceKey | None = None
 
     def operator(self, account: str, tenant: str | None, projects: Collection[str] | None) -> Operator:
         """Build the operator of an authenticated request."""
@@ -143,7 +147,7 @@ async def running_service(
         kinds=outbox.kinds,
     )
     sampler = Sampler(metrics, access, pools, authenticator, inbox, committer)
-    default_sender = http_sender(settings, push_connections(settings))
+    default_sender = configured_sender(settings, push_connections(settings))
     check_keys = partial(check_key_files, settings, delivery, outbox.keys)
     service = Service(
         settings=settings,
@@ -173,6 +177,8 @@ async def running_service(
         await stack.enter_async_context(sampling(sampler))
         await stack.enter_async_context(presence.flushing())
         stack.push_async_callback(inbox.refusals.close)
+        if settings.nats_url:
+            service = replace(service, nats_key=ServiceKey((await load_key_at_start(settings, delivery)).nats_seed))
         yield service
 
 

@@ -8,15 +8,17 @@ from dataclasses import dataclass
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.destination_secrets import deployment_key, deployment_key_file, read_fingerprint
+from postseal.delivery.destination_secrets import (
+    deployment_key_file,
+    load_key_at_start,
+)
 from postseal.delivery.enqueue import Outbox, outbox_of
-from postseal.delivery.push.http import Sender, http_sender
-from postseal.delivery.push.secrets import load_deployment_key
+from postseal.delivery.push.http import Sender
+from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.pusher import Pusher
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import PUSHES_PER_BATCH, BatchReport, Targets, Worker, WorkerConfig
-from postseal.errors import Unavailable
 from postseal.limits import Rate
 from postseal.registry.signing_keys import SigningKeys
 from postseal.settings import Settings
@@ -63,13 +65,9 @@ async def composed_worker(
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
         outbox = outbox_of(settings, database, signing_keys)
-        key_file = deployment_key_file(settings)
-        try:
-            key = deployment_key(settings, await database.transact(read_fingerprint, tenant=None))
-        except Unavailable:  # A process must be able to start during a database outage.
-            key = load_deployment_key(key_file, make=False)
-        sender = sender or await stack.enter_async_context(http_sender(settings, push_connections(settings)))
-        targets = Targets(database, key, clock, key_file)
+        key = await load_key_at_start(settings, database)
+        sender = sender or await stack.enter_async_context(configured_sender(settings, push_connections(settings)))
+        targets = Targets(database, key, clock, deployment_key_file(settings))
         worker = Worker(
             database,
             scheduler(database) if scheduler else RoundRobin(database, clock),

@@ -133,6 +133,7 @@ class DeploymentKey:
     def __init__(self, key: bytes) -> None:
         self._aead = Aead(key)
         self.fingerprint = hmac.digest(key, b"postseal deployment key fingerprint", "sha256")
+        self.nats_seed = hmac.digest(key, b"postseal nats key", "sha256")
 
     def encrypt(self, tenant: str, stream: int, secret: Secret) -> bytes:
         """Encrypt a secret so that it decrypts only for the same tenant, stream and scheme."""

@@ -1,0 +1,65 @@
+"""Connections to a NATS server. The client library is optional, so it is imported on first use."""
+
+import asyncio
+from contextlib import suppress
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from nats.aio.client import Client
+
+CONNECT_TIMEOUT_S = 5
+PING_EVERY_S = 10  # Two missed responses close the connection.
+CLOSE_TIMEOUT_S = 1.0
+
+
+def check_url(url: str) -> None:
+    """Raise ValueError if the URL is invalid or the library is missing. The message never quotes the URL."""
+    if find_spec("nats") is None:
+        raise ValueError("the NATS client is missing: install postseal[nats]")
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme in ("nats", "tls") and parts.hostname and parts.port != 0:
+            return
+    raise ValueError("write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT")
+
+
+async def connect(url: str, *, inbox_prefix: str = "_INBOX") -> "Client":
+    """Open a connection that never reconnects, so it buffers nothing during an outage. Raises the library's errors."""
+    from nats.aio.client import Client  # noqa: PLC0415
+
+    class TolerantClient(Client):
+        async def _process_headers(self, headers: Any) -> dict[str, str] | None:
+            # The server forwards malformed headers, and the library would stop reading for good.
+            with suppress(ValueError, IndexError):
+                return await super()._process_headers(headers)  # pyright: ignore[reportUnknownMemberType]
+
+    async def on_error(_error: Exception) -> None:
+        """Replace the library's logging. The caller reports the operation that fails."""
+
+    client = TolerantClient()
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            await client.connect(
+                url,
+                name="postseal",
+                error_cb=on_error,
+                inbox_prefix=inbox_prefix,
+                connect_timeout=CONNECT_TIMEOUT_S,
+                ping_interval=PING_EVERY_S,
+                allow_reconnect=False,
+                max_reconnect_attempts=1,  # These two also apply to the first connection.
+                reconnect_time_wait=0,
+            )
+    except BaseException:
+        await close(client)
+        raise
+    return client
+
+
+async def close(client: "Client") -> None:
+    """Close a connection in any state, within CLOSE_TIMEOUT_S."""
+    with suppress(Exception):
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            await client.close()

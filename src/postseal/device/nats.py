@@ -1,0 +1,104 @@
+"""Sends a device's batches through NATS JetStream. Other requests use HTTP, and so do batches while NATS fails."""
+
+# The client library leaves some parameters untyped.
+# pyright: reportUnknownMemberType=false
+
+import asyncio
+import logging
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.client import HTTPMessage
+from typing import Final
+
+from nacl.exceptions import CryptoError
+
+from postseal import broker
+from postseal.device.http import HttpClient, Response, Session
+from postseal.errors import DeviceError, Reason, Unreachable
+from postseal.wire.envelope import from_base64url
+from postseal.wire.nats import BATCH_PATH, KEY_PATH, SUBJECT, Exchange, NatsKey, Reply
+
+REPLY_TIMEOUT_S: Final = 30.0
+FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
+POLL_S: Final = 0.1
+
+_log: Final = logging.getLogger("postseal.device")
+
+
+class NatsClient(HttpClient):
+    """An HttpClient that diverts batches to a broker. Raises DeviceError for a bad URL or a missing library."""
+
+    def __init__(self, session: Session, nats_url: str) -> None:
+        try:
+            broker.check_url(nats_url)
+        except ValueError as error:
+            raise DeviceError(f"NATS cannot be used: {error}", "Check POSTSEAL_DEVICE_NATS.") from None
+        super().__init__(session)
+        self._nats_url = nats_url
+        self._service_key: bytes | None = None
+        self._fallback_until_s = 0.0
+        self._aborted = threading.Event()
+
+    def abort(self, *, only_long_poll: bool = False) -> None:
+        """Make another thread's request fail now."""
+        if not only_long_poll:
+            self._aborted.set()
+        super().abort(only_long_poll=only_long_poll)
+
+    def _exchange(
+        self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
+    ) -> Response:
+        if path == BATCH_PATH and body and not self._is_closed and time.monotonic() >= self._fallback_until_s:
+            self._aborted = aborted = threading.Event()
+            try:
+                if self._service_key is None:
+                    key = super()._exchange("GET", url, KEY_PATH, None, headers, 0.0).read(NatsKey)
+                    if key.public_key is None:
+                        raise Unreachable("the service does not use NATS")
+                    self._service_key = from_base64url(key.public_key)
+                if response := self._send_batch(Exchange.start(self._service_key), headers["Authorization"], body):
+                    return response
+            except Exception as error:  # noqa: BLE001 - HTTP does not depend on the broker
+                if aborted.is_set():
+                    raise Unreachable("the request was aborted") from None
+                self._service_key = None  # The service may have a new key.
+                self._fallback_until_s = time.monotonic() + FALLBACK_S
+                cause = error.problem if isinstance(error, DeviceError) else type(error).__name__
+                _log.warning("NATS failed (%s), so events use HTTP. Check the broker and the service.", cause)
+        return super()._exchange(method, url, path, body, headers, wait_s)
+
+    def _send_batch(self, exchange: Exchange, authorization: str, body: bytes) -> Response | None:
+        """Return the service's response, or None if only HTTP can take this batch."""
+        message = exchange.encrypt_batch(authorization.encode(), body)
+        with ThreadPoolExecutor(1) as thread:  # The caller's thread may already run an event loop.
+            try:
+                reply = thread.submit(lambda: asyncio.run(self._publish(exchange, message))).result()
+            except (KeyboardInterrupt, SystemExit):
+                self._aborted.set()
+                raise
+        if reply is None:
+            return None
+        headers = HTTPMessage()
+        for name, value in reply.headers.items():
+            headers[name] = value
+        response = self._parse(reply.status, headers, reply.body.encode(), time.monotonic())
+        # Any other publisher can use up the broker's peer limit.
+        return None if response.reason == Reason.PEER_RATE_LIMITED else response
+
+    async def _publish(self, exchange: Exchange, message: bytes) -> Reply | None:
+        """Wait for the service's reply. The broker's acknowledgement proves nothing: it may precede the disk write."""
+        client = await broker.connect(self._nats_url, inbox_prefix=exchange.reply_subject)
+        try:
+            if len(message) > client.max_payload:
+                return None
+            replies = await client.subscribe(exchange.reply_subject, pending_msgs_limit=16)
+            await client.jetstream().publish(SUBJECT, message)
+            deadline_s = time.monotonic() + REPLY_TIMEOUT_S
+            while time.monotonic() < deadline_s and not self._aborted.is_set():
+                with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.
+                    return exchange.decrypt_reply((await replies.next_msg(POLL_S)).data)
+            raise TimeoutError
+        finally:
+            await broker.close(client)

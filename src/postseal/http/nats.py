@@ -1,0 +1,166 @@
+"""Consumes batches of envelopes from NATS JetStream.
+
+Each message becomes a request to the batch endpoint, so the checks, their order, the limits and the audit are HTTP's.
+Dropping a message loses nothing, because a device keeps its events until it has their verdicts.
+"""
+
+# The client library leaves some parameters untyped.
+# pyright: reportUnknownMemberType=false
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import TYPE_CHECKING
+
+import msgspec
+import structlog
+from nacl.exceptions import CryptoError
+from starlette.types import Message
+
+from postseal import broker
+from postseal.correlation import new_correlation_id
+from postseal.errors import Reason, Refusal
+from postseal.http.app import App
+from postseal.http.ingest import LINES
+from postseal.http.request import Request
+from postseal.ingest.receive import MAX_BATCH_BYTES
+from postseal.logs import where
+from postseal.wire.nats import BATCH_PATH, SUBJECT, Exchange, Reply, ServiceKey
+
+if TYPE_CHECKING:
+    from nats.aio.client import Client
+    from nats.aio.msg import Msg
+
+STREAM, CONSUMER, CONSUMER_SUBJECT = "POSTSEAL_ENVELOPES", "postseal", "postseal.consumer"
+PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
+MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
+MAX_STREAM_BYTES = 256 << 20
+MAX_AGE_S = 600
+MAX_IN_FLIGHT = 100
+MAX_ATTEMPTS = 5
+ACK_WAIT_S = 10.0
+RETRY_S = 2.0
+CHECK_EVERY_S = 2.0
+
+_log = structlog.get_logger("postseal.nats")
+
+
+class NatsConsumer:
+    """Feeds an `App` from the stream. All processes share one durable consumer."""
+
+    def __init__(self, app: App, url: str, key: ServiceKey) -> None:
+        self._app, self._url, self._key = app, url, key
+        self._handlers: set[asyncio.Task[None]] = set()
+        self._is_failing = False
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Consume during the block, without waiting for the broker. Messages in flight at exit are delivered again."""
+        consuming = asyncio.create_task(self._run())
+        try:
+            yield
+        finally:
+            # The library swallows some cancellations, and a message can arrive while the connection closes.
+            while tasks := [task for task in (consuming, *self._handlers) if task.cancel()]:
+                await asyncio.wait(tasks, timeout=2 * broker.CLOSE_TIMEOUT_S)
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._consume(await broker.connect(self._url))
+            except Exception as error:  # noqa: BLE001 - no failure of the broker may stop HTTP
+                if not self._is_failing:
+                    _log.warning("nats_unavailable", error=type(error).__name__, code=getattr(error, "err_code", None))
+                self._is_failing = True
+            await asyncio.sleep(RETRY_S)
+
+    async def _consume(self, client: "Client") -> None:
+        async def on_message(message: "Msg") -> None:
+            # Acknowledging publishes to `reply`, which the publisher chooses if a message bypasses the stream.
+            if message.reply.startswith("$JS.ACK."):
+                while len(self._handlers) >= MAX_IN_FLIGHT:
+                    await asyncio.wait(self._handlers, return_when=asyncio.FIRST_COMPLETED)
+                handler = asyncio.create_task(self._handle(client, message))
+                self._handlers.add(handler)
+                handler.add_done_callback(self._on_handled)
+
+        try:
+            await client.subscribe(CONSUMER_SUBJECT, queue=CONSUMER, cb=on_message)
+            await ensure_consumer(client)
+            _log.info("nats_connected")
+            self._is_failing = False
+            while True:  # The check also detects a dead connection.
+                await asyncio.sleep(CHECK_EVERY_S)
+                await ensure_consumer(client)
+        finally:
+            await broker.close(client)
+
+    async def _handle(self, client: "Client", message: "Msg") -> None:
+        if len(message.data) > MAX_MESSAGE_BYTES:
+            await self._drop(message, Reason.BODY_TOO_LARGE)
+            return
+        try:
+            exchange = Exchange.accept(self._key, message.data)
+            authorization, body = exchange.decrypt_batch(message.data)
+        except (CryptoError, ValueError):
+            await self._drop(message, Reason.REQUEST_INVALID)
+            return
+        reply = await self._post(authorization, body)
+        statuses = [line["status"] for line in msgspec.json.Decoder().decode_lines(reply.body)]
+        is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in statuses
+        if not is_decided and message.metadata.num_delivered < MAX_ATTEMPTS:
+            await message.nak(delay=RETRY_S)
+            return
+        await client.publish(exchange.reply_subject, exchange.encrypt_reply(reply))
+        await (message.ack() if is_decided else message.term())
+
+    async def _post(self, authorization: bytes, body: bytes) -> Reply:
+        async def receive() -> Message:
+            return {"type": "http.request", "body": body, "more_body": False}
+
+        headers = [(b"authorization", authorization), (b"content-type", LINES.media_type.encode())]
+        scope = {"method": "POST", "raw_path": BATCH_PATH.encode(), "headers": headers, "client": (PEER, 0)}
+        response = await self._app.respond(Request(scope, receive, self._app.proxies, self._app.budget, None))
+        fields = {name.decode(): value.decode() for name, value in response.headers}
+        return Reply(response.status, fields | {"date": formatdate(usegmt=True)}, response.body.decode())
+
+    async def _drop(self, message: "Msg", reason: Reason) -> None:
+        self._app.refusals.note(Refusal(reason, new_correlation_id()), None, PEER)
+        await message.ack()
+
+    def _on_handled(self, handler: asyncio.Task[None]) -> None:
+        self._handlers.discard(handler)
+        if not handler.cancelled() and isinstance(error := handler.exception(), Exception):
+            _log.warning("nats_message_failed", error=type(error).__name__, at=where(error))
+
+
+async def ensure_consumer(client: "Client") -> None:
+    """Create the stream and the consumer if they are missing. Existing ones keep their configuration."""
+    from nats.js import api, errors  # noqa: PLC0415 - the library is optional
+
+    jetstream = client.jetstream()
+    with suppress(errors.NotFoundError):
+        await jetstream.consumer_info(STREAM, CONSUMER)
+        return
+    try:
+        await jetstream.stream_info(STREAM)
+    except errors.NotFoundError:
+        await jetstream.add_stream(
+            name=STREAM,
+            subjects=[SUBJECT],
+            retention=api.RetentionPolicy.WORK_QUEUE,
+            discard=api.DiscardPolicy.NEW,
+            max_bytes=MAX_STREAM_BYTES,
+            max_age=MAX_AGE_S,
+        )
+    await jetstream.add_consumer(
+        STREAM,
+        durable_name=CONSUMER,
+        deliver_subject=CONSUMER_SUBJECT,
+        deliver_group=CONSUMER,
+        ack_wait=ACK_WAIT_S,
+        max_deliver=MAX_ATTEMPTS,
+        max_ack_pending=MAX_IN_FLIGHT,
+    )

@@ -1,0 +1,82 @@
+"""Encrypts a batch and its verdicts on their way through a broker that is not trusted (protocol section 10).
+
+A device makes a key pair for each batch. Only that device and the service know the resulting keys, so a stored message
+reveals no credential, and nobody else can forge the reply or reuse it for another batch.
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, Self
+
+import msgspec
+from nacl import bindings
+from nacl.secret import Aead
+
+KEY_PATH = "/v1/device/nats-key"
+BATCH_PATH = "/v1/envelopes/batch"
+SUBJECT = "postseal.envelopes"
+KEY_BYTES = 32
+CONTEXT = b"postseal-nats-v1"
+
+
+class NatsKey(msgspec.Struct, frozen=True, rename="camel"):
+    """The service's X25519 public key, in base64url. It is null if the service does not use NATS."""
+
+    public_key: Annotated[str, msgspec.Meta(min_length=43, max_length=43)] | None
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The response that the batch would get over HTTP."""
+
+    status: int
+    headers: dict[str, str]
+    body: str
+
+
+class ServiceKey:
+    """The service's key pair, made from a secret seed of 32 bytes."""
+
+    def __init__(self, seed: bytes) -> None:
+        self.public, self.secret = bindings.crypto_kx_seed_keypair(seed)
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """One side's keys for one batch. Its methods raise nacl's CryptoError for invalid keys and messages."""
+
+    batch_key: bytes  # The public half of the device's key pair.
+    incoming: Aead
+    outgoing: Aead
+
+    @classmethod
+    def start(cls, service_key: bytes) -> Self:
+        """Make a device's keys for a new batch."""
+        public, secret = bindings.crypto_kx_keypair()
+        return cls(public, *map(Aead, bindings.crypto_kx_client_session_keys(public, secret, service_key)))
+
+    @classmethod
+    def accept(cls, key: ServiceKey, message: bytes) -> Self:
+        """Derive the service's keys for a message."""
+        public = message[:KEY_BYTES]
+        return cls(public, *map(Aead, bindings.crypto_kx_server_session_keys(key.public, key.secret, public)))
+
+    @property
+    def reply_subject(self) -> str:
+        """The subject of the reply. It is derived, so a publisher cannot make the service publish elsewhere."""
+        return f"postseal.verdicts.{self.batch_key.hex()}"
+
+    def encrypt_batch(self, authorization: bytes, body: bytes) -> bytes:
+        """Return the message for an Authorization header's value and a batch."""
+        return self.batch_key + self.outgoing.encrypt(authorization + b"\n" + body, CONTEXT)
+
+    def decrypt_batch(self, message: bytes) -> tuple[bytes, bytes]:
+        """Return the Authorization header's value and the batch."""
+        authorization, _, body = self.incoming.decrypt(message[KEY_BYTES:], CONTEXT).partition(b"\n")
+        return authorization, body
+
+    def encrypt_reply(self, reply: Reply) -> bytes:
+        """Return the message for the reply subject."""
+        return self.outgoing.encrypt(msgspec.json.encode(reply), CONTEXT)
+
+    def decrypt_reply(self, message: bytes) -> Reply:
+        """Return the service's reply to this batch."""
+        return msgspec.json.decode(self.incoming.decrypt(message, CONTEXT), type=Reply)

@@ -1,0 +1,333 @@
+"""Events and deliveries through a real NATS server."""
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from uuid import uuid4
+
+import msgspec
+import pytest
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.js.errors import NotFoundError
+from plane import Opened, Plane, running_plane, send
+
+import fleet
+from ports import free_port
+from postseal import broker as connections
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.destinations import NewDestination, create_destination
+from postseal.delivery.push.http import PushRequest
+from postseal.delivery.push.nats import configured_sender
+from postseal.delivery.push.secrets import Scheme, Verifier, load_deployment_key, make_secret
+from postseal.device import Device
+from postseal.device import nats as device_nats
+from postseal.errors import AdminError, DeviceError, StartupError
+from postseal.http import nats as inbound
+from postseal.registry.operation import Operator
+from postseal.rules.delivery import Code
+from postseal.service.worker import running_worker
+from postseal.settings import Settings
+from postseal.wire.envelope import unwrap
+from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey
+from until import PATIENCE_S, until, until_async
+
+pytestmark = pytest.mark.anyio
+
+[PERMISSIONS] = re.findall(r"^permissions: .*", (Path(__file__).parents[2] / "docs/nats.md").read_text(), re.MULTILINE)
+DIES_AFTER_COMMIT = """
+import os, signal
+from postseal.cli import main
+from postseal.http import nats
+post = nats.NatsConsumer._post
+async def post_and_die(*arguments):
+    await post(*arguments)
+    os.kill(os.getpid(), signal.SIGKILL)
+nats.NatsConsumer._post = post_and_die
+main()
+"""
+
+
+class Broker:
+    """A nats-server whose devices have the documented permissions."""
+
+    def __init__(self, folder: Path) -> None:
+        self.port, self.store, self.config = free_port(), folder / "jetstream", folder / "nats.conf"
+        self.url, self.device_url = (f"nats://{user}:secret@127.0.0.1:{self.port}" for user in ("service", "device"))
+        self.config.write_text(f"""
+            listen: "127.0.0.1:{self.port}"
+            max_payload: 2MB
+            jetstream {{ store_dir: "{folder}", max_file_store: 1GB }}
+            authorization {{
+                timeout: 60
+                users: [{{user: service, password: secret}}, {{user: device, password: secret, {PERMISSIONS}}}]
+            }}""")
+
+    def start(self) -> None:
+        """Start the server and wait for its port."""
+        program = shutil.which("nats-server", path=os.environ["PATH"] + ":/usr/sbin")
+        assert program, "Install nats-server."
+        self.process = subprocess.Popen([program, "-c", self.config])
+        until(self._is_listening)
+
+    def _is_listening(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def close(self) -> None:
+        """Kill the server."""
+        self.process.kill()
+        self.process.wait()
+
+    async def drained(self) -> int:
+        """Wait until the consumer exists and the stream is empty. Return how many messages the stream has taken."""
+        async with asyncio.timeout(PATIENCE_S), await connections.connect(self.url) as client:
+            while True:
+                with suppress(NotFoundError):
+                    await client.jetstream().consumer_info(inbound.STREAM, inbound.CONSUMER)
+                    if not (state := (await client.jetstream().stream_info(inbound.STREAM)).state).messages:
+                        return state.last_seq
+                await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
+    monkeypatch.setattr(inbound, "RETRY_S", 0.05)
+    monkeypatch.setattr(inbound, "CHECK_EVERY_S", 0.2)
+    with closing(Broker(tmp_path)) as broker:
+        broker.start()
+        yield broker
+
+
+@pytest.fixture
+async def client(broker: Broker) -> AsyncIterator[Client]:
+    async with await connections.connect(broker.url) as client:
+        yield client
+
+
+@pytest.fixture
+async def plane(access: Access, broker: Broker, tmp_path: Path) -> AsyncIterator[Plane]:
+    with running_plane(access, tmp_path, nats_url=broker.url) as plane:
+        await broker.drained()
+        yield await asyncio.to_thread(plane.with_tenant)
+
+
+@pytest.fixture
+def device(home: Path, opened: Opened, broker: Broker) -> Device:
+    return opened(home, nats=broker.device_url)
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> ServiceKey:
+    return ServiceKey(load_deployment_key(tmp_path / "deployment.key", make=True).nats_seed)
+
+
+async def ask(client: Client, key: ServiceKey, credential: str, body: bytes) -> list[str]:
+    """Publish a batch and return its outcomes and reasons."""
+    exchange = Exchange.start(key.public)
+    replies = await client.subscribe(exchange.reply_subject)
+    await client.jetstream().publish(SUBJECT, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
+    lines = exchange.decrypt_reply((await replies.next_msg(2 * PATIENCE_S)).data).body.splitlines()
+    return [line.get("outcome") or line["reason"] for line in map(json.loads, lines)]
+
+
+async def test_checks_run_in_the_order_of_http(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
+    ours, theirs = fleet.enrol(plane.access), fleet.enrol(plane.access, tenant="other")
+    assert await ask(client, key, "wrong", bytes(2**20 + 1)) == ["body_too_large"]
+    assert await ask(client, key, "wrong", b"{") == ["unauthenticated"]
+    batch = b"\n".join([b"{", theirs.envelope(1), ours.envelope(1, seed=theirs.seed), ours.envelope(1)])
+    verdicts = await ask(client, key, ours.token.reveal(), batch)
+    assert verdicts == ["envelope_malformed", "route_mismatch", "key_unknown", "accepted"]
+    assert await broker.drained() == 3
+
+
+async def test_kill_between_commit_and_acknowledgement_gives_a_duplicate(
+    access: Access, broker: Broker, client: Client, key: ServiceKey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(inbound, "ACK_WAIT_S", 1.0)
+    monkeypatch.setattr(inbound, "MAX_ATTEMPTS", 1000)
+    await inbound.ensure_consumer(client)
+    sensor = fleet.enrol(access)
+    asking = asyncio.create_task(ask(client, key, sensor.token.reveal(), sensor.envelope(1)))
+    settings = {"DATABASE_URL": access.owner, "ROLES_FILE": access.passfile, "DATA_DIR": tmp_path}
+    environment = os.environ | {f"POSTSEAL_{name}": str(value) for name, value in settings.items()}
+    command = [sys.executable, "-c", DIES_AFTER_COMMIT, "serve", "--port", "0", "--nats", broker.url]
+    killed = await asyncio.to_thread(subprocess.run, command, env=environment, timeout=PATIENCE_S)
+    assert killed.returncode == -signal.SIGKILL
+    stored = await client.jetstream().get_msg(inbound.STREAM, 1)
+    assert sensor.token.reveal().encode() not in stored.data
+    with running_plane(access, tmp_path, nats_url=broker.url) as plane:
+        assert await asking == ["duplicate"]
+        assert await broker.drained() == 1
+        assert list(plane.retained(sensor.name)) == [1]
+
+
+async def test_failed_commit_is_retried_then_reported(plane: Plane, client: Client, key: ServiceKey):
+    sensor, acknowledgements = fleet.enrol(plane.access), await client.subscribe("$JS.ACK.>")
+    with fleet.as_owner(plane.access) as owner:
+        owner.execute("REVOKE INSERT ON payloads FROM postseal_ingest")
+    assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["unavailable"]
+    kinds = [(await acknowledgements.next_msg(PATIENCE_S)).data[:5].strip() for _ in range(5)]
+    assert kinds == [b"-NAK"] * 4 + [b"+TERM"]
+
+
+async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
+    victim = await client.subscribe("victim")
+    await client.publish(inbound.CONSUMER_SUBJECT, b"", reply="victim")
+    for poison in (b"", b"short", bytes(100), key.public, key.public + bytes(100), bytes(1_500_000)):
+        await client.jetstream().publish(SUBJECT, poison)
+    with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:
+        raw.sendall(b'CONNECT {"user":"device","pass":"secret","headers":true}\r\n')
+        for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
+            raw.sendall(b"HPUB %b %d %d\r\n%b\r\n" % (SUBJECT.encode(), len(header), len(header), header))
+        raw.sendall(b"PING\r\n")
+        assert b"PONG\r\n" in lines
+    sensor = fleet.enrol(plane.access)
+    assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
+    assert await broker.drained() == 10
+    assert victim.pending_msgs == 0
+
+
+@pytest.mark.parametrize("keeps_disk", [True, False])
+async def test_device_uses_http_while_the_broker_restarts(
+    plane: Plane, broker: Broker, device: Device, monkeypatch: pytest.MonkeyPatch, keeps_disk: bool
+):
+    monkeypatch.setattr(device_nats, "FALLBACK_S", 0)
+    broker.close()
+    send(device, 1)
+    assert device.sync().acknowledged == 1
+    if not keeps_disk:
+        shutil.rmtree(broker.store)
+    broker.start()
+    await broker.drained()
+    send(device, 2, 3)
+    assert device.sync().acknowledged == 2
+    assert device._up._service_key  # A change to HTTP would have discarded the key.
+    assert await broker.drained() == 1
+    assert plane.numbers("sensor") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("nats_url", [None, "nats://127.0.0.1:1"])
+def test_service_without_a_broker_takes_events_over_http(
+    access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, nats_url: str
+):
+    monkeypatch.setenv("POSTSEAL_DEVICE_NATS", "nats://device:secret@127.0.0.1:1")
+    with running_plane(access, tmp_path, nats_url=nats_url) as plane:
+        plane.with_tenant().enrol(tmp_path / "home", "sensor")
+        with Device(tmp_path / "home") as device:
+            for number in (1, 2):
+                send(device, number)
+                assert device.sync().acknowledged == 1
+    assert caplog.text.count("NATS failed") == 1
+    assert "secret" not in caplog.text
+
+
+async def test_broker_that_forges_verdicts_loses_no_event(
+    plane: Plane, device: Device, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
+    send(device, 1)
+    [event] = device._syncer.batcher.next("apollo")
+    verdict = json.dumps({"outcome": "accepted", "eventIdentity": unwrap(event.envelope).identity.hex()})
+    reply = Reply(200, {"content-type": "application/x-ndjson"}, verdict)
+    of_other_batch = Exchange.accept(key, Exchange.start(key.public).batch_key).encrypt_reply(reply)
+
+    async def forge(message: Msg) -> None:
+        await message.respond(b'{"stream":"POSTSEAL_ENVELOPES","seq":1}')
+        for forged in (b"", msgspec.json.encode(reply), of_other_batch, message.data[32:]):
+            await client.publish(f"postseal.verdicts.{message.data[:32].hex()}", forged)
+
+    forger = await client.subscribe(SUBJECT, cb=forge)
+    config = (await client.jetstream().stream_info(inbound.STREAM)).config
+    await client.jetstream().update_stream(replace(config, subjects=["nothing"]))
+    await asyncio.to_thread(device.sync)
+    assert (forger.delivered, plane.numbers("sensor")) == (1, [1])
+
+
+async def test_leaving_connected_ends_the_wait_for_a_verdict(
+    device: Device, client: Client, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 3600)
+    monkeypatch.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 0)
+    device._up._service_key = ServiceKey(bytes(32)).public  # The service cannot answer.
+    published = await client.subscribe(SUBJECT)
+    await client.jetstream().account_info()  # The round trip confirms the subscription.
+    send(device, 1)
+    with device.connected():
+        await published.next_msg(PATIENCE_S)
+    assert device.outbox.streams()[0].pending == 1
+
+
+async def test_worker_publishes_a_signed_delivery(plane: Plane, broker: Broker, client: Client, tmp_path: Path):
+    settings = Settings(nats_url=broker.url, data_dir=str(tmp_path))
+    stream, prefix = f"POSTSEAL_DELIVERIES_{plane.tenant}", f"postseal.deliveries.{plane.tenant}"
+    await client.jetstream().add_stream(name=stream, subjects=[f"{prefix}.>"])
+    orders = NewDestination("apollo", "orders", "push", "nats:orders")
+    async with Database(plane.access.of(Part.ADMIN), prepare=False) as database:
+        created = await create_destination(Operator(database, settings, "os:ada", plane.tenant), orders)
+    [sent] = await asyncio.to_thread(plane.deliver, "orders")
+    async with running_worker(settings, plane.access):
+        await until_async(lambda: plane.states("orders") == ["delivered"])
+    message = await client.jetstream().get_msg(stream, 1)
+    assert (message.subject, message.headers["Nats-Msg-Id"]) == (f"{prefix}.apollo.orders", str(sent.delivery))
+    Verifier([created.secrets[0].receiver]).verify(message.headers, message.data, time.time())
+
+
+def push(tenant: str, url: str = "nats:orders", body: bytes = b"{}") -> PushRequest:
+    return PushRequest(uuid4(), tenant, "apollo", "orders", url, body, [make_secret(Scheme.V1)], 1)
+
+
+async def test_tenant_reaches_only_its_own_stream(broker: Broker, client: Client):
+    jetstream, streams = client.jetstream(), {"a": "a", "a~b": "a~b", "shared": "c"}
+    for name, token in streams.items():
+        await jetstream.add_stream(name=f"POSTSEAL_DELIVERIES_{name}", subjects=[f"postseal.deliveries.{token}.>"])
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        first = push("a")
+        for request in (first, first, msgspec.structs.replace(first, tenant="a.b")):
+            assert (await sender.send(request)).delivered
+        for tenant in ("c", "without-stream"):
+            assert (await sender.send(push(tenant))).code is Code.STATUS_5XX
+        assert (await sender.send(push("a", "nats:x 0\r\n\r\nPUB y"))).code is Code.ADDRESS_REFUSED
+        assert (await sender.send(push("a", body=bytes(client.max_payload)))).status == 413
+    assert [(await jetstream.stream_info(f"POSTSEAL_DELIVERIES_{name}")).state.messages for name in streams] == [
+        1,
+        1,
+        0,
+    ]
+
+
+async def test_sender_spends_no_attempt_on_a_broker_restart(broker: Broker, client: Client):
+    await client.jetstream().add_stream(name="POSTSEAL_DELIVERIES_a", subjects=["postseal.deliveries.a.>"])
+    async with configured_sender(Settings(nats_url=broker.url), 1) as sender:
+        assert (await sender.send(push("a"))).delivered
+        broker.close()
+        await until_async(lambda: sender._client.is_closed)
+        failed = await sender.send(push("a"))
+        assert (failed.code, failed.ours) == (Code.CONNECT_FAILED, True)
+        broker.start()
+        assert (await sender.send(push("a"))).delivered
+
+
+def test_invalid_urls_are_refused(service: Plane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    plane = service.with_tenant()
+    for url in ("nats:", "nats:a.b", "nats:>", "nats:a\n", "nats://host/orders"):
+        with pytest.raises(AdminError, match="nats:NAME"):
+            plane.operate(create_destination, NewDestination("apollo", "orders", "push", url))
+    plane.enrol(tmp_path / "home", "sensor")
+    with pytest.raises(DeviceError, match="nats://HOST"):
+        Device(tmp_path / "home", nats="host")
+    monkeypatch.setitem(sys.modules, "nats", None)
+    with pytest.raises(StartupError, match=r"install postseal\[nats\]"):
+        configured_sender(Settings(nats_url="nats://host"), 1)
