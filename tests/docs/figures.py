@@ -150,12 +150,26 @@ def payloads(found: Results) -> str:
     return "\n".join(lines) + "\n"
 
 
+def enqueue(found: Results) -> str:
+    """Enqueueing over HTTP."""
+    names = {"single": "one by one", "batch": "100 for one device", "batch_to_100_devices": "100 for 100 devices"}
+    return (
+        "| requests | deliveries/s | CPU per delivery, service and PostgreSQL |\n|---|---|---|\n"
+        + "".join(
+            row(name, found[key]["rate"], "{server_cpu_us} + {postgres_cpu_us} µs".format_map(found[key]))
+            for key, name in names.items()
+        )
+        + "\nA broadcast to 10,000 devices is accepted in {accepted_s} s and signed after {signed_s} s.\n"
+    ).format_map(found["broadcast"])
+
+
 TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "ingest": ingest,
     "payloads": payloads,
     "feed": feed,
     "parts": parts,
     "large": large,
+    "enqueue": enqueue,
     "outbox": outbox,
     "sweep": sweep,
     "device": device,
