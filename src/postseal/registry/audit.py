@@ -11,6 +11,7 @@ from msgspec import Meta, structs
 
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Outcome, Reason
+from postseal.registry.devices import require_visible
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Document,
@@ -142,6 +143,8 @@ def _table(page: Document) -> Table:
 @operation("GET", "/v1/admin/audit", checks_projects=True, command="audit list TENANT", paged=True, show=_table)
 async def list_events(operator: Operator, request: EventQuery) -> EventPage:
     """List audit events, newest last. Only operators of all projects see events that have no project."""
+    if request.device is not None:
+        await require_visible(operator, request.device)
     is_forward = request.after is not None
     await operator.execute(f"SELECT {SET_PLANS}")
     rows = await operator.fetch(
