@@ -96,6 +96,23 @@ AND (d.tenant, d.project) >= (%(after_tenant)s, %(after_project)s)
 ORDER BY d.tenant, d.project
 """.replace("{in_scope}", _IN_SCOPE)
 COUNT: LiteralString = f"SELECT count(*) FROM (SELECT {_IN_SCOPE} LIMIT %(most)s) AS counted"  # noqa: S608 - constants
+# Without a destination, one index range per project spares a probe for every device.
+COUNT_OF_PROJECTS: LiteralString = """
+SELECT count(*) FROM (
+    SELECT FROM projects p
+    CROSS JOIN LATERAL (
+        SELECT FROM settlements s
+        WHERE s.tenant = p.tenant AND s.project = p.project AND s.state = 'dead'
+          AND s.settled_at >= coalesce(%(since)s::timestamptz, '-infinity')
+          AND s.settled_at < coalesce(%(until)s::timestamptz, 'infinity')
+          AND (%(code)s::text IS NULL OR s.code = %(code)s)
+        ORDER BY s.settled_at LIMIT %(most)s
+    ) AS dead
+    WHERE p.tenant BETWEEN %(first_tenant)s AND %(last_tenant)s
+      AND (%(projects)s::text[] IS NULL OR p.project = ANY (%(projects)s))
+    LIMIT %(most)s
+) AS counted
+"""
 
 
 async def _find_projects(
@@ -109,7 +126,8 @@ async def _find_projects(
 
 
 async def _count(operator: Operator, filters: DeadFilter, scope: Scope) -> int:
-    return await _fetch_count(operator.connection, COUNT, filters.parameters(**scope.parameters(), most=MAX_COUNTED))
+    query = COUNT if scope.destination else COUNT_OF_PROJECTS
+    return await _fetch_count(operator.connection, query, filters.parameters(**scope.parameters(), most=MAX_COUNTED))
 
 
 @operation(
