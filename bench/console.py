@@ -38,6 +38,7 @@ deliveries?code=tls_failed deliveries?destination=hook-1 deliveries?destination=
 operations/dead_letters.redrive_all?destination=hook-1 operations/dead_letters.redrive_all?project=main
 destinations destinations?view=failing destinations?view=devices destinations/hook-1
 audit audit?action=key.revoke audit?outcome=any audit?search=absent audit/keys audit/credentials audit/holds
+audit/keys?device=device-000007 audit/credentials?device=device-000007
 """
 
 

@@ -19,15 +19,15 @@ from outgoing import decision, insert_intent
 from until import PATIENCE_S
 
 AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
-RUN_AXE = """async (options) => (await axe.run({resultTypes: ['violations'], preload: false, ...options}))
+RUN_AXE = """async () => (await axe.run({resultTypes: ['violations'], preload: false}))
     .violations.map((each) => `${each.id}: ${each.nodes[0].html}`)"""
-DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 360, "height": 740}
+DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 320, "height": 740}
 
 
 @pytest.fixture(scope="module")
 def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
     """One signed-in tab, and its errors. Playwright's event loop must end before other modules run theirs."""
-    chromium = shutil.which("chromium")
+    chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium")  # The shell needs less CPU time.
     assert chromium, "These tests need Chromium: apt-get install chromium"
     expect.set_options(timeout=PATIENCE_S * 1000)
     with sync_playwright() as playwright:
@@ -46,6 +46,8 @@ def page(site: ConsoleSite, tab: tuple[Page, list[str]]) -> Iterator[Page]:
     """The tab, with a session for all tenants."""
     page, errors = tab
     errors.clear()
+    page.emulate_media(color_scheme="light")
+    page.set_viewport_size(DESKTOP)
     if not page.context.cookies():
         page.goto(site.link())
         follow(page, page.get_by_role("button", name="Continue"))
@@ -88,15 +90,13 @@ def act(page: Page, button: str, row: str = "", **fields: str) -> str:
 
 
 def check_accessibility(page: Page) -> None:
-    """Run axe-core in light colours. Then check the contrast and the width on a phone in dark colours."""
+    """Run axe-core, and check that the page fits on a phone."""
     page.evaluate(AXE)
-    assert page.evaluate(RUN_AXE, {}) == [], page.url
-    page.emulate_media(color_scheme="dark")
+    assert page.evaluate(RUN_AXE) == [], page.url
+    size = page.viewport_size
     page.set_viewport_size(PHONE)
-    assert page.evaluate(RUN_AXE, {"runOnly": ["color-contrast", "link-name"]}) == [], page.url
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], page.url
-    page.emulate_media(color_scheme="light")
-    page.set_viewport_size(DESKTOP)
+    page.set_viewport_size(size)
 
 
 @pytest.mark.parametrize(
@@ -109,6 +109,15 @@ def test_pages_are_accessible_and_hostile_strings_are_inert(page: Page, sample: 
             assert page.locator("#injected, body script").count() == 0
             assert "\u202e" not in page.content()
             check_accessibility(page)
+
+
+def test_dark_colours_on_a_phone_are_accessible(page: Page, sample: Tenant):
+    """These pages use every colour."""
+    page.emulate_media(color_scheme="dark")
+    page.set_viewport_size(PHONE)
+    for path in ("now", "devices/pump", f"deliveries/{sample.deliveries[0]}"):
+        page.goto(sample.base + path)
+        check_accessibility(page)
 
 
 def test_hostile_input_is_shown_as_text(page: Page, sample: Tenant):

@@ -30,6 +30,7 @@ async def test_two_workers_send_each_delivery_once_within_their_limits(access: A
         await until_async(lambda: len(sender.ended) >= 400)
     assert stages(access) == {"delivered": 400}
     assert len(sender.begun) == first.totals.delivered + second.totals.delivered == 400
+    assert sum(count for key, count in (first.outcomes + second.outcomes).items() if key[2] == "delivered") == 400
     assert max(sender.most.values()) <= 2 * 8
     assert first.in_flight == second.in_flight == 0
 

@@ -41,7 +41,8 @@ async function openDialog(url, options) {
 
 // A refresh must not move a row under the pointer, take the focus or drop a selection.
 function isInUse() {
-  return dialog.open || !getSelection().isCollapsed || $("[data-live] :is(:focus, tbody:hover, svg:hover, a:hover)");
+  const used = $("[data-live] :is(:focus-visible, details[open], tbody:hover, svg:hover, a:hover)");
+  return Boolean(used) || dialog.open || !getSelection().isCollapsed;
 }
 
 async function refresh({ force }) {
