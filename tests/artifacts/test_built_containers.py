@@ -134,12 +134,12 @@ def test_chart_serves_from_an_embedded_and_from_an_external_database(folder: Pat
         "database": {"url": url, "ownerSecret": "owner"},
         "replicas": 2,
         "persistence": {"accessMode": "ReadWriteMany", "storageClass": "shared"},
-        "settings": settings | {"role_prefix": "second", "port": 8081},
+        "settings": settings | {"role_prefix": "second", "port": 8090},
     }
     run(INSIDE, "helm", "install", "second", CHART, "--values=-", input=json.dumps(values))
     pod = read_pod("second")
     second = start_pod(pod, folder / "second", f"--volume={home}/run:/mnt", secret=f"{url}&password={password}")
-    wait_until_ready(8081)
+    wait_until_ready(8090)
     run(*PODMAN, "exec", second, "sh", "-c", "postseal tenant create acme && postseal key create acme")
     run(*PODMAN, "rm", "--force", second, first)
 
