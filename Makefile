@@ -7,7 +7,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
 ARGS ?=
 WORKERS ?= 3
 
-.PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-outbox lock clean
+.PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-growing bench-outbox lock clean
 .PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test
 
 help: ## this list
@@ -52,6 +52,9 @@ bench-feed: $(VENV)/.dev ## measure a reader that follows 10,000 devices
 
 bench-large: $(VENV)/.dev ## measure ingest with ten million identities, with holes, and into one stream
 	$(BIN)/python -m bench.large $(ARGS)
+
+bench-growing: $(VENV)/.dev ## measure bytes per event, archiving, and the move of a tenant
+	$(BIN)/python -m bench.growing $(ARGS)
 
 bench-fleet: $(VENV)/.dev ## measure device lists and alerts beside 100,000 devices
 	$(BIN)/python -m bench.fleet

@@ -294,6 +294,19 @@ def log_excerpt(size_bytes: int) -> str:
     return "".join(line.format(os.urandom(16).hex()) for _ in range(size_bytes // 90 + 1))[:size_bytes]
 
 
+def bytes_per_event(access: Access) -> dict[str, int]:
+    """The size of the tables that grow with each event, and of their indexes. `permanent` outlasts retention."""
+    sizes: dict[str, int] = {}
+    with psycopg.connect(access.owner) as owner:
+        [[events]] = owner.execute("SELECT count(*) FROM postseal.identities")
+        for table in ("identities", "audit_events", "payloads", "feed_ranges"):
+            query = "SELECT pg_table_size(%(table)s), pg_indexes_size(%(table)s)"
+            [[rows, indexes]] = owner.execute(query, {"table": f"postseal.{table}"})
+            sizes |= {table: round(rows / events), f"{table}_indexes": round(indexes / events)}
+    permanent = sum(size for name, size in sizes.items() if name.startswith(("identities", "audit_events")))
+    return sizes | {"permanent": permanent, "total": sum(sizes.values())}
+
+
 def median(rounds: Sequence[Mapping[str, float]], name: str) -> float:
     """The median of one figure over the rounds."""
     return statistics.median(each[name] for each in rounds)

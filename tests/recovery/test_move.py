@@ -29,6 +29,7 @@ from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.verify import verify
+from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
 from postseal.registry.feed import FeedKey, FeedReader
 from postseal.registry.tenants import NewProject, create_project
@@ -222,6 +223,7 @@ async def test_no_part_of_the_service_touches_a_paused_tenant(
         Database(source.of(Part.ADMIN), prepare=True) as admin,
     ):
         assert await delivery.once() is None
+        await counters.save(delivery.database, counters.Outcomes([("acme", "apollo", "accepted")]))
         limits = [queue.ClaimLimit(healthy.orders.stream, 9, 9)]
         for call in (
             TokenVerifier(ingest).verify(device.token.reveal()),

@@ -162,6 +162,7 @@ BROKEN: dict[str, set[Found]] = {
     "UPDATE payloads SET signature = set_byte(signature, 63, 255) {of_whole} AND sequence = 3": {
         inbound("signature_wrong", 3)
     },
+    "INSERT INTO archive_parts VALUES ('acme', '1-a', '', 1)": {("archive_broken", "acme", None, None)},
     "UPDATE identities SET event_id = gen_random_uuid() {of_whole} AND sequence = 3": {inbound("content_wrong", 3)},
     "UPDATE identities SET idempotency_hash = gen_random_uuid() {of_whole} AND sequence = 3": {
         inbound("content_wrong", 3)

@@ -19,6 +19,7 @@ VERBS = {
     "migrate": "Apply pending database migrations.",
     "backup": "Write an archive of the database.",
     "restore": "Restore an archive into an unused database.",
+    "archive": "Move old identities and audit events to files.",
     "verify": "Check the database's invariants.",
     "recover": "Report gaps and release expired leases.",
     "demo": "Start everything and send real signed envelopes.",
@@ -26,7 +27,7 @@ VERBS = {
 }
 MODULES = {
     **dict.fromkeys(("worker", "sweep"), "serve"),
-    **dict.fromkeys(("migrate", "backup", "restore", "verify", "recover"), "recovery"),
+    **dict.fromkeys(("migrate", "backup", "restore", "archive", "verify", "recover"), "recovery"),
 }
 """The module of each command that does not have its own."""
 NOUNS = {

@@ -1,11 +1,11 @@
-"""The commands `backup`, `restore`, `verify`, `recover` and `migrate`."""
+"""The commands `backup`, `restore`, `archive`, `verify`, `recover` and `migrate`."""
 
 # ruff: noqa: PLC0415 - each command imports its own dependencies, so that the others start quickly
 
 from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -14,7 +14,7 @@ import msgspec
 from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import Record, echo, print_json, print_record, print_table, record, text
+from postseal.cli.output import Record, echo, print_json, print_record, print_table, record, say, text
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
@@ -108,6 +108,23 @@ def restore_database(
         raise Exit(RESTORED_WITH_VIOLATIONS)
 
 
+@command(app, "archive")
+def archive_events(
+    session: Session,
+    *,
+    to: Annotated[Path, Option(metavar="FOLDER", help="An existing folder. Use the same one each time.")],
+    older_than_days: Annotated[int, Option(min=1, max=36_500, metavar="DAYS", help="The minimum age.")],
+    tenant: Annotated[str | None, Option(metavar="NAME", help="Only this tenant.")] = None,
+) -> None:
+    """Move the identities and audit events of old envelopes to files while the service runs."""
+    from postseal.recovery.archive import archive
+
+    folder, age = to.expanduser().absolute(), timedelta(days=older_than_days)
+    with session.access(migrates=False) as access:
+        archived = run_until_signal(archive(access, folder, age, session.account, only=tenant))
+    session.print(record(archived))
+
+
 @command(app, "verify")
 def verify_database(
     session: Session,
@@ -115,12 +132,18 @@ def verify_database(
     signatures: Annotated[
         Literal["all", "sample", "none"], Option(help="Signatures to check; a sample is 1%.")
     ] = "all",
+    archive: Annotated[Path | None, Option(metavar="FOLDER", help="Also check the files that `archive` wrote.")] = None,
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
+    from postseal.recovery.archive import verify_parts
     from postseal.recovery.verify import verify
 
     with session.access(migrates=False) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
+        if report.archive_parts and archive:
+            run_until_signal(verify_parts(access.owner, archive.expanduser(), report, progress))
+    if report.archive_parts and not archive:
+        say(f"{report.archive_parts} archive parts were not read. Name their folder with --archive.")
     if session.as_json:
         print_json(record(report) | _findings(report))
     else:

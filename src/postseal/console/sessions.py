@@ -15,6 +15,7 @@ from msgspec import Struct, structs
 from nacl.secret import SecretBox
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
+from postseal.database.transaction import require_active
 from postseal.errors import Reason, Refused
 from postseal.registry.authentication import Authenticator, Role, require_role
 from postseal.registry.operation import (
@@ -107,6 +108,7 @@ class Sessions:
             grants = await decode_rows(await connection.execute(USE_LINK, [_hash(token)]), Grant)
             if not grants:
                 raise Refused(Reason.UNAUTHENTICATED, "the link is used or expired: run `postseal console login` again")
+            await require_active(connection, grants[0].tenant or UNKNOWN_TENANT)
             await _start(connection, cookie, grants[0])
 
         charged = await self._authenticator.charge(peer)

@@ -99,7 +99,7 @@ class Group(Struct, frozen=True):
 
 
 LOCK_STREAMS: LiteralString = """
-SELECT s.tenant, s.stream, s.floor, s.contiguous, s.highest, s.above, s.retired,
+SELECT s.tenant, s.stream, s.floor, s.contiguous, s.highest, s.above, s.retired, s.archived,
        extract(epoch FROM coalesce(p.payload_retention, t.payload_retention))::bigint
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
 JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
@@ -188,7 +188,10 @@ async def open_group(
     )
     _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
     group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
-    for tenant, stream, floor, contiguous, highest, above, retired, retention_s in locked.rows:
+    with_archive: set[StreamKey] = set()
+    for tenant, stream, floor, contiguous, highest, above, retired, archived, retention_s in locked.rows:
+        if archived:
+            with_archive.add(StreamKey(tenant, stream))
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
         kept_s = default_retention_s if retention_s is None else retention_s
         group.streams[StreamKey(tenant, stream)] = LockedStream(cursor, retired, kept_s)
@@ -197,7 +200,47 @@ async def open_group(
     for by_event_id, tenant, stream, name, value in found.rows:
         matches = group.identity_of_event if by_event_id else group.event_of_idempotency_hash
         matches[StreamKey(tenant, stream), name] = value
+    if with_archive:
+        await _look_up_archived(connection, group, [each for each in arrivals if each.stream in with_archive])
     return group
+
+
+_IS_ARCHIVED: LiteralString = """(
+    SELECT w.{kind} = ANY (f.members) FROM fingerprints f
+    WHERE f.tenant = w.tenant AND f.stream = w.stream AND f.kind = '{kind}' AND f.first <= w.{kind}
+    ORDER BY f.first DESC LIMIT 1
+)"""
+# Returns a row for each envelope whose event id or idempotency key is archived: its number, counted from 1, and whether
+# the event id, the key and the event identity are archived.
+LOOK_UP_ARCHIVED: LiteralString = """
+SELECT w.number, {e}, {k}, {i}
+FROM unnest(%(tenants)s::text[], %(streams)s::bigint[], %(event_ids)s::uuid[], %(hashes)s::uuid[],
+            %(identities)s::uuid[]) WITH ORDINALITY AS w (tenant, stream, e, k, i, number)
+WHERE {e} OR {k}
+""".format(e=_IS_ARCHIVED.format(kind="e"), k=_IS_ARCHIVED.format(kind="k"), i=_IS_ARCHIVED.format(kind="i"))
+_LOOK_UP_ARCHIVED = Statement(LOOK_UP_ARCHIVED)
+_ANOTHER = b"archived"
+"""Stands for an archived value that differs from the envelope's."""
+
+
+async def _look_up_archived(connection: Connection, group: Group, arrivals: Sequence[Arrival]) -> None:
+    """Add the matches among archived events, in a third round trip, so that archiving changes no event's outcome."""
+    look_up = _LOOK_UP_ARCHIVED(
+        tenants=arrays.texts([each.stream.tenant for each in arrivals]),
+        streams=arrays.int8s([each.stream.stream for each in arrivals]),
+        event_ids=arrays.uuids([each.event_id for each in arrivals]),
+        hashes=arrays.uuids([each.idempotency_hash for each in arrivals]),
+        identities=arrays.uuids([each.event_identity[:16] for each in arrivals]),
+    )
+    [found] = await exchange(connection, [look_up])
+    for number, has_event_id, has_key, has_identity in found.rows:
+        arrival = arrivals[int(number) - 1]
+        if has_identity:
+            group.identity_of_event[arrival.stream, arrival.event_id] = arrival.event_identity
+        elif has_event_id:
+            group.identity_of_event.setdefault((arrival.stream, arrival.event_id), _ANOTHER)
+        if has_key:
+            group.event_of_idempotency_hash[arrival.stream, arrival.idempotency_hash] = _ANOTHER
 
 
 # The last line divides by zero unless every cursor was updated. Only a bug or a foreign trigger can cause that, but it

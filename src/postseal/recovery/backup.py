@@ -16,7 +16,7 @@ import os
 import shutil
 import stat
 import zlib
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from graphlib import TopologicalSorter
@@ -28,6 +28,7 @@ import msgspec
 import psycopg
 from msgspec import Meta, Raw, Struct
 from psycopg import errors, sql
+from psycopg.abc import Buffer
 
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import try_lock
@@ -136,7 +137,7 @@ def back_up(access: Access, archive: Path) -> Manifest:
     """
     if os.path.lexists(archive):
         raise ArchiveError(f"{archive} already exists. Choose another folder.")
-    with _unfinished_folder(archive) as folder:
+    with unfinished_folder(archive) as folder:
         with ExitStack() as files, _open_snapshot(access) as connection:
             version = schema_version(connection)
             [[taken_at, server]] = connection.execute("SELECT clock_timestamp(), current_setting('server_version')")
@@ -159,19 +160,30 @@ def back_up(access: Access, archive: Path) -> Manifest:
     return manifest
 
 
-def _dump_table(connection: psycopg.Connection, table: str, folder: Path, files: ExitStack) -> int:
-    """Write a table's file and return the row count. `files` defers the slow fsync until the snapshot has ended."""
+@contextmanager
+def write_rows(folder: Path, table: str, files: ExitStack) -> Generator[Callable[[Buffer], None]]:
+    """Create a table's file and yield a function that appends to it. `files` defers the slow fsync."""
     descriptor = os.open(folder / f"{table}{ROWS_SUFFIX}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     files.callback(os.close, descriptor)
     files.callback(os.fsync, descriptor)
     stream = zlib.compressobj(COMPRESSION, wbits=GZIP)
-    with os.fdopen(descriptor, "wb", closefd=False) as file, connection.cursor() as cursor:
+    with os.fdopen(descriptor, "wb", closefd=False) as file:
+
+        def write(row: Buffer) -> None:
+            if chunk := stream.compress(row):
+                exit_if_signalled()
+                file.write(chunk)
+
+        yield write
+        file.write(stream.flush())
+
+
+def _dump_table(connection: psycopg.Connection, table: str, folder: Path, files: ExitStack) -> int:
+    """Write a table's file and return the row count. `files` defers the slow fsync until the snapshot has ended."""
+    with write_rows(folder, table, files) as write, connection.cursor() as cursor:
         with cursor.copy(sql.SQL("COPY postseal.{} TO STDOUT (HEADER)").format(sql.Identifier(table))) as copy:
             for row in copy:
-                if chunk := stream.compress(row):
-                    exit_if_signalled()
-                    file.write(chunk)
-        file.write(stream.flush())
+                write(row)
         return cursor.rowcount
 
 
@@ -224,7 +236,7 @@ def _lock_tables(connection: psycopg.Connection, tables: list[str]) -> None:
 
 
 @contextmanager
-def _unfinished_folder(archive: Path) -> Generator[Path]:
+def unfinished_folder(archive: Path) -> Generator[Path]:
     """Create and lock `<archive>.unfinished`. Remove it if the block fails."""
     folder = archive.with_name(archive.name + UNFINISHED)
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -24,6 +24,7 @@ class Invariant(StrEnum):
     HIGHEST_WRONG = "highest_wrong"
     BITMAP_MALFORMED = "bitmap_malformed"
     FLOOR_UNEXPLAINED = "floor_unexplained"
+    ARCHIVE_BROKEN = "archive_broken"
     FEED_BROKEN = "feed_broken"
     SUBSCRIPTION_BROKEN = "subscription_broken"
     # outbound
@@ -221,7 +222,19 @@ LEFT JOIN (
     SELECT tenant, project, detail->>'producer' AS producer, max((detail->>'to')::bigint) AS floor
     FROM audit_events WHERE action = 'stream.raise-floor' GROUP BY 1, 2, 3
 ) AS a USING (tenant, project, producer)
-WHERE s.floor <> coalesce(a.floor, 0)
+WHERE s.floor <> greatest(a.floor, s.archived)
+"""
+
+CHECKS["fingerprints"] = """
+SELECT 'archive_broken', tenant, NULL, NULL, NULL, NULL::bigint,
+       format('%s archived events have %s fingerprints instead of three each', coalesce(a.number, 0),
+              coalesce(f.number, 0))
+FROM (SELECT tenant, sum(identities) AS number FROM archive_parts GROUP BY tenant) AS a
+FULL JOIN (
+    SELECT tenant, sum(cardinality(members)) AS number FROM fingerprints JOIN streams USING (tenant, stream)
+    WHERE archived > 0 GROUP BY tenant
+) AS f USING (tenant)
+WHERE 3 * coalesce(a.number, 0) <> coalesce(f.number, 0)
 """
 
 CHECKS["signers"] = """

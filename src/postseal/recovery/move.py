@@ -77,6 +77,7 @@ class Move:
             self.on_step("paused")
             await _drain(source)
             await self._check_keys()  # An operator may have added one before the pause.
+            await source.query(END_SESSIONS)
             await self._copy(move)
             self.on_step("verified")
 
@@ -165,6 +166,8 @@ INSERT INTO fences (tenant, state, move, peer) VALUES (%(tenant)s, %(state)s, %(
 ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, move = excluded.move, peer = excluded.peer
 """
 DELETE_FENCE: LiteralString = "DELETE FROM fences WHERE tenant = %(tenant)s"
+# Signing out and expiry delete console sessions in spite of the fence, so sessions do not move.
+END_SESSIONS: LiteralString = "DELETE FROM console_sessions WHERE tenant = %(tenant)s"
 FIND_TENANT: LiteralString = "SELECT created_at FROM tenants WHERE tenant = %(tenant)s"
 FIND_ACTIVATION: LiteralString = """
 SELECT 1 FROM platform_audit_events

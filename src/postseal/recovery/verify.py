@@ -73,6 +73,7 @@ class Report:
     rows: dict[str, int] = field(default_factory=dict[str, int])
     went_back: datetime | None = None  # when a restore or failover was last detected; not a violation
     signatures: int = 0
+    archive_parts: int = 0
     violations: list[Violation] = field(default_factory=list[Violation])
     counts: Counter[Invariant] = field(default_factory=Counter[Invariant])
 
@@ -121,6 +122,7 @@ async def run_checks(
         return report
     for table in COUNTED:
         report.rows[table] = await _scalar(connection, f"SELECT count(*) FROM {table}")  # noqa: S608 - a constant
+    report.archive_parts = await _scalar(connection, "SELECT count(*) FROM archive_parts")
     report.went_back = await last_rollback(connection)
     for detail in await compare_grants(connection):
         report.add(Violation(Invariant.GRANTS, detail=detail))

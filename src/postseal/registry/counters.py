@@ -34,13 +34,17 @@ INSERT INTO counters AS c (tenant, project, width_s, at, outcome, count)
 SELECT tenant, project, %(width_s)s, date_bin(%(width_s)s * interval '1 second', now(), 'epoch'), outcome, count
 FROM unnest(%(tenants)s::text[], %(projects)s::text[], %(outcomes)s::text[], %(counts)s::bigint[])
      AS n (tenant, project, outcome, count)
+WHERE tenant NOT IN (SELECT tenant FROM fences)
 ORDER BY tenant, project, outcome
 ON CONFLICT (tenant, project, width_s, at, outcome) DO UPDATE SET count = c.count + excluded.count
 """
 DELETE_OLD: LiteralString = """
 DELETE FROM counters WHERE ctid = ANY (ARRAY(
     SELECT expired.ctid
-    FROM (SELECT DISTINCT * FROM unnest(%(tenants)s::text[], %(projects)s::text[])) AS n (tenant, project)
+    FROM (
+        SELECT DISTINCT * FROM unnest(%(tenants)s::text[], %(projects)s::text[]) AS named (tenant, project)
+        WHERE tenant NOT IN (SELECT tenant FROM fences)
+    ) AS n
     CROSS JOIN LATERAL (
         SELECT ctid FROM counters c
         WHERE (c.tenant, c.project, c.width_s) = (n.tenant, n.project, %(width_s)s) AND c.at < now() - %(retention)s

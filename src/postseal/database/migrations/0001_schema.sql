@@ -255,6 +255,8 @@ CREATE TABLE streams (
     -- A bitmap of the stored sequences above `contiguous`: least significant byte first, no trailing zero bytes.
     above      bytea NOT NULL DEFAULT '',
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- The highest sequence whose identity was archived.
+    archived   bigint NOT NULL DEFAULT 0,
     UNIQUE (tenant, project, producer),
     CHECK (0 <= floor AND floor <= contiguous AND contiguous <= highest AND highest <= 9007199254740991)
 ) WITH (fillfactor = 50);
@@ -262,8 +264,8 @@ ALTER TABLE streams ADD PRIMARY KEY (tenant, stream);
 GRANT SELECT, INSERT, UPDATE (retired, floor, contiguous, highest, above) ON streams TO {prefix}_admin;
 GRANT SELECT, UPDATE (contiguous, highest, above) ON streams TO {prefix}_ingest;
 
--- One row for each stored event, never deleted. Event ids and idempotency keys are unique within their stream, so the
--- stream's lock is the only lock needed.
+-- One row for each stored event, until it is archived. Event ids and idempotency keys are unique within their stream, so
+-- the stream's lock is the only lock needed.
 CREATE TABLE identities (
     tenant           text COLLATE "C" NOT NULL,
     stream           bigint NOT NULL,
@@ -279,6 +281,28 @@ CREATE TABLE identities (
     UNIQUE (tenant, stream, idempotency_hash)
 );
 GRANT SELECT, INSERT ON identities TO {prefix}_ingest;
+
+-- An archived event leaves three fingerprints of 16 bytes: its event id (e), its idempotency hash (k), and the start of
+-- its event identity (i). A row is a page with the fingerprints from `first` up to the next page's `first`, so that many
+-- fingerprints share one row header and one index entry.
+CREATE TABLE fingerprints (
+    tenant  text COLLATE "C" NOT NULL,
+    stream  bigint NOT NULL,
+    kind    "char" NOT NULL CHECK (kind IN ('e', 'k', 'i')),
+    first   uuid NOT NULL,
+    members uuid[] NOT NULL,
+    PRIMARY KEY (tenant, stream, kind, first)
+);
+GRANT SELECT ON fingerprints TO {prefix}_ingest;
+
+-- The folders that `postseal archive` wrote. `sha256` is the digest of the folder's manifest.
+CREATE TABLE archive_parts (
+    tenant     text COLLATE "C" NOT NULL REFERENCES tenants,
+    part       text COLLATE "C" NOT NULL CHECK (part ~ '^[0-9TZ]+-[0-9a-f]+$'),
+    sha256     text NOT NULL,
+    identities bigint NOT NULL,
+    PRIMARY KEY (tenant, part)
+);
 
 
 -- Feeds and subscriptions
@@ -695,6 +719,21 @@ BEGIN
     LEFT JOIN payloads p
         ON (p.tenant, p.stream, p.sequence) BETWEEN (i.tenant, i.stream, i.sequence) AND (i.tenant, i.stream, i.sequence)
        AND (p.expires_at <= now() IS NOT TRUE OR EXISTS (SELECT FROM holds h WHERE h.tenant = wanted_tenant));
+
+    -- An archived result has no time, so the time of the command stands in for it.
+    IF NOT FOUND AND (
+        SELECT key_hash = ANY (f.members) FROM fingerprints f
+        WHERE f.tenant = wanted_tenant AND f.kind = 'k' AND f.first <= key_hash AND f.stream = (
+            SELECT s.stream FROM streams s
+            WHERE s.tenant = wanted_tenant AND s.project = wanted_project
+              AND s.producer BETWEEN wanted_device AND wanted_device
+            ORDER BY s.producer LIMIT 1
+        )
+        ORDER BY f.first DESC LIMIT 1
+    ) THEN
+        SELECT v.sealed_at INTO answered_at FROM deliveries v
+        WHERE v.tenant = wanted_tenant AND v.stream = wanted_stream AND v.sequence = wanted_sequence;
+    END IF;
 END $$;
 REVOKE ALL ON FUNCTION read_command FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION read_command(text, text, text, bigint, bigint, bytea) TO {prefix}_admin;

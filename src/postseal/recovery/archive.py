@@ -1,0 +1,290 @@
+"""Move the identities and audit events of old envelopes to files, and verify those files.
+
+    <folder>/<tenant>/<part>/    `identities` and `audit_events`, in the format of a backup
+
+One transaction deletes a part's rows, and commits only once the files are durable. An identity leaves together with the
+audit event of its acceptance, so the database's invariants hold without the files. Its fingerprints stay, and
+`ingest/store.py` looks them up.
+"""
+
+import csv
+import gzip
+import secrets
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from importlib import metadata
+from itertools import islice
+from pathlib import Path
+from typing import Any, LiteralString
+
+from postseal.database.access import Access
+from postseal.database.migrate import migrations
+from postseal.database.pool import connect
+from postseal.database.transaction import SET_PLANS, Connection
+from postseal.errors import AdminError, ArchiveError, Reason
+from postseal.ingest.store import LOOK_UP_ARCHIVED
+from postseal.private_files import sync_folder
+from postseal.recovery import backup
+from postseal.recovery.cells import Cell, open_cell
+from postseal.recovery.invariants import Invariant
+from postseal.recovery.verify import BATCH_ROWS, Progress, Report, Violation, no_progress, open_snapshot
+from postseal.registry.operation import record_event
+
+PART_ROWS = 100_000
+PAGE_FINGERPRINTS = 40
+"""Larger pages save little more space, and each new fingerprint rewrites its page."""
+
+
+@dataclass(slots=True)
+class Archived:
+    """The totals of a run. `skipped` lists the tenants that have a legal hold or are not active in this cell."""
+
+    parts: int = 0
+    identities: int = 0
+    audit_events: int = 0
+    size_bytes: int = 0
+    skipped: list[str] = field(default_factory=list[str])
+
+
+class _Protected(Exception):
+    """The tenant has a legal hold or a fence."""
+
+
+async def archive(access: Access, folder: Path, age: timedelta, account: str, *, only: str | None = None) -> Archived:
+    """Archive the events older than `age`, of all tenants or `only` one. After any error, it is safe to call again."""
+    if not folder.is_dir():  # noqa: ASYNC240 - a command has no other tasks
+        raise ArchiveError(f"There is no folder {folder}. Create it, or mount its disk.")
+    async with open_cell(access, "") as cell:
+        tenants = [
+            name for (name,) in await cell.query("SELECT tenant FROM tenants ORDER BY 1") if only in (None, name)
+        ]
+        fenced = {name for (name,) in await cell.query("SELECT tenant FROM fences")}
+        [[before]] = await cell.query("SELECT now() - %(age)s", age=age)
+    if only is not None and not tenants:
+        raise AdminError(Reason.NOT_FOUND, f"there is no tenant {only!r}: see `postseal tenant list`")
+    totals = Archived(skipped=sorted(fenced.intersection(tenants)))  # A running move holds its tenant's lock.
+    for tenant in sorted(set(tenants) - fenced):
+        try:
+            async with open_cell(access, tenant) as cell:
+                await _archive_tenant(cell, folder / tenant, before, account, totals)
+        except _Protected:
+            totals.skipped.append(tenant)
+    return totals
+
+
+# Arrays pass between these statements as text, because only PostgreSQL reads them.
+
+# The last sequence of each stream that nothing reads any more. It never decreases, so it needs no lock. The floor must
+# not close a gap, and must stay below `highest`: otherwise a cloned device would take it for an operator's decision.
+LIMITS: LiteralString = """
+SELECT array_agg(stream)::text, array_agg(least(s.contiguous, s.highest - 1, r.first - 1, (
+           SELECT min(p.sequence) - 1 FROM payloads p WHERE p.tenant = s.tenant AND p.stream = s.stream
+       )))::text
+FROM streams s
+LEFT JOIN (
+    SELECT stream, min(first_sequence) AS first FROM feed_ranges WHERE tenant = %(tenant)s GROUP BY stream
+) AS r USING (stream)
+WHERE s.tenant = %(tenant)s
+"""
+
+NEXT_WINDOW: LiteralString = """
+SELECT max(id)
+FROM (SELECT id, at FROM audit_events WHERE tenant = %(tenant)s AND id > %(after)s ORDER BY id LIMIT %(rows)s) AS a
+WHERE at < %(before)s
+"""
+
+# No index leads from an audit event to its identity. So each stream is read up to its first identity that is younger
+# than the window, and GROUP BY pairs the rows: unlike a join, it cannot be planned as a nested loop.
+CHOOSE: LiteralString = """
+WITH events AS MATERIALIZED (
+    SELECT id, at, event_identity, outcome IN ('accepted', 'reordered', 'gap') AS is_acceptance FROM audit_events
+    WHERE tenant = %(tenant)s AND id > %(after)s AND id <= %(through)s AND action = 'envelope' AND at < %(before)s
+), candidates AS (
+    SELECT i.* FROM unnest(%(streams)s::bigint[], %(limits)s::bigint[]) AS l (stream, last)
+    CROSS JOIN LATERAL (
+        SELECT event_identity, stream, sequence FROM identities i
+        WHERE i.tenant = %(tenant)s AND i.stream = l.stream AND i.sequence <= least(l.last, (
+            SELECT y.sequence - 1 FROM identities y
+            WHERE y.tenant = %(tenant)s AND y.stream = l.stream AND y.sequence <= l.last
+              AND y.accepted_at > (SELECT coalesce(max(at), '-infinity') + interval '5 seconds' FROM events)
+            ORDER BY y.sequence LIMIT 1
+        ))
+        ORDER BY i.sequence
+    ) AS i
+), pairs AS (
+    SELECT max(stream) AS stream, max(sequence) AS sequence, max(id) AS id
+    FROM (
+        SELECT *, NULL::bigint AS id FROM candidates
+        UNION ALL
+        SELECT event_identity, NULL, NULL, id FROM events WHERE is_acceptance
+    ) AS each
+    GROUP BY event_identity HAVING count(stream) = 1 AND count(id) = 1
+)
+SELECT array_agg(stream ORDER BY stream, sequence)::text, array_agg(sequence ORDER BY stream, sequence)::text,
+       nullif(array_agg(id) || ARRAY(SELECT id FROM events WHERE NOT is_acceptance), '{}')::text
+FROM pairs
+"""
+
+_CHOSEN_IDENTITIES: LiteralString = """ctid = ANY (ARRAY(
+    SELECT (
+        SELECT i.ctid FROM identities i
+        WHERE i.tenant = %(tenant)s AND i.stream = c.stream AND i.sequence BETWEEN c.sequence AND c.sequence
+        ORDER BY i.sequence LIMIT 1
+    )
+    FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) AS c (stream, sequence)
+))"""
+
+# Each page that gets new members is replaced, and split evenly if it overflows. Members below a stream's first page
+# start pages of their own.
+ADD_FINGERPRINTS: LiteralString = """
+WITH added AS MATERIALIZED (
+    SELECT i.stream, n.kind, n.member, (
+        SELECT f.ctid FROM fingerprints f
+        WHERE f.tenant = i.tenant AND f.stream = i.stream AND f.kind = n.kind AND f.first <= n.member
+        ORDER BY f.first DESC LIMIT 1
+    ) AS page
+    FROM identities i
+    CROSS JOIN LATERAL (VALUES
+        ('e'::"char", event_id), ('k', idempotency_hash), ('i', encode(substr(event_identity, 1, 16), 'hex')::uuid)
+    ) AS n (kind, member)
+    WHERE i.{chosen}
+), replaced AS (
+    DELETE FROM fingerprints WHERE ctid = ANY (ARRAY(SELECT page FROM added))
+    RETURNING stream, kind, members, ctid AS page
+), merged AS (
+    SELECT stream, kind, array_agg(member ORDER BY member) AS members, count(*) AS size,
+           (count(*) - 1) / %(page_size)s + 1 AS pages
+    FROM (TABLE added UNION ALL SELECT stream, kind, unnest(members), page FROM replaced) AS each
+    GROUP BY stream, kind, page
+)
+INSERT INTO fingerprints (tenant, stream, kind, first, members)
+SELECT %(tenant)s, stream, kind, members[n * size / pages + 1], members[n * size / pages + 1 : (n + 1) * size / pages]
+FROM merged, generate_series(0, pages - 1) AS n
+""".replace("{chosen}", _CHOSEN_IDENTITIES)
+
+REMOVE: dict[str, LiteralString] = {
+    "identities": "DELETE FROM identities WHERE {chosen}".replace("{chosen}", _CHOSEN_IDENTITIES),
+    "audit_events": "DELETE FROM audit_events WHERE tenant = %(tenant)s AND id = ANY (%(ids)s::bigint[])",
+}
+
+# Streams are locked in the order of a group commit. A group that has the lock sees all identities or all fingerprints.
+RAISE_FLOORS: LiteralString = """
+WITH locked AS MATERIALIZED (
+    SELECT stream, c.last
+    FROM (
+        SELECT stream, max(sequence) AS last
+        FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) AS c (stream, sequence) GROUP BY stream
+    ) AS c JOIN streams s USING (stream)
+    WHERE s.tenant = %(tenant)s ORDER BY stream FOR NO KEY UPDATE OF s
+)
+UPDATE streams s SET floor = greatest(floor, l.last), archived = greatest(archived, l.last)
+FROM locked l WHERE s.tenant = %(tenant)s AND s.stream = l.stream
+"""
+IS_PROTECTED: LiteralString = """
+SELECT 1 FROM holds WHERE tenant = %(tenant)s UNION ALL SELECT 1 FROM fences WHERE tenant = %(tenant)s
+"""
+INSERT_PART: LiteralString = "INSERT INTO archive_parts VALUES (%(tenant)s, %(part)s, %(sha256)s, %(identities)s)"
+
+
+async def _archive_tenant(cell: Cell, folder: Path, before: datetime, account: str, totals: Archived) -> None:
+    """Walk the audit log in windows of PART_ROWS, up to the first window without an old event."""
+    if await cell.query(IS_PROTECTED):
+        raise _Protected
+    # Whatever the statistics say, the work for one part must not grow with the tables.
+    await cell.query("SET enable_seqscan = off")
+    await cell.query("SET enable_bitmapscan = off")
+    [[all_streams, limits]] = await cell.query(LIMITS)
+    after = 0
+    while through := (await cell.query(NEXT_WINDOW, after=after, before=before, rows=PART_ROWS))[0][0]:
+        [[streams, sequences, ids]] = await cell.query(
+            CHOOSE, after=after, through=through, before=before, streams=all_streams, limits=limits
+        )
+        after = through
+        if ids is None:
+            continue
+        manifest = await _move_part(cell, folder, {"streams": streams, "sequences": sequences, "ids": ids}, account)
+        totals.parts += 1
+        totals.identities += manifest.rows["identities"]
+        totals.audit_events += manifest.rows["audit_events"]
+        totals.size_bytes += manifest.size_bytes
+
+
+async def _move_part(cell: Cell, folder: Path, chosen: dict[str, Any], account: str) -> backup.Manifest:
+    async with cell.transaction():
+        await cell.query(ADD_FINGERPRINTS, page_size=PAGE_FINGERPRINTS, **chosen)
+        part, manifest = await _remove_to_files(cell, folder, chosen)
+        # The locks that others wait for come last. Placing a legal hold locks the tenant's row too.
+        await cell.query("SELECT 1 FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
+        if await cell.query(IS_PROTECTED):
+            raise _Protected
+        detail = {"part": part, "sha256": manifest.sha256, "identities": manifest.rows["identities"]}
+        await cell.query(INSERT_PART, **detail)
+        await record_event(cell.connection, tenant=cell.tenant, account=account, action="archive.write", detail=detail)
+        await cell.query(RAISE_FLOORS, **chosen)
+    return manifest
+
+
+async def _remove_to_files(cell: Cell, folder: Path, chosen: dict[str, Any]) -> tuple[str, backup.Manifest]:
+    """Delete the chosen rows and write them to a new, durable part. Returns its name and manifest."""
+    [[now, server]] = await cell.query("SELECT now(), split_part(current_setting('server_version'), ' ', 1)")
+    part, rows = f"{now:%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}", dict[str, int]()
+    folder.mkdir(mode=0o700, exist_ok=True)  # noqa: ASYNC240 - a command has no other tasks
+    with backup.unfinished_folder(folder / part) as unfinished:
+        for table, delete in REMOVE.items():
+            cursor, statement = cell.connection.cursor(), f"COPY ({delete} RETURNING *) TO STDOUT (HEADER)"
+            with ExitStack() as files, backup.write_rows(unfinished, table, files) as write:
+                async with cursor.copy(statement, chosen | {"tenant": cell.tenant}) as copy:
+                    async for row in copy:
+                        write(row)
+            rows[table] = cursor.rowcount
+        manifest = backup.Manifest(
+            postseal_version=metadata.version("postseal"),
+            schema_version=migrations()[-1].version,
+            server_version=server,
+            taken_at_ms=round(now.timestamp() * 1000),
+            rows=rows,
+            sequences={},
+            files={name: backup.hash_file(path) for name, path in backup.list_files(unfinished).items()},
+        )
+        backup.write_manifest(unfinished, manifest)
+        unfinished.rename(folder / part)
+    sync_folder(folder)
+    sync_folder(folder.parent)
+    return part, manifest
+
+
+async def verify_parts(conninfo: str, folder: Path, report: Report, progress: Progress = no_progress) -> None:
+    """Report each recorded part that is missing or damaged, or that has an event which ingest would not recognise."""
+    async with await connect(conninfo, prepare=False) as connection:
+        cursor = await connection.execute("SELECT tenant, part, sha256 FROM postseal.archive_parts ORDER BY 1, 2")
+        for done, (tenant, part, sha256) in enumerate(await cursor.fetchall()):
+            progress("archive parts", done, cursor.rowcount)
+            try:
+                await _verify_part(connection, folder / tenant / part, sha256)
+            except ArchiveError as error:
+                report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
+
+
+async def _verify_part(connection: Connection, part: Path, sha256: str) -> None:
+    manifest = backup.read_manifest(part)
+    if manifest.sha256 != sha256:
+        raise ArchiveError(f"{part} was replaced: the database has another SHA-256 for it.")
+    backup.check_files(part, manifest)
+    unknown = manifest.rows["identities"]
+    await open_snapshot(connection)
+    await connection.execute(f"SELECT {SET_PLANS}")
+    with gzip.open(part / f"identities{backup.ROWS_SUFFIX}", "rt") as file:
+        reader = csv.DictReader(file, delimiter="\t")
+        while rows := list(islice(reader, BATCH_ROWS)):
+            parameters = {
+                "tenants": [row["tenant"] for row in rows],
+                "streams": [row["stream"] for row in rows],
+                "event_ids": [row["event_id"] for row in rows],
+                "hashes": [row["idempotency_hash"] for row in rows],
+                "identities": [row["event_identity"].removeprefix(r"\\x")[:32] for row in rows],
+            }
+            unknown -= sum(map(all, await (await connection.execute(LOOK_UP_ARCHIVED, parameters)).fetchall()))
+    await connection.execute("COMMIT")
+    if unknown:
+        raise ArchiveError(f"{unknown} events of {part} lack a fingerprint, so they could be accepted again.")
