@@ -13,13 +13,13 @@ SELECT 'bench', n / 100 + 1, n % 100 + 1, now() + interval '30 days',
 FROM (SELECT generate_series(0, 100 * :devices - 1) AS n) AS numbers;
 
 -- The oldest audit event is a revocation, followed by the enrolments. One envelope in 101 is refused.
-INSERT INTO audit_events (tenant, at, project, account, device, action, outcome, reason, detail, correlation_id, salt)
+INSERT INTO audit_events (tenant, at, project, account, device, action, outcome, reason, detail, correlation_id)
 SELECT 'bench', now(), 'main', 'bench', 'device-' || lpad((n % :devices + 1)::text, 6, '0'),
        CASE WHEN n = 0 THEN 'key.revoke' WHEN n <= :devices THEN 'device.enrol' ELSE 'envelope' END,
        CASE WHEN n <= :devices THEN 'done' WHEN n % 101 = 0 THEN 'refused' ELSE 'accepted' END,
        CASE WHEN n > :devices AND n % 101 = 0 THEN 'payload_invalid' END,
        CASE WHEN n <= :devices THEN jsonb_build_object('keyid', lpad(n::text, 43, '0'), 'projects', ARRAY['main']) END,
-       md5('')::uuid, decode(md5(''), 'hex')
+       md5('')::uuid
 FROM (SELECT generate_series(0, 102 * :devices) AS n) AS numbers;
 
 WITH head AS (INSERT INTO feeds (tenant, project, head) VALUES ('bench', 'main', 100 * :devices))

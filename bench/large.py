@@ -87,9 +87,8 @@ WITH retained AS (
            decode(repeat('7b', 430), 'hex'), decode(repeat('aa', 64), 'hex')
     FROM retained WHERE sequence > %(expired)s
 )
-INSERT INTO audit_events (tenant, project, account, device, action, outcome, event_identity, correlation_id, salt)
-SELECT tenant, 'main', 'bench', %(device)s, 'envelope', 'accepted', event_identity, event_id,
-       uuid_send(idempotency_hash)
+INSERT INTO audit_events (tenant, project, account, device, action, outcome, event_identity, correlation_id)
+SELECT tenant, 'main', 'bench', %(device)s, 'envelope', 'accepted', event_identity, event_id
 FROM retained
 """
 

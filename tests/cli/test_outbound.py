@@ -399,7 +399,7 @@ def test_a_deletion_leaves_senders_no_time_to_add_more(outbound: Cli, access: Ac
     enqueued(outbound, "--data", data())
     assert outbound("destination", "delete", "acme", "apollo", "orders", "--yes").code == 0
     with as_owner(access) as owner:
-        query = "SELECT xid::text FROM audit_events WHERE action IN ('delivery.cancel', 'destination.delete')"
+        query = "SELECT xmin::text FROM audit_events WHERE action IN ('delivery.cancel', 'destination.delete')"
         [cancelled, deleted] = owner.execute(query).fetchall()
     assert cancelled == deleted
 

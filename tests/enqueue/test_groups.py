@@ -25,7 +25,7 @@ async def test_callers_share_a_transaction_and_get_their_own_results(outbox: Out
     first.cancel()
     assert [result.delivery for result in await asyncio.gather(*others)] == [each.delivery for each in requests[1:]]
     with as_owner(access) as owner:
-        assert owner.execute("SELECT count(*), count(DISTINCT xid) FROM audit_events").fetchone() == (20, 1)
+        assert owner.execute("SELECT count(*), count(DISTINCT xmin::text) FROM audit_events").fetchone() == (20, 1)
 
 
 async def test_a_locked_destination_fails_only_its_caller(outbox: Outbox, access: Access, folder: Path):

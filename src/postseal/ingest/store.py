@@ -5,7 +5,6 @@ taken after the locks are held. The transaction allows only index scans and nest
 index probes regardless of statistics. A test checks the plans.
 """
 
-import os
 from collections.abc import Sequence
 from typing import ClassVar, LiteralString
 from uuid import UUID
@@ -30,7 +29,6 @@ from postseal.registry.keys import STATE_NOW
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import Cursor, StreamKey, bitmap_from_bytes, bitmap_to_bytes
 
-SALT_BYTES = 16
 ENVELOPE = "envelope"  # the audit action
 
 
@@ -261,12 +259,12 @@ WITH retained AS (
          AS n (tenant, stream, sequence, payload, signature, retention_s)
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, device, outcome, reason, event_identity, undecodable,
-                              occurrences, correlation_id, salt, action)
+                              occurrences, correlation_id, action)
     SELECT n.*
     FROM unnest(%(a_tenant)s::text[], %(a_project)s::text[], %(a_account)s::text[], %(a_device)s::text[],
                 %(a_outcome)s::text[], %(a_reason)s::text[], %(a_event_identity)s::bytea[],
                 %(a_undecodable)s::bool[], %(a_occurrences)s::bigint[], %(a_correlation_id)s::uuid[],
-                %(a_salt)s::bytea[], %(a_action)s::text[]) AS n
+                %(a_action)s::text[]) AS n
 ), moved AS (
     UPDATE streams s SET contiguous = n.contiguous, highest = n.highest, above = n.above
     FROM unnest(%(s_tenant)s::text[], %(s_stream)s::bigint[], %(s_contiguous)s::bigint[], %(s_highest)s::bigint[],
@@ -295,7 +293,6 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
     """Write the rows and commit. Raises Unavailable or psycopg.Error unless the commit is confirmed."""
     retained, cursors = group.retained, group.cursors
     audits = [entry for entry, _, _ in group.audits]
-    salts = os.urandom(SALT_BYTES * len(audits))
     write = _WRITE(
         tenant=arrays.texts([row.stream.tenant for row in retained]),
         stream=arrays.int8s([row.stream.stream for row in retained]),
@@ -317,7 +314,6 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
         a_undecodable=arrays.bools([row.undecodable for row in audits]),
         a_occurrences=arrays.int8s([row.occurrences for row in audits]),
         a_correlation_id=arrays.uuids([row.correlation_id for row in audits]),
-        a_salt=arrays.byteas([salts[at : at + SALT_BYTES] for at in range(0, len(salts), SALT_BYTES)]),
         a_action=arrays.texts([row.action for row in audits]),
         s_tenant=arrays.texts([key.tenant for key in cursors]),
         s_stream=arrays.int8s([key.stream for key in cursors]),

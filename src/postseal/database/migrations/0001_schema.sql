@@ -899,8 +899,7 @@ GRANT SELECT, INSERT, UPDATE (count), DELETE ON counters TO {prefix}_delivery;
 
 -- Audit events
 
--- Append-only: no role may update or delete. `xid` and `salt` are for a transparency log, which needs the order of
--- transactions and leaves that cannot be guessed.
+-- Append-only: no role may update or delete.
 CREATE TABLE audit_events (
     tenant         text COLLATE "C" NOT NULL,
     id             bigint GENERATED ALWAYS AS IDENTITY,
@@ -916,8 +915,6 @@ CREATE TABLE audit_events (
     occurrences    bigint NOT NULL DEFAULT 1,
     detail         jsonb,
     correlation_id uuid NOT NULL,
-    xid            xid8 NOT NULL DEFAULT pg_current_xact_id(),
-    salt           bytea NOT NULL DEFAULT uuid_send(gen_random_uuid()),
     PRIMARY KEY (tenant, id)
 );
 -- Acknowledgements, which are almost all rows, are in none of these indexes.
@@ -934,8 +931,6 @@ CREATE TABLE platform_audit_events (
     account        text COLLATE "C" NOT NULL,
     action         text NOT NULL,
     detail         jsonb,
-    correlation_id uuid NOT NULL,
-    xid            xid8 NOT NULL DEFAULT pg_current_xact_id(),
-    salt           bytea NOT NULL DEFAULT uuid_send(gen_random_uuid())
+    correlation_id uuid NOT NULL
 );
 GRANT SELECT, INSERT ON platform_audit_events TO {prefix}_admin;
