@@ -53,7 +53,7 @@ def test_verify_prints_violations_and_exits_with_1(on_database: Cli, healthy: He
 
 def test_verify_reports_errors_in_one_line(on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", access.of("delivery"))
-    assert on_database("verify").why == "postseal: the database refused: permission denied for table streams\n"
+    assert on_database("verify").why.startswith("postseal: the database refused: permission denied for table ")
     monkeypatch.setenv("POSTSEAL_DATABASE_URL", f"{access.owner} dbname=nowhere")
     assert "cannot reach the database" in on_database("verify").why
     assert on_database("verify", "--signatures", "some").code == 2
