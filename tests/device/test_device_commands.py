@@ -272,3 +272,11 @@ def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: D
     device.receive(echo, wait_s=30)
     assert commands.results(first)["sensor"].state == "replaced"
     assert commands.results(second)["sensor"].value == {"number": 2}
+
+
+def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
+    broadcast = commands.send_many(["sensor", "nobody"], "heartbeat", beat(1))
+    send(commands, 2)  # This signs the broadcast.
+    device.receive(echo, wait_s=30)
+    monkeypatch.setattr(commands._closed, "wait", lambda _: pytest.fail("the client waits"))
+    assert list(commands.results(broadcast, timeout=3600)) == ["sensor"]

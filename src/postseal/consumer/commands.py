@@ -56,6 +56,10 @@ class _Sent(Struct):
     command: str
 
 
+class _Progress(Struct):
+    states: dict[str, int]
+
+
 class _Page(Struct):
     items: list[CommandStatus]
     next: str | None
@@ -164,7 +168,7 @@ class Commands:
     def results(self, broadcast: Broadcast, *, timeout: float = 30.0) -> dict[str, CommandStatus]:
         """Return a broadcast's statuses by device, once all are done or after `timeout` seconds.
 
-        A device is missing if the service has not queued its command.
+        A device is missing if the service has refused its command, or has not signed it yet.
         """
         deadline_s, statuses, after = time.monotonic() + timeout, dict[str, CommandStatus](), None
         while True:
@@ -173,6 +177,8 @@ class Commands:
             statuses.update((status.device, status) for status in page.items)
             if (after := page.next) is None:
                 done = sum(status.done for status in statuses.values())
+                if done == len(statuses) < broadcast.devices:
+                    done += self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress).states["refused"]
                 if done >= broadcast.devices or time.monotonic() >= deadline_s:
                     return statuses
                 self._closed.wait(MIN_POLL_S)
@@ -226,7 +232,7 @@ def _in_thread(
 
 
 class AsyncCommands:
-    """`Commands` for asyncio. Each running call uses a thread. Cancelling a call does not take its command back."""
+    """`Commands` for asyncio. Each running call uses a thread. Cancelling a call does not cancel its command."""
 
     def __init__(
         self, url: str, credential: str, project: str, *, retry_for_s: float = 30.0, allow_http: bool = False
