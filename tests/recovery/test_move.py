@@ -17,6 +17,7 @@ from msgspec import structs
 from fleet import as_owner, enrol, local_operator
 from healthy import Healthy
 from outgoing import delivery_request, insert_intent, new_tenant
+from postseal.console.sessions import NewLink, Sessions, create_link
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery import queue
@@ -237,6 +238,16 @@ async def test_no_part_of_the_service_touches_a_paused_tenant(
             with pytest.raises(Unavailable, match="is moving"):
                 await call
     assert rows_of(source) == before
+
+
+async def test_console_sessions_do_not_start_during_a_move_or_follow_it(cells: Cells) -> None:
+    async with running_service(cells.settings, cells.source) as service:
+        token = (await create_link(local_operator(service.admin), NewLink())).link.partition("#")[2]
+        await cells.stop_at("paused")
+        with pytest.raises(Unavailable, match="is moving"):
+            await Sessions(service.admin, service.authenticator, cells.settings).start_with_link("127.0.0.1", token)
+    await cells.move()
+    assert not execute(cells.target, "SELECT FROM console_sessions")
 
 
 async def test_a_move_waits_for_a_transaction_in_flight(cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
