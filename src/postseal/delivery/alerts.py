@@ -9,8 +9,8 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
 
@@ -22,6 +22,7 @@ from postseal.delivery.destinations import FAILING
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
 from postseal.errors import AdminError, Reason, Refused
 from postseal.logs import where
+from postseal.periodic import repeating
 from postseal.registry import fleet, signing_keys
 from postseal.registry.fleet import DeviceStatus
 from postseal.registry.operation import (
@@ -283,22 +284,9 @@ class Evaluator:
     def __init__(self, operator: Operator, outbox: Outbox, is_disk_low: Callable[[], bool]) -> None:
         self._operator, self._outbox, self._is_disk_low = operator, outbox, is_disk_low
 
-    @asynccontextmanager
-    async def running(self) -> AsyncGenerator[None]:
+    def running(self) -> AbstractAsyncContextManager[None]:
         """Evaluate once a minute during the block."""
-
-        async def run() -> None:
-            while True:
-                await asyncio.sleep(EVALUATE_EVERY_S)
-                with _logging_errors():
-                    await self.once()
-
-        task = asyncio.create_task(run())
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.wait({task})
+        return repeating("alerts", self.once, every_s=EVALUATE_EVERY_S)
 
     async def once(self) -> None:
         """Evaluate the tenants that no process has evaluated recently. Raises Unavailable."""

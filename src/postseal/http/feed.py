@@ -13,6 +13,7 @@ from postseal.database.pool import Connection
 from postseal.errors import Reason, Refused
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.http.routing import (
+    AUTHENTICATE_EVERY_S,
     JSON,
     ApiRequest,
     Content,
@@ -41,8 +42,6 @@ from postseal.registry.operation import DEFAULT_LIMIT, TENANT_HEADER, DeviceFilt
 from postseal.registry.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
 from postseal.service.compose import Service
 
-AUTHENTICATE_EVERY_S = 1.0
-"""Interval at which a long poll checks that its credential is still valid."""
 REREAD_S = 0.02
 """The least time between two reads of a long poll, which would otherwise query after every commit."""
 

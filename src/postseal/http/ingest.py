@@ -12,6 +12,7 @@ from postseal.http import responses
 from postseal.http.request import BodyRefused, Request
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
+    AUTHENTICATE_EVERY_S,
     ENVELOPE_SCHEMA,
     JSON,
     ApiRequest,
@@ -108,10 +109,6 @@ class EnvelopeEndpoints:
         if isinstance(verdict, Refusal):
             self._refusals.note(verdict, request.caller, request.peer)
         return responses.from_verdict(verdict)
-
-
-AUTHENTICATE_EVERY_S = 1.0
-"""Interval at which a long poll checks that its credential is still valid."""
 
 
 class StreamsQuery(Struct, frozen=True):

@@ -58,6 +58,8 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 RawEnvelope = Annotated[msgspec.Raw, Meta(extra_json_schema=ENVELOPE_SCHEMA)]
 WaitSeconds = Annotated[int, Meta(ge=0, le=30, description="Seconds to wait for the first item.")]
+AUTHENTICATE_EVERY_S = 1.0
+"""Interval at which a long poll checks that its credential is still valid."""
 
 
 class Nothing(Struct, frozen=True):

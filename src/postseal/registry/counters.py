@@ -4,17 +4,17 @@ Requests only add to a dictionary in memory, which a background task saves. The 
 crash or a database outage loses a few seconds of them. The audit log is the exact record.
 """
 
-import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Final, LiteralString
 
 import psycopg
 
 from postseal.database.pool import Connection, Database
 from postseal.errors import Unavailable
+from postseal.periodic import repeating
 
 SAVE_EVERY_S = 10.0
 LAST_SAVE_S = 1.0
@@ -79,20 +79,6 @@ async def save(database: Database, *sources: Outcomes) -> None:
             await database.transact(save_counters, tenant=None)
 
 
-@asynccontextmanager
-async def saving(database: Database, *sources: Outcomes) -> AsyncGenerator[None]:
+def saving(database: Database, *sources: Outcomes) -> AbstractAsyncContextManager[None]:
     """Save the counts every SAVE_EVERY_S and on exit."""
-
-    async def run() -> None:
-        while True:
-            await asyncio.sleep(SAVE_EVERY_S)
-            await save(database, *sources)
-
-    task = asyncio.create_task(run())
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
-        with suppress(TimeoutError):
-            await asyncio.wait_for(save(database, *sources), LAST_SAVE_S)
+    return repeating("counters", partial(save, database, *sources), every_s=SAVE_EVERY_S, on_exit_s=LAST_SAVE_S)

@@ -4,10 +4,8 @@ Requests only count in memory. Each process writes its counts once a minute, so 
 decision about an event or a delivery depends on them.
 """
 
-import asyncio
 import time
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final, LiteralString
 
@@ -19,6 +17,7 @@ from msgspec import Struct
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.periodic import repeating
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.wire.report import DeviceReport
 
@@ -140,24 +139,9 @@ class Presence:
         except (Unavailable, psycopg.Error) as error:
             _log.warning("presence_not_written", error=type(error).__name__)
 
-    @asynccontextmanager
-    async def flushing(self) -> AsyncGenerator[None]:
+    def flushing(self) -> AbstractAsyncContextManager[None]:
         """Flush once a minute during the block, and at its end."""
-
-        async def run() -> None:
-            while True:
-                await asyncio.sleep(FLUSH_INTERVAL_S)
-                await self.flush()
-
-        task = asyncio.create_task(run())
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.wait({task})
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LAST_FLUSH_TIMEOUT_S):
-                    await self.flush()
+        return repeating("presence", self.flush, every_s=FLUSH_INTERVAL_S, on_exit_s=LAST_FLUSH_TIMEOUT_S)
 
 
 async def _write_activity(rows: list[Activity], connection: Connection) -> None:

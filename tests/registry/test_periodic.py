@@ -1,0 +1,33 @@
+"""Periodic background tasks."""
+
+import asyncio
+
+import pytest
+
+from postseal.periodic import repeating
+from until import until_async
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_an_error_does_not_end_the_task():
+    calls: list[None] = []
+
+    async def fail() -> None:
+        calls.append(None)
+        raise KeyError
+
+    async with repeating("test", fail, every_s=0.001):
+        await until_async(lambda: len(calls) > 1)
+
+
+async def test_a_last_call_that_hangs_does_not_block_the_exit():
+    started = asyncio.Event()
+
+    async def hang() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async with repeating("test", hang, every_s=3600, on_exit_s=0.01):
+        assert not started.is_set()
+    assert started.is_set()
