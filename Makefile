@@ -50,7 +50,7 @@ bench: $(VENV)/.dev ## measure ingest beside pgbench and print the ratios
 bench-feed: $(VENV)/.dev ## measure a reader that follows 10,000 devices
 	$(BIN)/python -m bench.feed $(ARGS)
 
-bench-large: $(VENV)/.dev ## measure ingest with ten million identities, with holes, and into one stream
+bench-large: $(VENV)/.dev ## measure ingest with ten million identities, with gaps, and into one stream
 	$(BIN)/python -m bench.large $(ARGS)
 
 bench-growing: $(VENV)/.dev ## measure bytes per event, archiving, and the move of a tenant

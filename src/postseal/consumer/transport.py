@@ -25,7 +25,7 @@ class _Client(HttpClient):
 
 
 class Transport:
-    """One connection, on which threads take turns. Raises ValueError for an unusable URL or credential."""
+    """One connection, used by one thread at a time. Raises ValueError for an unusable URL or credential."""
 
     def __init__(self, url: str, credential: str, project: str, *, retry_for_s: float, allow_http: bool) -> None:
         if not is_allowed_url(url, allow_http=allow_http):

@@ -119,7 +119,7 @@ async def _read(connection: Connection, tenant: str, project: str, commands: Seq
 
 
 def _describe(row: _Row) -> Command:
-    """The result outranks the delivery's state: a device can handle a command and crash before it settles."""
+    """The result overrides the delivery's state: a device can handle a command and crash before it settles."""
     command = deliveries.narrow(row, Command)
     if row.state == "expired" and row.is_replaced:
         command.state = "replaced"

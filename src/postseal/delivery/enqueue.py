@@ -461,7 +461,7 @@ class _Batch:
         return results
 
     async def enqueue_broadcasts(self, connection: Connection) -> None:
-        """A refusal is final for its device, except that a target stays queued while it cannot be signed."""
+        """Sign the broadcasts that wait for the locked destinations. Only a signing failure leaves a target queued."""
         waiting = await broadcast_queue.read_targets(connection, self.tenant, self.locked.names)
         for number, group in groupby(waiting, key=lambda target: target.number):
             targets = list(group)

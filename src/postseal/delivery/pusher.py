@@ -1,6 +1,6 @@
 """Pushes the subscriptions that have a webhook: lease, read a batch, send it, settle (protocol section 10).
 
-The lease keeps other processes away. Its token is also the subscription's reader token, so a later lease and an
+Only the lease holder pushes. The lease token is also the subscription's reader token, so a later lease and an
 operator's seek both fence the pusher. The cursor passes an item only after a 2xx, and there is no attempt limit.
 """
 
@@ -47,7 +47,7 @@ class DueWebhook(NamedTuple):
 
 
 class WebhookLease(Struct, frozen=True):
-    """The right to push up to `batch_items` of the items after `position` and up to `batch_end`."""
+    """A lease on one batch. The batch starts after `position`, and is limited by `batch_end` and `batch_items`."""
 
     tenant: str
     stream: int

@@ -546,7 +546,7 @@ RETURNING q.sequence
 
 
 async def expire_replaced(connection: Connection, tenant: str, new: dict[QueueKey, str]) -> None:
-    """Make the deliveries expire that are replaced by new ones, which are given with their replace keys."""
+    """Expire the deliveries that are replaced. `new` maps each new delivery to its replace key."""
     parameters = {
         "tenant": arrays.repeated(tenant, len(new)),
         "stream": arrays.int8s([stream for stream, _ in new]),

@@ -20,7 +20,7 @@ KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
 
 
 class RejectedEventList(Result):
-    """The 20 oldest rejected events in the device's last report, and the number of all."""
+    """The 20 oldest rejected events in the device's last report, and the total number."""
 
     items: list[RejectedEvent]
     total: int

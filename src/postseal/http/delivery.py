@@ -256,8 +256,8 @@ class SenderEndpoints:
         command = await self._find_command(request)
         if command.done or not request.query.wait:
             return command
-        # No event announces an expiry or a cancellation, so this polls. The registration applies the limit on long
-        # polls. No feed reaches its position, so only a shutdown wakes it.
+        # No event announces an expiry or a cancellation, so this method polls the database. It registers for a position
+        # that no feed reaches, so that the request counts as a long poll and ends at shutdown.
         with self._service.waiting.register(
             FeedKey(request.caller.tenant, request.path["project"]), MAX_INTEGER
         ) as poll:

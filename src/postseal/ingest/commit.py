@@ -40,7 +40,7 @@ from postseal.rules.stream import StreamKey, decide
 GROUP_ENTRIES = 256
 """A group of this size takes no further submission. This bounds how long its streams are locked."""
 ENTRY_BYTES = 8192
-"""In the size of a group or a queue, a payload counts as one more entry for each ENTRY_BYTES. This bounds memory."""
+"""Every ENTRY_BYTES of payload count as one more entry of a group or a queue. This bounds their memory."""
 GATHER_BELOW = 64
 GATHER_S = 0.0005
 """How long a group below GATHER_BELOW entries waits for more. On an idle service every request pays this."""

@@ -5,7 +5,7 @@
 3. The key within that scope, and the Ed25519 signature over the exact bytes.
 4. The schema version and the payload.
 5. Under the stream's lock: duplicates, the replay floor and the sequence (`commit.py`, `rules/stream.py`).
-6. One transaction stores the identity, payload, cursor and audit event (`store.py`).
+6. One transaction stores the identity, payload, cursor, audit event and feed position (`store.py`).
 7. The acknowledgement.
 
 The first failed check decides the reason. Data read before the signature is verified is used only to refuse.

@@ -88,12 +88,12 @@ class Group(Struct, frozen=True):
     keys: dict[tuple[str, str], KeyState] = {}  # by tenant and keyid; a missing key was removed
     identity_of_event: dict[tuple[StreamKey, bytes], bytes] = {}
     event_of_idempotency_hash: dict[tuple[StreamKey, bytes], bytes] = {}
-    fenced: set[str] = set()  # tenants; read only for refusals, because their streams are missing anyway
+    fenced: set[str] = set()  # moving tenants, whose refusals must write no audit event
 
     retained: list[Arrival] = []
     audits: list[tuple[Entry, str, Reason | None]] = []  # entry, outcome, reason
     cursors: dict[StreamKey, Cursor] = {}  # only the changed ones
-    heads: dict[FeedKey, int] = {}  # of the feeds that the commit has advanced
+    heads: dict[FeedKey, int] = {}  # the last position of each feed that the commit has advanced
 
 
 LOCK_STREAMS: LiteralString = """

@@ -277,7 +277,7 @@ async def recover_credential(
     secret_hash: bytes,
     lifetime_s: int,
 ) -> datetime:
-    """Replace a device's expired credential on the strength of its key, and return the new expiry.
+    """Replace a device's expired credential if it proves possession of its key, and return the new expiry.
 
     A replay gains nothing, because the secret stays on the device and `new_id` can be stored only once. Raises Refused
     `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.

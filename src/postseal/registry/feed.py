@@ -3,6 +3,9 @@
 The transaction that advances a stream also appends the new sequences to the feed, under the lock on the project's row
 in `feeds`. Positions therefore commit in order and without gaps. The feed stores only ranges of sequences. A read
 expands them from `identities` and `payloads`.
+
+A restore can give a position to another event. Each item therefore has a `check`: the time at which its range was
+appended. A reader sends the check back with its position, and a mismatch is refused.
 """
 
 from collections.abc import Sequence
@@ -26,14 +29,14 @@ CLOUDEVENTS: Final = "application/cloudevents-batch+json"
 PAGE_BYTES = 1024 * 1024
 """A page ends with the event that brings the payloads read to this size."""
 MAX_EVENTS = 1_000
-"""Events that one read examines for their kind."""
+"""Maximum events that one read scans when it filters by kind."""
 MAX_RANGES = 5_000
-"""Ranges that one read examines for their device."""
-RANGES_A_PERMIT = 32
+"""Maximum ranges that one read scans when it filters by device or partition."""
+RANGES_PER_PERMIT = 32
 MAX_PARTITIONS: Final = 64
 MIN_AGE = timedelta(days=7)
 """Ranges are kept at least this long. A closed range has no payload that would keep it."""
-FEEDS_A_TRIM = 500
+FEEDS_PER_TRIM = 500
 
 Position = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 KindFilter = Annotated[
@@ -267,7 +270,7 @@ class FeedReader:
             return FeedPage([], after, "", head)
         end = ranges[-1]
         if selection != EVERYTHING:
-            self.permits += min(scanned, end.last_position - after) / RANGES_A_PERMIT
+            self.permits += min(scanned, end.last_position - after) / RANGES_PER_PERMIT
 
         selected = (
             (each.stream, each.item(position))
@@ -288,7 +291,7 @@ class FeedReader:
         return FeedPage(items[:limit], last.position, last.check, head)
 
     async def require_position(self, position: int, check: str = "") -> None:
-        """Check that the feed has reached `position`, in the history from which `check` comes."""
+        """Raise Refused unless the feed has reached `position` and the item there still has this `check`."""
         await self._read_ranges(position, check, 1)
 
     async def _read_ranges(self, after: int, check: str, limit: int) -> tuple[int, list[_Range]]:
@@ -425,8 +428,8 @@ async def trim(connection: Connection, after: FeedKey | None, *, most: int) -> t
     Returns their number and the `after` of the next call. None starts with the first feed.
     """
     await connection.execute(f"SELECT {SET_PLANS}")
-    parameters = (after or FeedKey("", ""))._asdict() | {"feeds": FEEDS_A_TRIM, "most": most, "min_age": MIN_AGE}
+    parameters = (after or FeedKey("", ""))._asdict() | {"feeds": FEEDS_PER_TRIM, "most": most, "min_age": MIN_AGE}
     [(removed, walked, last)] = await (await connection.execute(TRIM, parameters)).fetchall()
     if removed == most:
         return removed, after
-    return removed, FeedKey(*last) if walked == FEEDS_A_TRIM else None
+    return removed, FeedKey(*last) if walked == FEEDS_PER_TRIM else None

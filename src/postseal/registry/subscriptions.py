@@ -113,7 +113,7 @@ WITH created AS (
 INSERT INTO subscription_cursors (tenant, project, subscription, partition)
 SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
 """
-# The new token belongs to nobody, so a reader that has not seen the move cannot undo it with an acknowledgement.
+# Replacing the token fences the current reader, whose next acknowledgement would otherwise undo the move.
 MOVE: LiteralString = """
 UPDATE subscription_cursors s
 SET position = %(position)s, reader = CASE WHEN reader IS NOT NULL THEN gen_random_uuid() END
