@@ -11,7 +11,7 @@ WORKERS ?= 3
 .PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test
 
 help: ## this list
-	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
 
 install: $(VENV)/.server ## make the environment with postseal alone
 
