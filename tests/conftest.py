@@ -23,6 +23,7 @@ from postseal.database.access import Access
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives, start_or_join
 from postseal.database.pool import conninfo_for
 from postseal.delivery.push.secrets import load_deployment_key
+from postseal.registry import presence
 
 # By default, Hypothesis fails a test whose examples are slow, which depends on the machine's load.
 hypothesis.settings.register_profile("postseal", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -103,6 +104,14 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         if (root / "home").exists() and server_lives(Home(root / "home")):
             start_or_join(root / "home", log=structlog.get_logger()).release()
         shutil.rmtree(root)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_timed_presence_writes() -> Iterator[None]:
+    """Keep a service that several tests share from writing `presence` during whichever test runs a minute later."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(presence, "FLUSH_INTERVAL_S", 86_400.0)
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -175,7 +175,6 @@ def test_an_idle_clone_is_found_until_the_key_changes(plane: Plane, home: Path, 
 def test_requests_are_written_later_even_without_reports(
     plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(presence, "FLUSH_INTERVAL_S", 1e6)
     monkeypatch.setattr(presence, "LAST_FLUSH_TIMEOUT_S", 60)
     monkeypatch.setattr(report.Reporter, "send_if_due", lambda _: False)
     select = "SELECT last_seen_at > '2020-01-01', accepted, refused FROM presence WHERE tenant = %s"
