@@ -25,6 +25,7 @@ from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATE
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.ingest import commit, store
 from postseal.ingest.read import LongPolls
+from postseal.registry.feed import FeedKey
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from until import until_async
@@ -193,6 +194,42 @@ async def test_a_locked_stream_fails_no_other_stream(
     kept = stored(access, device)
     assert kept.cursor == (0, 3, 3)
     assert sorted(outcome for outcome, _ in kept.audits) == [*["accepted"] * 6, "refused"]
+
+
+@pytest.mark.usefixtures("one_pass")
+async def test_a_locked_feed_fails_no_other_project(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 60.0)
+    others = [enrol(access, tenant="other"), enrol(access, "device-02", project="gemini")]
+    for each in (device, *others):
+        await send(service, each, [each.envelope(1)])
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute("UPDATE feeds SET head = head WHERE tenant = 'acme' AND project = 'apollo'")
+        waiting = asyncio.create_task(send(service, device, [device.envelope(2)]))
+        for sequence in (2, 3):
+            answers = await asyncio.gather(*(send(service, each, [each.envelope(sequence)]) for each in others))
+            assert [words(verdicts) for verdicts in answers] == [[Outcome.ACCEPTED]] * 2
+        assert not waiting.done()
+    assert words(await waiting) == [Outcome.ACCEPTED]
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT head FROM feeds ORDER BY tenant, project").fetchall() == [(2,), (3,), (3,)]
+
+
+async def test_a_feed_that_advances_between_locks_is_not_stalled(access: Access, service: Service, device: Device):
+    """Otherwise the other processes of a busy project would starve this one."""
+    await send(service, device, [device.envelope(1)])
+    stalled, feeds = store.StalledFeeds(), [FeedKey("acme", "apollo")]
+    async with await service.reads.connect_unpooled() as connection, connection.transaction():
+        await connection.execute("SET LOCAL search_path = postseal")
+        assert not await stalled.find(connection, feeds)
+        found = []
+        for step in (0, 1, 0, 0):
+            with as_owner(access) as owner, owner.transaction():
+                owner.execute("SELECT FROM feeds FOR UPDATE NOWAIT")  # `find` has kept no lock.
+                owner.execute("UPDATE feeds SET head = head + %s", [step])
+                found.append(bool(await stalled.find(connection, feeds)))
+    assert found == [True, True, False, True]
 
 
 async def test_slow_statement_times_out_on_the_server_before_the_client_deadline(

@@ -30,7 +30,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
-from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, commit_group, open_group
+from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
 from postseal.logs import where
 from postseal.metrics import CommitResult, Metrics
@@ -49,7 +49,7 @@ QUEUE_ENTRIES = 20_000
 MAX_WAIT_S = 10.0
 """Older submissions fail without being tried: their sender has timed out and will retry."""
 LOCKED_WAIT_S = 2.0
-"""How long envelopes of a locked stream are retried before they are `unavailable`."""
+"""How long envelopes of a locked stream or a stalled feed are retried before they are `unavailable`."""
 LOCKED_RETRY_S = 0.05
 SKIP_LOCKED_FOR_S = 10.0
 KEY_USE_INTERVAL_S = 60.0
@@ -226,6 +226,7 @@ class CommitConnection:
         self._failures = Failures()
         self._skip_locked_until_s = 0.0
         self._skips_locked = False
+        self._stalled_feeds = StalledFeeds()
         self._connection: Connection | None = None
 
     async def aclose(self) -> None:
@@ -248,6 +249,7 @@ class CommitConnection:
             if isinstance(error, psycopg.errors.LockNotAvailable) and not self._skips_locked:
                 # Only for a while: PostgreSQL's lock queue is faster and fairer when processes share a stream.
                 self._skips_locked = True
+                self._stalled_feeds = StalledFeeds()
                 self._skip_locked_until_s = time.monotonic() + SKIP_LOCKED_FOR_S
             elif not _is_retryable(error):
                 raise self._unavailable() from None
@@ -302,6 +304,8 @@ class CommitConnection:
                 group = await open_group(
                     connection, entries, default_retention_s=self._default_retention_s, skip_locked=self._skips_locked
                 )
+                if self._skips_locked:
+                    await self._stalled_feeds.skip(connection, group, entries)
             verdicts = [decide_entry(group, entry, self._window) for entry in entries]
             uses = {(row.stream, row.keyid): group.streams[row.stream].retention_s for row in group.retained}
             due = {use: kept_s for use, kept_s in uses.items() if (self._key_uses.peek(use) or 0) < kept_s}

@@ -5,7 +5,7 @@ taken after the locks are held. The transaction allows only index scans and nest
 index probes regardless of statistics. A test checks the plans.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import ClassVar, LiteralString
 from uuid import UUID
 
@@ -49,6 +49,11 @@ class Arrival(Struct, frozen=True, gc=False):
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1
     action: ClassVar[str] = ENVELOPE
+
+    @property
+    def feed(self) -> FeedKey:
+        """The feed that the event enters."""
+        return FeedKey(self.stream.tenant, self.project)
 
     def __repr__(self) -> str:
         return f"Arrival({self.event_identity.hex()})"  # Keep the payload and signature out of logs.
@@ -239,6 +244,50 @@ async def _look_up_archived(connection: Connection, group: Group, arrivals: Sequ
             group.identity_of_event.setdefault((arrival.stream, arrival.event_id), _ANOTHER)
         if has_key:
             group.event_of_idempotency_hash[arrival.stream, arrival.idempotency_hash] = _ANOTHER
+
+
+READ_LOCKED_FEEDS: LiteralString = """
+SELECT tenant, project, head
+FROM unnest(%(tenants)s::text[], %(projects)s::text[]) AS wanted (tenant, project) JOIN feeds f USING (tenant, project)
+WHERE (
+    SELECT true FROM feeds free WHERE free.tenant = f.tenant AND free.project = f.project FOR NO KEY UPDATE SKIP LOCKED
+) IS NULL
+"""
+_READ_LOCKED_FEEDS = Statement(READ_LOCKED_FEEDS)
+_SAVEPOINT = Statement("SAVEPOINT probe")
+_ROLLBACK_TO_SAVEPOINT = Statement("ROLLBACK TO probe")
+_RELEASE_SAVEPOINT = Statement("RELEASE probe")
+
+
+class StalledFeeds:
+    """Finds the feeds that a group must not wait for, such as those that a frozen process has locked.
+
+    A feed that several processes append to is almost always locked too, but its head advances.
+    """
+
+    def __init__(self) -> None:
+        self._locked_heads: dict[FeedKey, int] = {}
+
+    async def find(self, connection: Connection, feeds: Collection[FeedKey]) -> set[FeedKey]:
+        """Return the locked feeds, except those that were locked at an earlier head last time. Needs a transaction."""
+        read = _READ_LOCKED_FEEDS(
+            tenants=arrays.texts([feed.tenant for feed in feeds]),
+            projects=arrays.texts([feed.project for feed in feeds]),
+        )
+        # The rollback unlocks the free feeds. The append must lock all feeds in key order.
+        _, locked, *_ = await exchange(connection, [_SAVEPOINT(), read, _ROLLBACK_TO_SAVEPOINT(), _RELEASE_SAVEPOINT()])
+        heads = {FeedKey(tenant, project): head for tenant, project, head in locked.rows}
+        earlier = {feed: self._locked_heads.pop(feed, None) for feed in feeds}
+        self._locked_heads |= heads
+        return {feed for feed, head in heads.items() if earlier[feed] in (None, head)}
+
+    async def skip(self, connection: Connection, group: Group, entries: Sequence[Entry]) -> None:
+        """Remove the streams of stalled feeds from an open group, as if they were locked elsewhere."""
+        feeds = {entry.stream: entry.feed for entry in entries if isinstance(entry, Arrival)}
+        stalled = await self.find(connection, set(feeds.values()))
+        for stream, feed in feeds.items():
+            if feed in stalled:
+                group.streams.pop(stream, None)
 
 
 # The last line divides by zero unless every cursor was updated. Only a bug or a foreign trigger can cause that, but it
