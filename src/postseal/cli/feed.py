@@ -10,7 +10,7 @@ import msgspec
 from typer import BadParameter, Option, Typer
 
 from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
-from postseal.cli.operations import RemoteService
+from postseal.cli.operations import NotStarted, RemoteService
 from postseal.cli.output import echo, print_json, say, text
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import Unavailable
@@ -53,7 +53,7 @@ def tail(
         while follow or position < head:
             try:
                 page = await read(position, check, PAGE_ITEMS)
-            except Unavailable as error:
+            except (NotStarted, Unavailable) as error:
                 if not follow:
                     raise
                 if not is_down:

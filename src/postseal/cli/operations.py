@@ -21,7 +21,7 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import confirm, echo, fail, print_json, print_record, print_table, say, text
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.errors import Unavailable
+from postseal.errors import PostsealError, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
@@ -379,6 +379,10 @@ class Problem(msgspec.Struct):
     detail: str = ""
 
 
+class NotStarted(PostsealError):
+    """A request had no effect, because the service cannot be reached or limits the caller's rate."""
+
+
 class RemoteService:
     """A client of the admin API. It verifies certificates and follows no redirects. A failure ends the command."""
 
@@ -421,7 +425,7 @@ class RemoteService:
         return pager.result
 
     def send(self, method: str, target: str, body: bytes | None, result_type: Any, success: int = 200) -> Any:
-        """Send one request and decode its result. Raises Unavailable if the outcome is unknown."""
+        """Send one request and decode its result. Raises NotStarted, and Unavailable if the outcome is unknown."""
         status, content = self._send(method, target, body)
         for _ in range(RATE_LIMIT_RETRIES):
             # The rate limit applies before an operation starts, so repeating a write is safe too.
@@ -439,6 +443,8 @@ class RemoteService:
             raise Unavailable(f"unexpected response from {self._address} (HTTP {status})") from None
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             raise Unavailable(problem.detail or problem.reason)
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
+            raise NotStarted(problem.detail or problem.reason)
         if status == HTTPStatus.UNAUTHORIZED:
             fail("the service rejected the credential: check that it is complete and not expired or revoked")
         return fail(problem.detail or problem.reason)
@@ -449,7 +455,7 @@ class RemoteService:
             try:
                 connection.connect()
             except (OSError, UnicodeError) as error:
-                fail(f"cannot connect to the service at {self._address}: {error}. Check the URL")
+                raise NotStarted(f"cannot connect to the service at {self._address}: {error}. Check the URL") from None
             try:
                 connection.sock.settimeout(RESPONSE_TIMEOUT_S)
                 connection.request(method, self._prefix + target, body, self._headers)
