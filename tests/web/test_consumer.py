@@ -235,3 +235,12 @@ async def test_a_cancelled_wait_loses_no_event(project: Project):
     assert await waiting is None
     async with feed_of(project, AsyncFeed, subscription="billing") as feed:
         assert [names(batch) async for batch in feed.batches()] == ["a3 a4"]
+
+
+@pytest.mark.parametrize("option", ["project", "subscription", "device"])
+@pytest.mark.parametrize("name", ["Billing", "", "a/claim"])
+def test_a_malformed_name_is_refused_with_the_rule(option: str, name: str):
+    """The service would answer with a bare `not_found`, or take an empty device for all devices."""
+    options: dict[str, Any] = {"project": "apollo", option: name}
+    with pytest.raises(ValueError, match=f"{option}.*a-z"):
+        Feed("http://127.0.0.1:1", "credential", **options)

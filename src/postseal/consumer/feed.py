@@ -15,7 +15,7 @@ from typing import Final, Literal, Self
 from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
-from postseal.consumer.transport import Transport, log, run_in_thread
+from postseal.consumer.transport import Transport, log, require_names, run_in_thread
 from postseal.errors import Refused, Unavailable
 
 PAGE_ITEMS: Final = 1_000
@@ -84,6 +84,7 @@ class _Reader:
             allow_http: Allow an http:// URL beyond localhost.
 
         """
+        require_names(subscription=subscription, device=device)
         if not 1 <= partition[0] <= partition[1]:
             raise ValueError("Partitions count from 1. Pass partition=(i, n) with 1 <= i <= n.")
         if subscription is not None and check:

@@ -14,6 +14,7 @@ import msgspec
 
 from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.errors import Reason, Refused, Unavailable, Unreachable
+from postseal.wire.payload import ID
 
 T = TypeVar("T")
 log: Final = logging.getLogger("postseal.consumer")
@@ -25,7 +26,7 @@ class _Client(HttpClient):
 
 
 class Transport:
-    """One connection, used by one thread at a time. Raises ValueError for an unusable URL or credential."""
+    """One connection, used by one thread at a time. Raises ValueError for an unusable argument."""
 
     def __init__(self, url: str, credential: str, project: str, *, retry_for_s: float, allow_http: bool) -> None:
         if not is_allowed_url(url, allow_http=allow_http):
@@ -33,10 +34,11 @@ class Transport:
         credential = credential.strip()
         if not (credential and credential.isascii() and credential.isprintable()):
             raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
+        require_names(project=project)
         self.closed = threading.Event()
         self._client = _Client(Session(url))
         self._authorization = f"Bearer {credential}"
-        self._prefix = f"/v1/projects/{quote(project, safe='')}"
+        self._prefix = f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
 
     def close(self) -> None:
@@ -89,6 +91,15 @@ class Transport:
                 if self.closed.is_set():
                     self._client.close()  # `close` leaves the socket open while a request is using it.
         raise Unavailable("The client is closed. Create a new one.")
+
+
+def require_names(**names: str | None) -> None:
+    """Raise ValueError if an argument is neither None nor a valid name."""
+    for argument, name in names.items():
+        if name is not None and not ID.fullmatch(name):
+            raise ValueError(
+                f"The {argument} name is malformed. Use 1 to 63 of a-z 0-9 . _ -, and start with a letter or digit."
+            )
 
 
 def _refusal(reason: str, detail: str) -> Refused:
