@@ -3,7 +3,7 @@
 import sqlite3
 from os import environ
 
-from postseal.consumer import Commands, Feed
+from postseal.consumer import Commands, Feed, Refused
 
 URL, LIMIT_GB = "http://127.0.0.1:8080", 3.0
 db = sqlite3.connect("jobs.db")
@@ -27,7 +27,10 @@ with (
                 job = data["job"]
                 db.execute("REPLACE INTO jobs VALUES (?, ?, ?, ?)", (agent, job, data["memoryGb"], data["log"]))
                 if data["memoryGb"] > LIMIT_GB:  # The key makes a repeat after a crash harmless.
-                    commands.send(agent, "job.cancel", {"job": job}, idempotency_key=event.event_id)
+                    try:
+                        commands.send(agent, "job.cancel", {"job": job}, idempotency_key=event.event_id)
+                    except Refused as error:  # A retired agent must not stop the feed for all others.
+                        print(agent, "cannot cancel job", job, error, flush=True)
             elif event.kind == "command-result":
                 print(agent, data["status"], data.get("value") or data.get("text"))
                 print(*db.execute("SELECT * FROM jobs ORDER BY job"), sep="\n", flush=True)

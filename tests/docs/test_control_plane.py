@@ -2,10 +2,11 @@
 
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
@@ -18,11 +19,12 @@ from psycopg.conninfo import conninfo_to_dict
 from typed import blocks_of, commands, shell
 
 from databases import empty_database
-from fleet import as_owner
+from fleet import as_owner, enrol
 from ports import free_port
 from postseal.consumer import Feed
 from postseal.database.access import Access
 from postseal.device import Device
+from postseal.device.http import HttpClient, Session
 from until import until
 
 PAGE = (tables.DOCS / "control-plane.md").read_text()
@@ -147,3 +149,13 @@ def test_the_readme_sends_reads_and_cancels(deployment: Deployment):
     application = "from signal import pause as run_jobs; stop_job = {5: 42.5}.pop\n"
     with deployment.start("-c", application + obey):
         assert deployment.run("-c", names + cancel).strip() == printed[1]
+
+
+def test_an_agent_that_takes_no_commands_does_not_stop_the_control_plane(deployment: Deployment, shared_access: Access):
+    """The refusal, which a retired agent causes too, would come again after every restart."""
+    agent = enrol(shared_access, "agent-3")
+    envelope = agent.envelope(1, data={"kind": "job.status", "job": 9, "memoryGb": 9, "log": ""})
+    with closing(HttpClient(Session(deployment.url, agent.token.reveal()))) as client:
+        assert not client.send("/v1/envelopes/batch", envelope, "application/x-ndjson").problem
+    with closing(sqlite3.connect(deployment.folder / "jobs.db", timeout=ENDED_S)) as db:
+        until(lambda: db.execute("SELECT job FROM jobs WHERE agent = 'agent-3'").fetchall())
