@@ -185,7 +185,8 @@ def test_previous_credential_is_tried_once(device: Device):
         set_url(device, f"http://127.0.0.1:{port}")
         with pytest.raises(NotEnrolled, match="Ask an operator for a code"):
             device.sync()
-    assert [request.partition(b"Bearer ")[2][:6] for request in requests] == [b"ps_new", b"ps_old"]
+    # The last request asks for a new credential with the key alone.
+    assert [request.partition(b"Bearer ")[2][:6] for request in requests] == [b"ps_new", b"ps_old", b""]
 
 
 def test_https_to_a_plain_http_port_names_the_remedy(plane: Plane, tmp_path: Path):
