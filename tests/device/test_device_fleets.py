@@ -28,7 +28,7 @@ from postseal.registry.credentials import (
     revoke_credentials,
     set_recovery,
 )
-from postseal.registry.devices import withdraw_all_invitations
+from postseal.registry.devices import DeviceName, retire_device, withdraw_all_invitations
 from postseal.registry.fleet_codes import (
     FleetCodeName,
     FleetCodeQuery,
@@ -37,7 +37,7 @@ from postseal.registry.fleet_codes import (
     list_fleet_codes,
     revoke_fleet_code,
 )
-from postseal.registry.operation import Request
+from postseal.registry.operation import Operator, Request
 from postseal.wire import ed25519
 from postseal.wire.envelope import to_base64url
 from postseal.wire.identity import generate_credential, recovery_code
@@ -133,6 +133,39 @@ def test_a_fleet_code_takes_no_name_that_is_in_use_and_refusals_do_not_count(pla
     assert post(plane, "/v1/enrolments", application(plane, code, "signed") | {"device": "unsigned"}) == REFUSED
     assert post(plane, "/v1/enrolments", application(plane.with_tenant(), code, "foreign")) == REFUSED
     assert usage(plane) == ("valid", 1)
+
+
+@pytest.mark.parametrize("use", ["streams SET highest = 1, contiguous = 1", "presence SET reported_at = now()"])
+def test_a_replayed_enrolment_gets_no_credential_of_a_working_device(plane: Plane, use: str):
+    request = application(plane, new_code(plane, 9), "kiosk")
+    assert post(plane, "/v1/enrolments", request) == ""
+    plane.query(f"UPDATE {use} WHERE tenant = %s")
+    assert post(plane, "/v1/enrolments", request) == REFUSED
+
+
+def test_repeats_create_a_bounded_number_of_credentials(plane: Plane, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.registry.fleet_codes.MAX_REPEATS", 2)
+    request = application(plane, new_code(plane, 1), "kiosk")
+    assert [post(plane, "/v1/enrolments", request) for _ in range(4)] == ["", "", "", REFUSED]
+
+
+def test_a_fleet_code_takes_no_name_that_another_project_awaits(service: Plane):
+    plane = service.with_tenant(PROJECT, "gemini")
+    new_destination(plane.access, "awaited", tenant=plane.tenant, project="gemini", mode="pull")
+    assert post(plane, "/v1/enrolments", application(plane, new_code(plane, 1), "awaited")) == REFUSED
+
+
+def test_retiring_disables_no_destination_of_another_project(service: Plane, tmp_path: Path):
+    plane = service.with_tenant(PROJECT, "gemini")
+    new_destination(plane.access, "awaited", tenant=plane.tenant, project="gemini", mode="pull")
+    plane.enrol(tmp_path / "home", "awaited")
+
+    async def retire(operator: Operator, request: DeviceName) -> None:
+        operator.projects = frozenset([PROJECT])
+        await retire_device(operator, request)
+
+    plane.operate(retire, DeviceName("awaited"))
+    assert plane.query("SELECT project FROM destinations WHERE tenant = %s AND disabled_at IS NOT NULL") == [(PROJECT,)]
 
 
 ENDINGS: list[tuple[str, Change]] = [

@@ -264,7 +264,8 @@ async def withdraw_all_invitations(operator: Operator, _: Request) -> Withdrawn:
 
 LOCK_DESTINATIONS: LiteralString = """
 SELECT project, stream FROM destinations
-WHERE tenant = %s AND destination = %s AND mode = 'pull' AND disabled_reason IS DISTINCT FROM 'deleted'
+WHERE tenant = %s AND project = ANY (%s) AND destination = %s AND mode = 'pull'
+  AND disabled_reason IS DISTINCT FROM 'deleted'
 ORDER BY stream FOR NO KEY UPDATE
 """
 DISABLE_DESTINATION: LiteralString = """
@@ -298,7 +299,8 @@ async def retire_device(operator: Operator, request: DeviceName) -> None:
     streams = [stream_of(row) async for row in rows]
     await operator.execute(RETIRE, request)
     await operator.audit("device.retire", device=device)
-    cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, device))
+    projects = [stream.project for stream in streams]
+    cursor = await operator.connection.execute(LOCK_DESTINATIONS, (operator.tenant, projects, device))
     for project, stream in sorted(await cursor.fetchall()):
         await operator.execute(DISABLE_DESTINATION, stream=stream)
         await operator.audit("destination.disable", project, destination=device, reason="retired")

@@ -30,6 +30,8 @@ from postseal.registry.operation import (
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 PATH: Final = "/v1/admin/fleet-codes"
+MAX_REPEATS: Final = 100
+"""Per device. Each repeated enrolment stores another credential."""
 
 
 class FleetCodeName(Request):
@@ -157,8 +159,16 @@ async def revoke_fleet_code(operator: Operator, request: FleetCodeName) -> None:
 
 
 LOCK: LiteralString = """
-SELECT FROM fleet_codes WHERE code_hash = %(code_hash)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
+SELECT tenant, projects FROM fleet_codes
+WHERE code_hash = %(code_hash)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
 FOR NO KEY UPDATE
+"""
+# A code can be valid for years. A recorded request must not yield credentials for all that time.
+IS_ENROLMENT_OVER: LiteralString = """
+SELECT WHERE (SELECT count(*) FROM credentials WHERE tenant = %(tenant)s AND device = %(device)s) > %(max_repeats)s
+   OR EXISTS (SELECT FROM presence WHERE tenant = %(tenant)s AND device = %(device)s AND reported_at IS NOT NULL)
+   OR EXISTS (SELECT FROM streams
+              WHERE tenant = %(tenant)s AND project = ANY (%(projects)s) AND producer = %(device)s AND highest > 0)
 """
 # A name is taken if an invitation or a destination has it: the new device would get commands meant for another. This
 # also keeps a repeated request from counting twice, because it finds its own invitation.
@@ -170,7 +180,8 @@ WITH counted AS (
                       WHERE i.tenant = f.tenant AND i.device = %(device)s
                         AND (i.keyid IS NOT NULL OR clock_timestamp() < i.expires_at))
       AND NOT EXISTS (SELECT FROM destinations d
-                      WHERE d.tenant = f.tenant AND d.project = ANY (f.projects) AND d.destination = %(device)s)
+                      WHERE d.tenant = f.tenant AND d.destination = %(device)s
+                        AND d.project = ANY (ARRAY(SELECT project FROM projects WHERE tenant = f.tenant)))
     RETURNING f.*
 )
 INSERT INTO invitations (code_hash, tenant, device, account, projects, adds_key, reach, expires_at)
@@ -181,11 +192,15 @@ SELECT %(invitation)s, tenant, %(device)s, fleet, projects, false, projects, exp
 async def invite(connection: Connection, hash_of_code: bytes, device: str) -> bytes | None:
     """Invite `device` if the code has room and the name is free.
 
-    Returns the hash of the device's invitation, which may be missing or spent. Returns None if the code is not valid.
+    Returns the hash of the device's invitation, which may be missing or spent. Returns None if the code is not valid,
+    or if the device can no longer repeat its enrolment.
     """
     invitation = hashlib.sha256(hash_of_code + device.encode()).digest()
     parameters = {"code_hash": hash_of_code, "invitation": invitation, "device": device}
-    if device == RESERVED_DEVICE or not (await connection.execute(LOCK, parameters)).rowcount:
+    if device == RESERVED_DEVICE or not (code := await (await connection.execute(LOCK, parameters)).fetchone()):
         return None
-    await connection.execute(INVITE, parameters)
-    return invitation
+    if (await connection.execute(INVITE, parameters)).rowcount:
+        return invitation
+    tenant, projects = code
+    repeat = {"tenant": tenant, "projects": projects, "device": device, "max_repeats": MAX_REPEATS}
+    return None if (await connection.execute(IS_ENROLMENT_OVER, repeat)).rowcount else invitation
