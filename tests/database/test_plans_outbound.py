@@ -113,7 +113,7 @@ def claim_in(mode: str) -> list[tuple[str, set[str]]]:
     return [DESTINATION, in_queue(mode), in_queue(mode), HEAD, QUEUE, HEALTH, HEALTH, HEALTH, PAYLOAD]
 
 
-REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, HEALTH, HEALTH]
+REDRIVEN = [PAYLOAD, DESTINATION, SETTLEMENT, PAYLOAD, DELIVERY, REPLACED, HEALTH, HEALTH]
 DEAD = ("settlements_dead", {"tenant", "project", "settled_at", "stream", "sequence"})
 DEAD_OF_ONE = ("settlements_dead_by_stream", {"tenant", "stream", "settled_at", "sequence"})
 NEXT_STREAM = {"tenant", "stream"}

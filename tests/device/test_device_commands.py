@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from plane import PROJECT, Opened, Plane, beat, run_program
@@ -18,6 +19,7 @@ from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
 from postseal.delivery.commands import ProjectCommandsQuery, list_commands
+from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.device import Command, Device, OutboxFull, Reject
 from postseal.device.store import Store
@@ -175,11 +177,13 @@ def test_device_cannot_answer_for_another(
     plane: Plane, device: Device, commands: Commands, opened: Opened, tmp_path: Path
 ):
     plane.enrol(tmp_path / "other", "other")
-    other, command, own = opened(tmp_path / "other"), send(commands), send(commands, device="other")
+    other, command = opened(tmp_path / "other"), send(commands)
     key = f"result:{plane.operate(show_delivery, TenantDelivery(command)).event_identity}"
-    other.send("command-result", {"command": command, "status": "rejected"})
-    other.send("command-result", {"command": own, "status": "rejected"}, idempotency_key=key)
+    other.send("command-result", {"command": command, "status": "rejected"}, idempotency_key=key)
     assert other.sync().rejected == 1
+    other._store.write("DELETE FROM events WHERE state = 'rejected'")
+    other.send("command-result", {"command": str(uuid4()), "status": "rejected"}, idempotency_key=key)
+    assert other.sync().rejected == 0
     assert command not in json.dumps(plane.retained("other"))
     assert not commands.status(command).done
     device.receive(echo)
@@ -279,4 +283,61 @@ def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Comm
     send(commands, 2)  # This signs the broadcast.
     device.receive(echo, wait_s=30)
     monkeypatch.setattr(commands._closed, "wait", lambda _: pytest.fail("the client waits"))
-    assert list(commands.results(broadcast, timeout=3600)) == ["sensor"]
+    assert list(commands.results(broadcast, timeout=3600)) == ["sensor", "nobody"]
+
+
+def test_broadcast_results_name_refused_devices(device: Device, commands: Commands):
+    send(commands, 1, idempotency_key="used")
+    device.receive(echo)
+    broadcast = commands.send_many(["sensor", "nobody"], "heartbeat", beat(2), idempotency_key="used")
+    send(commands, 3)  # Has the broadcast signed.
+    assert {name: (each.state, each.code) for name, each in commands.results(broadcast).items()} == {
+        "sensor": ("refused", "idempotency_conflict"),
+        "nobody": ("refused", "destination_unknown"),
+    }
+
+
+def lose_commands(plane: Plane) -> None:
+    """Act like a restore from a backup that has no deliveries."""
+    plane.query("DELETE FROM payloads WHERE tenant = %s AND delivery IS NOT NULL")
+    for table in ("attempts", "settlements", "deliveries"):
+        plane.query(f"DELETE FROM {table} WHERE tenant = %s")  # noqa: S608
+
+
+@pytest.mark.parametrize(("handlers", "state"), [(echo, "succeeded"), ({}, "rejected")])
+def test_command_signed_again_after_a_restore_is_answered_but_not_run(
+    plane: Plane, device: Device, commands: Commands, handlers: Any, state: str
+):
+    def repeat() -> tuple[object, ...]:
+        lose_commands(plane)
+        command = send(commands, idempotency_key="once")
+        duplicates = device.receive(handlers).duplicates
+        status = commands.status(command)
+        return duplicates, status.state, status.code, status.value
+
+    _, *result = repeat()
+    assert repeat() == (1, *result)
+    device._store.write("DELETE FROM events")
+    assert repeat() == (1, state, "result_lost", None)
+    lose_commands(plane)
+    send(commands, 2, idempotency_key="once")
+    assert device.receive(echo).handled == 1
+
+
+def test_device_cannot_put_a_second_result_into_the_feed(plane: Plane, device: Device, commands: Commands):
+    command = send(commands)
+    device.receive(echo)
+    device.send("command-result", {"command": command, "status": "rejected"})
+    assert device.sync().rejected == 1
+    assert "rejected" not in json.dumps(plane.retained("sensor"))
+
+
+def test_redrive_does_not_undo_a_newer_command_with_the_same_key(plane: Plane, device: Device, commands: Commands):
+    for key in ("config", "firmware"):
+        plane.deliver("sensor", replace_key=key, attempt_limit=1)
+        device.receive(lambda _: 1 / 0)
+    send(commands, replace_key="config")
+    device.receive(echo)
+    plane.operate(redrive_all, RedriveAll())
+    device.receive(lambda _: None, wait_s=30)
+    assert states(plane) == ["replaced", "succeeded", "succeeded"]

@@ -56,13 +56,19 @@ class _Sent(Struct):
     command: str
 
 
-class _Progress(Struct):
-    states: dict[str, int]
-
-
 class _Page(Struct):
     items: list[CommandStatus]
     next: str | None
+
+
+class _RefusedDevice(Struct):
+    device: str
+    code: str
+
+
+class _Progress(Struct):
+    states: dict[str, int]
+    refused: list[_RefusedDevice]
 
 
 class CommandError(PostsealError):
@@ -168,20 +174,29 @@ class Commands:
     def results(self, broadcast: Broadcast, *, timeout: float = 30.0) -> dict[str, CommandStatus]:
         """Return a broadcast's statuses by device, once all are done or after `timeout` seconds.
 
-        A device is missing if the service has refused its command, or has not signed it yet.
+        Up to 1,000 devices for which the service refused the command have the state `refused`, a `code` and an empty
+        `command`. After a timeout, devices whose command is not signed yet are missing.
         """
-        deadline_s, statuses, after = time.monotonic() + timeout, dict[str, CommandStatus](), None
+        deadline_s = time.monotonic() + timeout
         while True:
-            query = {"idempotencyKey": broadcast.idempotency_key, "after": after}
-            page = self._request("GET", "/commands", _Page, query=query)
-            statuses.update((status.device, status) for status in page.items)
+            progress = self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress)
+            statuses = {status.device: status for status in self._list(broadcast.idempotency_key)}
+            for each in progress.refused:  # After a conflict, the listed command is not the broadcast's.
+                statuses[each.device] = CommandStatus(
+                    "", each.device, "refused", done=True, value=None, code=each.code, text=None
+                )
+            is_done = not progress.states["waiting"] and all(status.done for status in statuses.values())
+            if is_done or time.monotonic() >= deadline_s:
+                return statuses
+            self._closed.wait(MIN_POLL_S)
+
+    def _list(self, idempotency_key: str) -> Iterable[CommandStatus]:
+        after = None
+        while True:
+            page = self._request("GET", "/commands", _Page, query={"idempotencyKey": idempotency_key, "after": after})
+            yield from page.items
             if (after := page.next) is None:
-                done = sum(status.done for status in statuses.values())
-                if done == len(statuses) < broadcast.devices:
-                    done += self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress).states["refused"]
-                if done >= broadcast.devices or time.monotonic() >= deadline_s:
-                    return statuses
-                self._closed.wait(MIN_POLL_S)
+                return
 
     def cancel(self, command: str) -> None:
         """Cancel a pending command. Raises Refused (`conflict`) if the device is handling it or has handled it."""

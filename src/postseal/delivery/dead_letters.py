@@ -250,6 +250,7 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
 
 
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
+# A delivery that has been replaced expires at once. Otherwise it would undo the effect of its successor.
 _REDRIVE: LiteralString = """
 WITH found AS MATERIALIZED (
     {found}
@@ -274,14 +275,20 @@ WITH found AS MATERIALIZED (
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
-    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at), r.attempt,
-           r.attempt + %(budget)s, v.expires_at, r.code, r.attempt
+    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at, n.sealed_at),
+           r.attempt, r.attempt + %(budget)s, least(v.expires_at, n.sealed_at), r.code, r.attempt
     FROM removed r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
         WHERE v.tenant = r.tenant AND v.stream = r.stream AND v.sequence BETWEEN r.sequence AND r.sequence
         ORDER BY v.sequence LIMIT 1
     ) AS v
+    LEFT JOIN LATERAL (
+        SELECT n.sealed_at FROM deliveries n
+        WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
+          AND n.sequence > v.sequence
+        ORDER BY n.replace_key, n.sequence LIMIT 1
+    ) AS n ON true
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, r.number
     FROM (SELECT tenant, stream, count(*) AS number FROM removed GROUP BY tenant, stream) AS r

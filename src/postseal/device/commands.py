@@ -1,5 +1,6 @@
 """Commands as the application sees them: the handler's argument, and the result that its return value becomes."""
 
+import hashlib
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
 from dataclasses import dataclass, field
@@ -8,7 +9,8 @@ from typing import Any
 import msgspec
 
 from postseal.device.outbox import Event
-from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, encode_value
+from postseal.wire.envelope import canonical_json
+from postseal.wire.payload import MAX_RESULT_TEXT, RESULT_CODE, RESULT_KEY_PREFIX, encode_value
 
 _log = logging.getLogger("postseal.device")
 
@@ -26,6 +28,12 @@ class Command:
     issued_at_ms: int
     kind: str
     data: dict[str, Any] = field(repr=False)
+
+
+def fingerprint(command: Command) -> bytes:
+    """Return a hash that stays the same if a restored service signs the command again."""
+    content = [command.project, command.idempotency_key, command.kind, command.data]
+    return hashlib.sha256(canonical_json(content)).digest()
 
 
 class Reject(Exception):
@@ -64,8 +72,13 @@ def run_handler(handlers: Handlers, command: Command) -> Event:
     except Reject as rejection:
         _log.warning("command %s is rejected: %s", command.id, rejection.code)
         result = {"status": "rejected", "code": rejection.code, "text": rejection.text}
-    key = f"result:{command.event_identity}"
-    return Event("command-result", {"command": command.id, **result}, key, command.project)
+    return result_event(command, result)
+
+
+def result_event(command: Command, result: Mapping[str, Any]) -> Event:
+    """Return the event that answers `command`."""
+    key = RESULT_KEY_PREFIX + command.event_identity
+    return Event("command-result", {**result, "command": command.id}, key, command.project)
 
 
 def _describe_value(command: Command, value: Any) -> dict[str, Any]:

@@ -206,6 +206,7 @@ def _save(database: sqlite3.Connection, identity: Identity, next_sequences: dict
             _log.warning("this device has left project %s, because the code does not include it", project)
     database.execute("UPDATE streams SET open = 0")
     if reset:
+        database.execute("DELETE FROM received")  # Idempotency keys of commands belong to the previous device.
         database.execute(
             "UPDATE streams SET next = 1, contiguous = 0, highest = 0, overtaken_below = 0, blocked = NULL"
         )

@@ -1,8 +1,8 @@
 """Receiving commands: claim, verify, skip duplicates, run the handler, record the result, settle.
 
 One transaction marks a command as handled and puts its result into the outbox. The handler sees a command again only if
-the process crashes before that commit. Duplicates are detected by event identity, not only by sequence, because a
-restored service reuses sequences. One process receives at a time.
+the process crashes before that commit. Duplicates are detected by idempotency key and content, because a restored
+service can reuse a sequence, or sign a command again. One process receives at a time.
 """
 
 import logging
@@ -19,7 +19,7 @@ from uuid import UUID
 
 import msgspec
 
-from postseal.device.commands import Command, Handlers, run_handler
+from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Response
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
@@ -37,7 +37,7 @@ from postseal.errors import (
 )
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import MAX_INTEGER, unwrap
-from postseal.wire.payload import OUTBOX_RETRY, open_delivery
+from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -50,9 +50,10 @@ DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored se
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
 
-_Handled = tuple[str, int, bytes, bool]  # The values of _MARK_HANDLED.
+_Handled = tuple[str, int, bytes, bytes, bool]  # The values of _MARK_HANDLED.
 _MARK_HANDLED: Final = """
-    INSERT OR IGNORE INTO received (project, sequence, event_identity, is_rejected) VALUES (?, ?, ?, ?)"""
+    INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
+    VALUES (?, ?, ?, ?, ?)"""
 
 _log = logging.getLogger("postseal.device")
 
@@ -302,11 +303,17 @@ class Receiver:
             report.deferred += 1  # A later key set may include the key.
             return "untrusted"
         self._conditions.clear("delivery")
-        key = (command.project, command.sequence, bytes.fromhex(command.event_identity))
-        select = "SELECT is_rejected FROM received WHERE (project, sequence, event_identity) = (?, ?, ?)"
-        if rows := retry_repaired(self._store.query)(select, *key):
+        identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
+        key = (command.project, command.sequence, identity, digest)
+        select = "SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?"
+        if rows := retry_repaired(self._store.query)(select, digest):
+            [(original, is_rejected)] = rows
+            if original != identity:
+                result = self._copy_result(command, original, is_rejected=is_rejected)
+                self._unsaved.append(((*key, is_rejected), result))
+                self._save_results()
             report.duplicates += 1
-            return "reject" if rows[0][0] else "delivered"
+            return "reject" if is_rejected else "delivered"
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
         elif handler is None:
@@ -331,6 +338,14 @@ class Receiver:
         report.rejected += is_rejected
         report.handled += not is_rejected
         return "reject" if is_rejected else "delivered"
+
+    def _copy_result(self, command: Command, original: bytes, *, is_rejected: bool) -> Event:
+        """Answer a command that was handled under the event identity `original`."""
+        result = {"status": "rejected" if is_rejected else "succeeded", "code": "result_lost"}
+        select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
+        if rows := retry_repaired(self._store.query)(select, command.project, RESULT_KEY_PREFIX + original.hex()):
+            result = decode_payload(rows[0][0])["data"]
+        return result_event(command, result)
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}

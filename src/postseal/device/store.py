@@ -107,8 +107,8 @@ CREATE TABLE received (
     project text NOT NULL,
     sequence integer NOT NULL,
     event_identity blob NOT NULL,
-    is_rejected integer NOT NULL DEFAULT 0,
-    UNIQUE (project, sequence, event_identity)
+    fingerprint blob NOT NULL UNIQUE,
+    is_rejected integer NOT NULL DEFAULT 0
 );
 """
 

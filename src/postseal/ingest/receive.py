@@ -34,7 +34,7 @@ from postseal.registry.kinds import TenantKinds
 from postseal.registry.presence import Presence
 from postseal.wire import ed25519
 from postseal.wire.envelope import Envelope, undecodable_identity, unwrap
-from postseal.wire.payload import NO_KINDS, CommandResult, Kinds, open_claims, read_claims
+from postseal.wire.payload import NO_KINDS, RESULT_KEY_PREFIX, CommandResult, Kinds, open_claims, read_claims
 
 MAX_BATCH_LINES = 100
 MAX_BATCH_BYTES = 1024 * 1024
@@ -192,7 +192,7 @@ class Inbox:
             kind = claims.custom_kind  # 4
             event = open_claims(claims, await self._find_kind(caller, kind, unknown_kinds) if kind else NO_KINDS)
             if isinstance(event.data, CommandResult):
-                await self._require_own_command(caller, project, event.data)
+                await self._require_own_command(caller, project, event.data, names.idempotency_key)
         except Refused as refused:
             return AuditOnly(
                 caller, refused.reason, new_correlation_id(), project, envelope.identity, detail=refused.detail
@@ -243,14 +243,22 @@ class Inbox:
             self.limiter.charge(caller_key(caller), UNKNOWN_KEY_PERMITS)
         return found
 
-    async def _require_own_command(self, caller: VerifiedIdentity, project: str, result: CommandResult) -> None:
+    async def _require_own_command(
+        self, caller: VerifiedIdentity, project: str, result: CommandResult, key: str
+    ) -> None:
         """Refuse a result for another device's command. An unknown command passes: a restore may have lost it."""
         self.limiter.charge(caller_key(caller), RESULT_PERMITS)
         addressee = await self._database.transact(
             lambda connection: find_addressee(connection, caller.tenant, result.command), tenant=caller.tenant
         )
-        if addressee not in (None, (project, caller.device)):
+        if addressee is None:
+            return
+        *destination, identity = addressee
+        if destination != [project, caller.device]:
             raise Refused(Reason.PAYLOAD_INVALID, "$.data.command was not sent to this device")
+        # The key makes the result unique in the feed, and shows that the device has received the command.
+        if key != RESULT_KEY_PREFIX + identity.hex():
+            raise Refused(Reason.PAYLOAD_INVALID, "$.idempotencyKey must be `result:` and the command's event identity")
 
     def _verify(self, signer: Signer, envelope: Envelope) -> bool:
         began_s = time.perf_counter()

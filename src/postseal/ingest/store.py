@@ -395,9 +395,9 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
 
 
 FIND_ADDRESSEE: LiteralString = """
-SELECT d.project, d.destination
+SELECT d.project, d.destination, v.event_identity
 FROM (
-    SELECT v.tenant, v.stream FROM deliveries v
+    SELECT v.tenant, v.stream, v.event_identity FROM deliveries v
     WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN %(command)s AND %(command)s ORDER BY v.delivery LIMIT 1
 ) AS v
 CROSS JOIN LATERAL (
@@ -407,8 +407,8 @@ CROSS JOIN LATERAL (
 """
 
 
-async def find_addressee(connection: Connection, tenant: str, command: UUID) -> tuple[str, str] | None:
-    """Return the project and the device to which a command was sent."""
+async def find_addressee(connection: Connection, tenant: str, command: UUID) -> tuple[str, str, bytes] | None:
+    """Return the project and the device to which a command was sent, and the command's event identity."""
     async with connection.pipeline():
         await connection.execute(f"SELECT {SET_PLANS}")
         cursor = await connection.execute(FIND_ADDRESSEE, {"tenant": tenant, "command": command})

@@ -30,6 +30,7 @@ ID: Final = re.compile("[a-z0-9][a-z0-9._-]{0,62}")  # tenants, projects, produc
 IDEMPOTENCY_KEY: Final = re.compile("[A-Za-z0-9._:-]{1,128}")
 # The name of a custom kind has a dot, so it cannot collide with a built-in kind.
 CUSTOM_KIND: Final = re.compile(r"(?=.{3,63}\Z)[a-z0-9][a-z0-9_-]*(?:\.[a-z0-9][a-z0-9_-]*)+")
+RESULT_KEY_PREFIX: Final = "result:"  # The event identity of the command follows, in hex.
 RESULT_CODE: Final = re.compile("[a-z0-9_]{1,40}")
 MAX_RESULT_TEXT: Final = 500
 MAX_VALUE_BYTES: Final = 16 * 1024

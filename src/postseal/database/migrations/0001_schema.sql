@@ -687,7 +687,7 @@ ALTER TABLE deliveries ADD PRIMARY KEY (tenant, stream, sequence);
 GRANT SELECT ON deliveries TO {prefix}_admin;
 GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
 -- Ingest checks that a result does not name the command of another device.
-GRANT SELECT (tenant, stream, delivery) ON deliveries TO {prefix}_ingest;
+GRANT SELECT (tenant, stream, delivery, event_identity) ON deliveries TO {prefix}_ingest;
 
 -- The admin role cannot read payloads. This function shows it two things only: the kind of a command, and the event of
 -- the device whose idempotency key marks it as the result. PostgreSQL's JSON operators refuse an escaped NUL.
