@@ -78,7 +78,7 @@ async def test_calls_succeed_after_a_restart_closes_connections(
 
 async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
     """PgBouncer reports a process id that differs from the backend's."""
-    monkeypatch.setattr(transaction, "SET_UP", "SELECT 0")
+    monkeypatch.setattr(transaction, "SET_UP", "SELECT 0, NULL")
     async with await connect(shared_access.of(Part.DELIVERY), prepare=True) as connection:
         assert connection.prepare_threshold is None
 
@@ -91,6 +91,21 @@ async def test_an_unresponsive_first_host_does_not_delay_connecting(shared_acces
         conninfo = make_conninfo("", **{**parameters, **hosts, "connect_timeout": "60"})
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
+
+
+async def test_the_pool_keeps_connecting_while_a_request_waits(shared_access: Access, monkeypatch: pytest.MonkeyPatch):
+    """After the pool had given up, a waiting request failed although the database was back."""
+    real, refusals = transaction.Session.connect, [psycopg.OperationalError("refused")] * 20
+
+    async def refuse_at_first(conninfo: str, **options: object) -> Connection:
+        if refusals:
+            raise refusals.pop()
+        return await real(conninfo, **options)
+
+    monkeypatch.setattr(pool, "RECONNECT_S", 0.01)
+    monkeypatch.setattr(transaction.Session, "connect", refuse_at_first)
+    async with Database(shared_access.of(Part.DELIVERY), prepare=True) as database:
+        assert await database.transact(pid, tenant=None)
 
 
 async def test_the_log_says_why_there_is_no_connection(shared_access: Access, monkeypatch: pytest.MonkeyPatch):

@@ -33,6 +33,8 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
 POOL_WAIT_S = 5.0
 """How long a request waits for a connection before it is `unavailable`."""
+RECONNECT_S = 1.0
+"""The longest pause between attempts to connect while a request waits."""
 POOL_SIZE = 8
 TENANT_SHARES = 2
 """One tenant can use at most 1 / TENANT_SHARES of a pool."""
@@ -188,9 +190,9 @@ class Database:
             max_size=size,
             max_idle=MAX_IDLE_S,
             timeout=POOL_WAIT_S,
-            # Keep psycopg's exponential backoff short. After it gives up, each request tries to connect, so the pool
-            # recovers immediately even after a long outage.
-            reconnect_timeout=POOL_WAIT_S,
+            # psycopg's exponential backoff would outlast an outage, so it gives up early and is started again.
+            reconnect_timeout=RECONNECT_S,
+            reconnect_failed=_reconnect_if_needed,
             open=False,
             kwargs={"autocommit": True, "prepare_threshold": 1 if prepare else None},
         )
@@ -297,6 +299,11 @@ class Database:
                 # `reset` hook could check this, but it runs in a task and would delay the next caller.
                 if is_discarded(connection):
                     await connection.close()
+
+
+async def _reconnect_if_needed(pool: AsyncConnectionPool[Any]) -> None:
+    if pool.get_stats()["requests_waiting"]:
+        await pool.check()  # No connection is idle, so this only starts a new one.
 
 
 def _name_of(work: object) -> str:

@@ -10,12 +10,11 @@ import asyncio
 import os
 import select
 import socket
-from asyncio.staggered import staggered_race
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar, Final, LiteralString, Self, TypeAlias, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -236,16 +235,19 @@ S = TypeVar("S", bound="Session")
 Endpoint: TypeAlias = tuple[str, str, str]
 """Host, port and IP address. An empty value is left to libpq."""
 
+DEFAULT_PORT = "5432"
 SET_UP_TIMEOUT_S = 5.0
 """For the first statement of a connection, which `connect_timeout` does not cover."""
 NEXT_HOST_S = 0.3
 """How long one host may take before the next one is tried as well."""
+RETRY_HOST_S = 0.5
 
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
 # interval between probes doubles. These settings have no effect on a Unix socket.
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(),
+       CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
        set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false)
 """
@@ -255,6 +257,9 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     """A connection to the primary. Behind a pooler `prepare_threshold` is None, and no session state may be kept."""
 
     _last_endpoint: ClassVar[Endpoint] = ("", "", "")
+    _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
+    _cluster: frozenset[Endpoint]
+    _timeline: int
     last_failure: ClassVar[str | None] = None
     """libpq's message if the latest attempt to connect failed. The pool's time-out does not include it."""
 
@@ -271,16 +276,30 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
         try:
             arrays.register(connection)
-            row = await (await connection.execute(SET_UP, prepare=False)).fetchone()
+            [[pid, timeline, *_]] = await (await connection.execute(SET_UP, prepare=False)).fetchall()
         except BaseException:
             await connection.close()
             raise
         finally:
             timeout.cancel()
         # A pooler reports a made-up backend pid, because the real one changes.
-        if row is None or row[0] != connection.info.backend_pid:
+        if pid != connection.info.backend_pid:
             connection.prepare_threshold = None
+        if timeline is not None:
+            cls._discard_outdated(connection, frozenset(hosts), int(timeline, 16))
         return connection
+
+    def _discard_outdated(self, cluster: frozenset[Endpoint], timeline: int) -> None:
+        """Register this session, and discard the sessions of earlier primaries. Each promotion raises the timeline.
+
+        A frozen primary keeps its connections open, so each of them would delay a request until its deadline.
+        """
+        self._cluster, self._timeline = cluster, timeline
+        sessions = self._by_loop.setdefault(asyncio.get_running_loop(), WeakSet())
+        for other in sessions:
+            if other._cluster == cluster and other._timeline < timeline:  # noqa: SLF001 - the same class
+                discard(other)
+        sessions.add(self)
 
     @classmethod
     async def _connect_host(cls, host: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
@@ -337,13 +356,43 @@ def has_ended(connection: Connection) -> bool:
 
 
 async def _race(attempts: Sequence[Callable[[], Awaitable[S]]]) -> S:
-    """Return the first connection made. Each attempt starts when the previous one fails or has taken NEXT_HOST_S."""
-    connection, _, errors = await staggered_race(attempts, NEXT_HOST_S)
-    if connection is not None:
-        return connection
-    if len(errors) == 1 and errors[0] is not None:
-        raise errors[0]
-    raise psycopg.OperationalError("; ".join(first_line(error) for error in errors if error))
+    """Return the first connection made. Each attempt starts when the previous one fails or has taken NEXT_HOST_S.
+
+    Failed attempts are repeated while any host stays silent, because a standby may be promoted meanwhile.
+    """
+    if len(attempts) == 1:
+        return await attempts[0]()
+    winner, failures = asyncio.Future[S](), [asyncio.Future[str]() for _ in attempts]
+    tasks: list[asyncio.Task[None]] = []
+    try:
+        for attempt, failure in zip(attempts, failures, strict=True):
+            tasks.append(asyncio.create_task(_keep_trying(attempt, winner, failure)))
+            await asyncio.wait([winner, failure], timeout=NEXT_HOST_S, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([winner, asyncio.gather(*failures)], return_when=asyncio.FIRST_COMPLETED)
+        if not winner.done():
+            raise psycopg.OperationalError("; ".join(failure.result() for failure in failures))
+        return winner.result()
+    finally:
+        winner.cancel()  # This also ends a task whose cancellation gets lost, as it can before Python 3.12.
+        for task in tasks:
+            task.cancel()
+
+
+async def _keep_trying(
+    attempt: Callable[[], Awaitable[S]], winner: asyncio.Future[S], first_failure: asyncio.Future[str]
+) -> None:
+    while not winner.done():
+        try:
+            connection = await attempt()
+        except Exception as error:  # noqa: BLE001 - `_race` reports it
+            if not first_failure.done():
+                first_failure.set_result(first_line(error))
+            await asyncio.sleep(RETRY_HOST_S)
+        else:
+            if winner.done():
+                await connection.close()
+            else:
+                winner.set_result(connection)
 
 
 def _conninfo_of(endpoint: Endpoint, conninfo: str) -> str:
@@ -363,6 +412,8 @@ def _hosts(conninfo: str) -> list[Endpoint]:
     if has_service or any(len(each) not in {1, count} for each in (hosts, ports, addresses)):
         return [("", "", "")]  # libpq reads the service file, or says what is wrong
     hosts, ports, addresses = (each * count if len(each) == 1 else each for each in (hosts, ports, addresses))
+    if count > 1:  # An empty port would leave the whole list in force, which is ",," for postgresql://a,b,c.
+        ports = [port or DEFAULT_PORT for port in ports]
     return list(zip(hosts, ports, addresses, strict=True))
 
 
