@@ -192,7 +192,7 @@ def test_backoff_grows_within_bounds():
 
 
 @pytest.mark.parametrize("jitter", [min, max])
-@pytest.mark.parametrize(("outage_s", "late_s"), [(5, 2), (30, 6), (120, 24), (86_400, 30)])
+@pytest.mark.parametrize(("outage_s", "late_s"), [(5, 2), (25, 2), (28, 2), (30, 2), (120, 24), (86_400, 30)])
 def test_a_device_is_back_soon_after_a_short_outage(
     monkeypatch: pytest.MonkeyPatch, outage_s: float, late_s: float, jitter: object
 ):
@@ -205,7 +205,7 @@ def test_a_device_is_back_soon_after_a_short_outage(
         now_s += pauses.pause_s(None)
         attempts += 1
     assert now_s - outage_s <= late_s
-    assert attempts <= 60 + outage_s / 10
+    assert attempts <= 70 + outage_s / 10
 
 
 def test_immediate_empty_claims_cause_no_busy_loop(device: Device, monkeypatch: pytest.MonkeyPatch):

@@ -34,6 +34,7 @@ CLOSE_TIMEOUT_S: Final = 0.2
 MAX_RESPONSE_BYTES: Final = 4 << 20  # The largest claim takes about 2 MiB.
 FIRST_PAUSE_S: Final = 0.5
 SHORT_PAUSE_S: Final = 2.0
+FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_RETRY_AFTER_S: Final = 3_600.0
 RETRIES: Final = "The device retries automatically. If this persists,"
@@ -44,7 +45,7 @@ Unsigned = Annotated[int, msgspec.Meta(ge=0, le=MAX_INTEGER)]
 
 
 class Backoff:
-    """Pauses between retries. They double up to SHORT_PAUSE_S, then grow as a sixth of the outage so far."""
+    """Pauses between retries. They double up to SHORT_PAUSE_S, then grow as a sixth of the outage beyond FAILOVER_S."""
 
     def __init__(self, longest_s: float = LONGEST_PAUSE_S) -> None:
         self._longest_s = longest_s
@@ -56,7 +57,7 @@ class Backoff:
         now_s = time.monotonic()
         if self._started_s is None:
             self._started_s = now_s
-        limit_s = min(max(self._pause_s, (now_s - self._started_s) / 6), self._longest_s)
+        limit_s = min(max(self._pause_s, (now_s - self._started_s - FAILOVER_S) / 6), self._longest_s)
         self._pause_s = min(self._pause_s * 2, SHORT_PAUSE_S)
         return limit_s * random.uniform(0.4, 1) + min(retry_after_s or 0.0, MAX_RETRY_AFTER_S)  # noqa: S311 - jitter
 
