@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: The backlog queries fail or time out. Check the database.
 
+      - alert: PostsealFailoverUnsafe
+        expr: postseal_failover_unsafe == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A failover can lose acknowledged events. Make replication synchronous.
+
       - alert: PostsealNotAccepting
         expr: postseal_accepting == 0
         for: 1m

@@ -322,3 +322,28 @@ async def find_durability_problem(connection: Connection) -> str | None:
     if waits:
         return "Commits are waiting for a synchronous standby. Check pg_stat_replication and synchronous_standby_names."
     return NOT_DURABLE.format(off) if off else None
+
+
+# Returns a row if a standby is connected. Unprivileged roles cannot see `sync_state`, so the settings decide. Logical
+# replication, which connects to a database, and backups also appear in pg_stat_replication. The service's other roles
+# may have their own `synchronous_commit`.
+READ_REPLICATION: LiteralString = """
+SELECT current_setting('synchronous_standby_names') = '',
+       current_setting('synchronous_commit') = 'local' OR EXISTS (
+           SELECT FROM pg_db_role_setting, regexp_replace(current_user, '[a-z]+$', '') AS prefix
+           WHERE pg_get_userbyid(setrole) IN (prefix || 'ingest', prefix || 'admin')
+             AND 'synchronous_commit=local' ILIKE ANY (setconfig)
+       )
+FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid)
+WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
+LIMIT 1
+"""
+AT_RISK = "A failover can lose acknowledged events, because commits do not wait for a standby."
+
+
+async def find_failover_risk(connection: Connection) -> str | None:
+    """Why promoting a connected standby could lose commits, with the remedy; None if it cannot or none is connected."""
+    is_asynchronous, is_local = await (await connection.execute(READ_REPLICATION)).fetchone() or (False, False)
+    if is_asynchronous:
+        return f"{AT_RISK} Set synchronous_standby_names, or Patroni's synchronous_mode."
+    return f"{AT_RISK} Change synchronous_commit from local to on." if is_local else None

@@ -10,7 +10,7 @@ a process that remembers a later write-ahead log (WAL) position.
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,7 +21,7 @@ from uuid import UUID
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-from postseal.database.migrate import find_durability_problem
+from postseal.database.migrate import find_durability_problem, find_failover_risk
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
@@ -256,8 +256,13 @@ def _warn_of_skew(ahead_s: float) -> None:
 
 
 @asynccontextmanager
-async def watched_database(database: Database, *, lease_s: float) -> AsyncGenerator[None]:
-    """Monitor the database for rollbacks, clock changes and durability problems until the block exits."""
+async def watched_database(
+    database: Database, *, lease_s: float, on_risk: Callable[[str | None], None] = lambda _: None
+) -> AsyncGenerator[None]:
+    """Monitor the database for rollbacks, clock changes and durability problems until the block exits.
+
+    `on_risk` receives each result of `find_failover_risk`.
+    """
     scan = START
     problem: str | None = None
 
@@ -267,6 +272,7 @@ async def watched_database(database: Database, *, lease_s: float) -> AsyncGenera
         before, problem = problem, await find_durability_problem(connection)
         if problem not in (None, before):
             _log.error("durability_problem", why=problem)
+        on_risk(await find_failover_risk(connection))
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
 

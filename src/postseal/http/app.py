@@ -143,10 +143,11 @@ class App:
         raise Refused(Reason.NOT_FOUND)
 
 
-class Health(Struct, frozen=True):
-    """The result of a successful probe."""
+class Health(Struct, frozen=True, omit_defaults=True):
+    """The result of a successful probe. `warning` describes a risk that does not stop the service."""
 
     status: Literal["ok", "ready"]
+    warning: str | None = None
 
 
 class StatusEndpoints:
@@ -173,7 +174,7 @@ class StatusEndpoints:
     async def readyz(self, _request: Request) -> Response:
         """Check that the service can commit. Responds with 503 if it cannot."""
         await self._service.readiness.require()
-        return json_response(Health("ready"))
+        return json_response(Health("ready", self._service.sampler.failover_risk))
 
     async def metrics(self, request: Request) -> Response:
         """Get metrics in the Prometheus text format, or as OpenMetrics if the Accept header asks for it."""

@@ -173,7 +173,8 @@ async def running_service(
     async with AsyncExitStack() as stack:
         for part in (_open_pools(*pools.values(), notify), waiting, committer, *([] if sender else [default_sender])):
             await stack.enter_async_context(part)
-        await stack.enter_async_context(watched_database(delivery, lease_s=settings.lease_s))
+        monitor = watched_database(delivery, lease_s=settings.lease_s, on_risk=sampler.on_failover_risk)
+        await stack.enter_async_context(monitor)
         await stack.enter_async_context(sampling(sampler))
         await stack.enter_async_context(presence.flushing())
         stack.push_async_callback(inbox.refusals.close)

@@ -220,6 +220,7 @@ class Sampler:
     _worker: Worker | None = None
     sweeper: Sweeper | None = None
     pusher: Pusher | None = None
+    failover_risk: str | None = None
     _totals: dict[Counter, float] = field(default_factory=dict[Counter, float])
     _process: ProcessCollector = field(default_factory=lambda: ProcessCollector(registry=None))
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -230,6 +231,13 @@ class Sampler:
         """Also sample a worker and its pool."""
         self._worker = worker
         self.pools = {**self.pools, Pool.WORKER: pool}
+
+    def on_failover_risk(self, risk: str | None) -> None:
+        """Record why a failover could lose acknowledged events, and log a new cause."""
+        if risk not in (None, self.failover_risk):
+            _log.warning("failover_unsafe", why=risk)
+        self.metrics.failover_unsafe.set(risk is not None)
+        self.failover_risk = risk
 
     def sample(self) -> None:
         """Update all metrics that need no database query."""

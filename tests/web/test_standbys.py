@@ -1,0 +1,116 @@
+"""A primary with a real standby: the warning about asynchronous replication, and connections across a promotion."""
+
+import asyncio
+import shutil
+import subprocess
+from collections.abc import Iterator
+
+import psycopg
+import pytest
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from served import running_site
+from structlog.testing import capture_logs
+from wire import get
+
+from own_server import OwnServer, own_server
+from postseal.database import transaction
+from postseal.database.migrate import find_failover_risk
+from postseal.database.pool import Part, connect
+from postseal.delivery import failover
+from postseal.settings import Settings
+from until import until
+
+Pair = tuple[OwnServer, OwnServer]
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    """A primary and its asynchronous standby."""
+    with own_server() as primary, own_server() as standby:
+        standby.stop()
+        primary.stop()
+        shutil.rmtree(standby.home.data)
+        subprocess.run(["cp", "-a", primary.home.data, standby.home.data], check=True)
+        primary.start()
+        with psycopg.connect(primary.access.owner) as owner:
+            source = f"host={owner.info.host} port={owner.info.port} user=postgres password={owner.info.password}"
+        (standby.home.data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{source}'\n")
+        signal = standby.home.data / "standby.signal"
+        signal.touch()
+        shutil.chown(signal, standby.home.data.stat().st_uid)
+        standby.start()
+        yield primary, standby
+
+
+def execute(server: OwnServer, *statements: str) -> None:
+    with psycopg.connect(server.access.owner, autocommit=True, target_session_attrs="any") as owner:
+        for statement in statements:
+            owner.execute(statement)
+
+
+def test_service_warns_while_commits_do_not_wait_for_the_standby(pair: Pair, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.05)
+    primary, _ = pair
+    with capture_logs() as logged, running_site(primary.access, Settings()) as site:
+
+        def wait_for_warning(text: str) -> None:
+            until(lambda: text in site.ask(get("/readyz")).document.get("warning", ""))
+            until(lambda: b"postseal_failover_unsafe 1" in site.ask(get("/metrics")).body)
+
+        wait_for_warning("synchronous_standby_names")
+        execute(primary, "ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()")
+        until(lambda: site.ask(get("/readyz")).document == {"status": "ready"})
+        until(lambda: b"postseal_failover_unsafe 0" in site.ask(get("/metrics")).body)
+        execute(primary, "ALTER ROLE postseal_ingest SET synchronous_commit = local")
+        wait_for_warning("from local to on")
+    assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 2
+
+
+@pytest.mark.anyio
+async def test_backups_and_logical_replication_cause_no_warning():
+    with (
+        own_server() as server,
+        psycopg.connect(server.access.owner, replication="true", application_name="pg_basebackup"),
+        psycopg.connect(server.access.owner, replication="database"),
+    ):
+        async with await connect(server.access.of(Part.DELIVERY), prepare=False) as connection:
+            assert await find_failover_risk(connection) is None
+
+
+@pytest.mark.anyio
+async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+):
+    """A connection attempt waited for the frozen host's timeout, and each open connection for its own deadline."""
+    primary, standby = pair
+    hosts = [conninfo_to_dict(server.access.owner)["host"] for server in pair]
+    conninfo = make_conninfo(primary.access.of(Part.INGEST), host=",".join(hosts), connect_timeout=600)
+    connect_host, has_refused = transaction.Session._connect_host, asyncio.Event()
+
+    async def observe(*arguments: object) -> transaction.Session:
+        try:
+            return await connect_host(*arguments)
+        except psycopg.OperationalError:
+            has_refused.set()
+            raise
+
+    async with (
+        await connect(conninfo, prepare=False) as old,
+        await connect(primary.access.owner, prepare=False) as unrelated,
+        asyncio.timeout(60),
+    ):
+        monkeypatch.setattr(transaction.Session, "_connect_host", observe)
+        with primary.frozen():
+            connecting = asyncio.create_task(connect(conninfo, prepare=False))
+            await has_refused.wait()
+            execute(standby, "SELECT pg_promote()")
+            async with await connecting as new, await connect(conninfo, prepare=False):
+                assert new.info.host == hosts[1]
+                assert [transaction.is_discarded(each) for each in (old, new, unrelated)] == [True, False, False]
+
+
+@pytest.mark.anyio
+async def test_each_host_of_a_url_without_ports_is_tried():
+    """The error was "could not match 2 port numbers to 1 hosts"."""
+    with pytest.raises(psycopg.OperationalError, match=r"(/missing-[ab]/\.s\.PGSQL\.5432.*){2}"):
+        await connect("postgresql://%2Fmissing-a,%2Fmissing-b/postseal", prepare=False)
