@@ -8,7 +8,7 @@ ARGS ?=
 WORKERS ?= 3
 
 .PHONY: bench-device bench-parts bench-fleet bench-sweep help install setup demo test soak check bench bench-large bench-growing bench-outbox lock clean
-.PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test
+.PHONY: bench-console bench-enqueue bench-feed dist dist-files dist-test ha
 
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
@@ -77,6 +77,14 @@ bench-parts: $(VENV)/.dev ## time each step of one envelope alone
 bench-outbox: $(VENV)/.dev ## measure sending beside other queues on PostgreSQL, which it installs (needs npm)
 	$(BIN)/python -m bench.outbox $(ARGS)
 
+ha: $(VENV)/.server build/patroni/.installed ## inject faults into a Patroni cluster (needs etcd and caddy)
+	$(BIN)/python -m bench.ha $(ARGS)
+
+build/patroni/.installed: bench/ha/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip --disable-pip-version-check --quiet install --require-hashes -r $<
+	@touch $@
+
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # The image's base: a Debian image, or by default a root file system from debootstrap.
 BASE ?= build/debian
@@ -116,6 +124,7 @@ lock: $(VENV)/.dev ## renew the lock files (exact versions and hashes, no addres
 	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --group build -o requirements/server.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --group dev -o requirements/dev.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) -o bench/peers/requirements.txt bench/peers/requirements.in
+	$(BIN)/uv pip compile $(LOCK) -o bench/ha/requirements.txt bench/ha/requirements.in
 
 LOCK := --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --no-annotate
 
