@@ -27,7 +27,7 @@ PATRONI = ROOT / "build/patroni/bin/patroni"
 POSTSEAL = Path(sys.executable).with_name("postseal")
 STATE = Path("/run/ha")
 PASSWORD = secrets.token_hex()
-SERVICE_PORTS = (8081, 8082)
+SERVICE_PORTS = (8011, 8012)
 CHECKED_URL, UNCHECKED_URL = "http://127.0.0.1:8001", "http://127.0.0.1:8002"
 """The proxy with and without health checks. Without them, devices get the services' own errors and back off."""
 WAIT_S = 90
@@ -196,6 +196,7 @@ class Cluster:
         hosts = ",".join(node.address for node in NODES)
         os.environ["POSTSEAL_DATABASE_URL"] = f"postgresql://postgres:{PASSWORD}@{hosts}/postseal"
         os.environ["POSTSEAL_DATA_DIR"] = str(STATE / "postseal")
+        os.environ["POSTSEAL_CONSOLE_PORT"] = "0"
         postseal("migrate")
         for port in SERVICE_PORTS:
             self.restart_service(port)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -104,6 +105,23 @@ def test_the_log_names_a_read_only_database(access: Access) -> None:
     with capture_logs() as logged, pytest.raises(Unavailable):
         asyncio.run(connection.commit([]))
     assert "read-only" in logged[0]["why"]
+
+
+@pytest.mark.anyio
+async def test_a_slow_probe_serves_only_the_callers_that_waited_for_it() -> None:
+    """Its cached failure kept the process out of the load balancer after a failover had ended."""
+    probes = 0
+
+    async def probe() -> None:
+        nonlocal probes
+        await asyncio.sleep(0)
+        probes += 1
+
+    readiness = status.Readiness([], SimpleNamespace(probe=probe), lambda: True, clock=lambda: probes * 3.0)
+    await asyncio.gather(readiness.require(), readiness.require())
+    assert probes == 1
+    await readiness.require()
+    assert probes == 2
 
 
 def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> None:

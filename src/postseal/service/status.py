@@ -380,7 +380,7 @@ SOME_ACTIVE_KEYS: LiteralString = (
 
 
 class Readiness:
-    """Probes whether every kind of request would succeed. The result is cached for one second.
+    """Probes whether every kind of request would succeed. At most one probe starts per second.
 
     The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
     unresponsive standby and a failed login. It also checks table locks, durability settings, key files and the commit
@@ -402,7 +402,7 @@ class Readiness:
         self._accepting = accepting
         self._clock = clock
         self._probing = asyncio.Lock()
-        self._probed_s: float = -math.inf
+        self._valid_until_s: float = -math.inf
         self._fault: str | None = None
 
     def watch(self, database: Database) -> None:
@@ -411,12 +411,14 @@ class Readiness:
 
     async def require(self) -> None:
         """Raise Unavailable unless every kind of request would work."""
+        asked_s = self._clock()
         async with self._probing:
-            if self._clock() - self._probed_s >= PROBE_CACHE_S:
+            if asked_s >= self._valid_until_s:
                 before, self._fault = self._fault, await self._probe()
                 if self._fault not in (None, before):
                     _log.warning("not_ready", why=self._fault)
-                self._probed_s = self._clock()
+                # A slow probe serves only the callers that waited for it: the database may be back by now.
+                self._valid_until_s = max(asked_s + PROBE_CACHE_S, self._clock())
         if self._fault is not None:
             raise Unavailable(self._fault)
 
