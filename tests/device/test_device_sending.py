@@ -85,6 +85,7 @@ INVALID: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("heartbeat", beat(1), {"project": "zeus"}),
     ("acknowledgement", {"ackEventId": BOOT_ID, "verdict": "\ud800"}, {}),
     ("unheard-of", {}, {}),
+    (OWN_KIND, {"jobs": [{"log": None}]}, {}),
     (OWN_KIND, {"text": "x" * 262_144}, {}),
     (OWN_KIND, {"deep": nested(100_000)}, {}),
 ]
@@ -109,7 +110,7 @@ def test_a_bad_event_blocks_no_other(plane: Plane, device: Device):
     assert (report.acknowledged, report.rejected, report.pending) == (3, 1, 0)
     [rejected] = device.outbox.entries("rejected")
     assert (rejected.reason, rejected.sequence, rejected.data) == ("payload_invalid", None, {"kind": OWN_KIND, "x": 1})
-    assert rejected.detail == "$.data.x is invalid"
+    assert rejected.detail == "$.data.x is invalid: expected string"
     assert device.status().rejected == 1
     require_once(plane, device, "sensor", sent)
     with pytest.raises(EventConflict, match="payload_invalid"):

@@ -230,11 +230,15 @@ def test_an_unregistered_kind_is_kind_unknown():
 @pytest.mark.parametrize(
     ("changes", "detail"),
     [
-        ({"progress": 101}, "$.data.progress is invalid"),
-        ({"s3cret": 1}, "$.data has missing or unknown members"),
-        ({"note": "s3cret" * 9}, "$.data.note is invalid"),
-        ({"kind": "acme.tree"}, "$.data has missing or unknown members"),
-        ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data has missing or unknown members"),
+        ({"progress": 101}, "$.data.progress is invalid: the schema's maximum is 100"),
+        ({"progress": -1}, "$.data.progress is invalid: the schema's minimum is 0"),
+        ({"progress": "s3cret"}, "$.data.progress is invalid: expected integer"),
+        ({"status": "s3cret"}, "$.data.status is not one of the allowed values"),
+        ({"digest": "s3cret"}, "$.data.digest does not match the schema's pattern"),
+        ({"s3cret": 1}, "$.data has an unknown member"),
+        ({"note": "s3cret" * 9}, "$.data.note is invalid: the schema's maxLength is 40"),
+        ({"kind": "acme.tree"}, "$.data has no root"),
+        ({"progress": json.loads("[" * 300 + "]" * 300)}, "$.data is nested too deep"),
     ],
 )
 def test_an_error_gives_the_location_without_quoting_input(changes: dict[str, Any], detail: str):

@@ -44,7 +44,8 @@ async def test_custom_kind_is_validated_and_stored(access: Access, device: Devic
     assert isinstance(good, Receipt)
     assert good.outcome is Outcome.ACCEPTED
     assert isinstance(bad, Refusal)
-    assert (bad.reason, bad.detail) == (Reason.PAYLOAD_INVALID, "$.data.note is invalid")
+    assert bad.reason == Reason.PAYLOAD_INVALID
+    assert bad.detail.startswith("$.data.note is invalid: ")
     assert isinstance(built_in, Receipt)
     kept = stored(access, device)
     assert kept.payloads == {1, 2}

@@ -16,7 +16,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, cast, get_args
 from uuid import UUID
 
 import msgspec
@@ -113,13 +113,27 @@ class Stream:
     blocked: str | None  # The reason why the service refuses the whole stream.
 
 
+def _find_null(data: object) -> str | None:
+    """No schema allows null, so the device can report it without knowing the schema."""
+    values = [data]
+    while values:
+        value = values.pop()
+        if value is None:
+            return "$.data contains None (null): leave the member out"
+        if isinstance(value, dict):
+            values.extend(cast("dict[str, object]", value).values())
+        elif isinstance(value, list):
+            values.extend(cast("list[object]", value))
+    return None
+
+
 class _AnyKind(Mapping[str, Kind]):
     """Accepts every custom kind (a name with a dot). Only the service has their schemas."""
 
     def __getitem__(self, name: str) -> Kind:
         if not CUSTOM_KIND.fullmatch(name):
             raise KeyError(name)
-        return Kind(name, {}, lambda _data: None)
+        return Kind(name, {}, _find_null)
 
     def __iter__(self) -> Iterator[str]:
         return iter(())

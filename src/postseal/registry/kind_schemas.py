@@ -37,6 +37,12 @@ REGEX_CACHE_BYTES: Final = 65_536
 ANNOTATIONS: Final = ("title", "description", "$comment")
 META: Final[dict[str, Any]] = json.loads(read_schema("kind.meta.json"))
 
+_VIOLATIONS = {
+    "additionalProperties": "has an unknown member",
+    "enum": "is not one of the allowed values",
+    "pattern": "does not match the schema's pattern",
+    "uniqueItems": "repeats an item",
+}
 _SCALARS = {"string": str, "integer": int, "boolean": bool}
 # The syntax that means the same in ECMAScript, which JSON Schema specifies, and in other dialects.
 _PORTABLE_PATTERN = re.compile(
@@ -284,12 +290,26 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
             validator.validate(data)
         except ValidationError as error:
             # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
-            return ".".join(("$.data", *map(str, error.instance_path)))
+            place = ".".join(("$.data", *map(str, error.instance_path)))
+            return f"{place} {_describe_violation(error)}"
         except ValueError:  # The data is nested deeper than any closed schema allows.
-            return "$.data"
+            return "$.data is nested too deep"
         return None
 
     return Kind(name, schema, fault)
+
+
+def _describe_violation(error: ValidationError) -> str:
+    """Name the violated rule. The text reaches logs, so it quotes only the schema and never the data."""
+    match error.kind.name, error.kind.as_dict():
+        case "required", {"property": name}:
+            return f"has no {name}"
+        case "type", {"types": [expected]}:
+            return f"is invalid: expected {expected}"
+        case keyword, {"limit": limit}:
+            return f"is invalid: the schema's {keyword} is {limit}"
+        case keyword, _:
+            return _VIOLATIONS.get(keyword, "is invalid")
 
 
 def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
@@ -302,7 +322,8 @@ def _fail_early(schema: dict[str, Any]) -> dict[str, Any]:
     if "items" in schema:
         schema["items"] = _fail_early(schema["items"])
     for keyword in schema.keys() & {"maxItems", "maxLength"}:
-        return {"if": {keyword: schema.pop(keyword)}, "then": schema, "else": False}
+        limit = {keyword: schema.pop(keyword)}
+        return {"if": limit, "then": schema, "else": limit}
     return schema
 
 

@@ -47,7 +47,7 @@ Revision = Annotated[int, Meta(ge=1, le=2**31 - 1)]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A custom kind. `fault` returns the path at which data violates `schema`, such as `$.data.progress`, or None."""
+    """A custom kind. `fault` returns how data violates `schema`, such as "$.data has no job", or None."""
 
     name: str
     schema: dict[str, Any]
@@ -362,9 +362,8 @@ def _require_schema(opened: Payload | CustomPayload, kinds: Kinds, *, if_unknown
         is_custom = CUSTOM_KIND.fullmatch(name)
         fix = "add it with `postseal kind put`" if is_custom else "a custom kind has a name like acme.reading"
         raise Refused(if_unknown, f"$.data.kind is not a known kind: {fix}")
-    if place := kind.fault(opened.data):
-        broken = "has missing or unknown members" if place == "$.data" else "is invalid"
-        raise Refused(Reason.PAYLOAD_INVALID, f"{place} {broken}")
+    if fault := kind.fault(opened.data):
+        raise Refused(Reason.PAYLOAD_INVALID, fault)
 
 
 def _refusal(payload: bytes, detail: str) -> Refused:
