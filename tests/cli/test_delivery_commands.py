@@ -35,7 +35,7 @@ def test_local_and_remote_commands_agree(
             assert "--delivery" in run(*enqueue).why
             file.write_text(on_database(*seal, "--delivery").text)
             assert [run(*enqueue).document["new"] for _ in range(2)] == [True, False]
-            send = ("broadcast", "send", "acme", "apollo", "--data", json.dumps(decision()), "--json")
+            send = ("broadcast", "send", "acme", "apollo", "proposal-decision", json.dumps(decision()), "--json")
             assert "either" in run(*send).err
             assert run(*send, "--all").document["devices"] == 0
             sent = run(*send, "--device", "nobody").document["broadcast"]

@@ -246,8 +246,7 @@ def good_commands(world: World) -> Iterator[tuple[str, str | None, dict[str, Any
 def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     """Valid requests for broadcasts."""
     apollo, key = {"path_parameters": {"project": "apollo"}}, str(uuid4())
-    command = {"devices": ["nobody"], "data": decision()}
-    body = command | {"kind": "proposal-decision"}
+    body = {"devices": ["nobody"], "kind": "proposal-decision", "data": decision()}
     sent = world.mailer.post("/v1/projects/apollo/broadcasts", body, idempotency_key=key).document["broadcast"]
     one = {"path_parameters": {"project": "apollo", "broadcast": sent}}
     yield (
@@ -255,7 +254,7 @@ def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, A
         "sender",
         apollo | {"body": body, "headers": {"Idempotency-Key": key}},
     )
-    yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": command}
+    yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": body}
     yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
     yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
 

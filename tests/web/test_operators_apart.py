@@ -62,7 +62,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/projects/{project}/subscriptions": [{"subscription": "mine"}],
     "/projects/{project}/subscriptions/{subscription}/seek": [{"position": "now"}],
     "/projects/{project}/commands": [{"device": "agent", "kind": "proposal-decision", "data": decision()}],
-    "/projects/{project}/broadcasts": [{"allDevices": True, "data": decision()}],
+    "/projects/{project}/broadcasts": [{"allDevices": True, "kind": "proposal-decision", "data": decision()}],
     "/projects/{project}/webhooks": [{"subscription": "mine", "url": "https://127.0.0.1:1/"}],
     "/projects/{project}/webhooks/{subscription}/change": [{"maxItems": 1}],
     "/projects/{project}/webhooks/{subscription}/rotate-secret": [{}],

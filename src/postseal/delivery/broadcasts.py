@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.delivery.commands import ExpiresIn, ReplaceKey
+from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_data
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
 from postseal.delivery.enqueue import STATE, DeliveryRequest, Outbox, check_and_hash, new_id
 from postseal.errors import Reason, Refused, Unavailable
@@ -34,7 +34,6 @@ from postseal.registry.operation import (
     record_event,
 )
 from postseal.rules.delivery import EnqueueCode, State
-from postseal.wire.envelope import canonical_json
 
 MAX_LISTED: Final = 10_000
 MAX_DEVICES: Final = 100_000
@@ -208,7 +207,8 @@ class BroadcastToSend(Request):
     """A command for the listed devices, or for all devices of the project."""
 
     project: ProjectId
-    data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=parse_data)]
+    kind: KindName
+    data: Annotated[dict[str, Any] | None, doc("The data.", metavar="JSON", parse=parse_data)] = None
     devices: Annotated[DeviceList | None, doc("The devices.", option="--device", metavar="DEVICE")] = None
     all_devices: Annotated[bool, doc("Send to all devices of the project.", option="--all")] = False
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
@@ -219,15 +219,23 @@ class BroadcastToSend(Request):
     def __post_init__(self) -> None:
         if self.all_devices == (self.devices is not None):
             raise ValueError("choose either a list of devices or all devices")
-        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
+        check_data(self.kind, self.data)
 
 
-@operation("POST", PATH, status=202, atomic=False, sends=True, errors=REASONS, command="broadcast send TENANT PROJECT")
+@operation(
+    "POST",
+    PATH,
+    status=202,
+    atomic=False,
+    sends=True,
+    errors=REASONS,
+    command="broadcast send TENANT PROJECT KIND [JSON]",
+)
 async def send_broadcast(operator: Operator, request: BroadcastToSend) -> AcceptedBroadcast:
     """Send one command to many devices."""
     item = DeliveryRequest(
         destination="",
-        data=request.data,
+        data={**(request.data or {}), "kind": request.kind},
         idempotency_key=request.idempotency_key or str(uuid4()),
         attempt_limit=request.attempt_limit,
         expires_in_s=request.expires_in_s,

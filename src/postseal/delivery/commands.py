@@ -160,6 +160,13 @@ async def show_command(operator: Operator, request: OneCommand) -> Command:
     return await find_command(operator.connection, operator.tenant, request.project, request.command)
 
 
+def check_data(kind: str, data: dict[str, Any] | None) -> None:
+    """Raise ValueError if a command's data has no canonical form or names another kind."""
+    canonical_json(data)  # Rejects deep nesting before other code recurses into it.
+    if data and data.get("kind", kind) != kind:
+        raise ValueError("data.kind differs from kind; leave it out")
+
+
 class CommandToSend(Request):
     """A command for one device. `data` has the members that its kind defines."""
 
@@ -172,9 +179,7 @@ class CommandToSend(Request):
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
 
     def __post_init__(self) -> None:
-        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
-        if self.data and self.data.get("kind", self.kind) != self.kind:
-            raise ValueError("data.kind differs from kind; leave it out")
+        check_data(self.kind, self.data)
 
 
 class SentCommand(Result):
