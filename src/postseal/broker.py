@@ -17,7 +17,7 @@ CLOSE_TIMEOUT_S = 1.0
 def check_url(url: str) -> None:
     """Raise ValueError if the URL is invalid or the library is missing. The message never quotes the URL."""
     if find_spec("nats") is None:
-        raise ValueError("the NATS client is missing: install postseal[nats]")
+        raise ValueError("the NATS client is missing: run `pip install '.[nats]'` in postseal's repository")
     with suppress(ValueError):
         parts = urlsplit(url)
         if parts.scheme in ("nats", "tls") and parts.hostname and parts.port != 0:

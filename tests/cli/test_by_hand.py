@@ -43,7 +43,7 @@ def test_signing_an_envelope_needs_no_server_extra(tmp_path: Path):
     assert of_a_device.stderr == ""
     lacking = run_light("tenant", "list")
     assert (lacking.returncode, lacking.stdout) == (1, "")
-    assert lacking.stderr == "postseal: tenant list needs the server extra: pip install 'postseal[server]'\n"
+    assert lacking.stderr.startswith("postseal: tenant list needs the server extra: run `pip install '.[server]'`")
 
 
 def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path):

@@ -341,7 +341,7 @@ def test_missing_programs_say_what_to_install(tmp_path: Path, monkeypatch: pytes
     monkeypatch.delenv(embedded.FOLDER_VARIABLE, raising=False)
     monkeypatch.setattr(embedded, "SYSTEM_ROOT", tmp_path)
     monkeypatch.setattr(embedded, "WHEEL_PACKAGE", "no_such_package")
-    with pytest.raises(StartupError, match=r"Install postseal\[server\]"):
+    with pytest.raises(StartupError, match="Install the server extra"):
         embedded.find_binaries(None)
     monkeypatch.setenv(embedded.FOLDER_VARIABLE, str(tmp_path))
     with pytest.raises(StartupError, match="lacks initdb and postgres"):

@@ -212,7 +212,7 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
 
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
     expiring, cancelled, _ = send(commands, expires_in=1, replace_key="a"), send(commands), send(commands)
-    with pytest.raises(CommandTimeout) as raised:
+    with pytest.raises(CommandTimeout, match="may still run") as raised:
         commands.result(cancelled, timeout=0)
     commands.cancel(raised.value.command)
     with pytest.raises(CommandFailed, match="is expired"):

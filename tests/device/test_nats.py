@@ -329,5 +329,5 @@ def test_invalid_urls_are_refused(service: Plane, tmp_path: Path, monkeypatch: p
     with pytest.raises(DeviceError, match="nats://HOST"):
         Device(tmp_path / "home", nats="host")
     monkeypatch.setitem(sys.modules, "nats", None)
-    with pytest.raises(StartupError, match=r"install postseal\[nats\]"):
+    with pytest.raises(StartupError, match=r"pip install '\.\[nats\]'"):
         configured_sender(Settings(nats_url="nats://host"), 1)

@@ -209,6 +209,8 @@ def test_errors_name_the_problem_and_hide_the_credential(project: Project, caplo
     for credential, reason in (("wrong", "unauthenticated"), (project.operator + "\n", "role_forbidden")):
         with pytest.raises(Refused, match=reason):
             read(replace(project, consumer=credential), subscription="billing")
+    with pytest.raises(Refused, match="needs the role consumer"):
+        read(replace(project, consumer=project.operator))
     with pytest.raises(ValueError, match="allow_http"):
         Feed("http://example.com", project.consumer, project="apollo")
     with pytest.raises(ValueError, match="count from 1"):

@@ -8,7 +8,7 @@ from importlib import import_module
 from itertools import takewhile
 
 ON_DEVICE = {
-    "init": "Enrol this machine with an operator's one-time code.",
+    "init": "Enrol this machine with a one-time code or a fleet code.",
     "send": "Store an event in the outbox.",
     "sync": "Send pending events.",
     "receive": "Receive this device's commands.",
@@ -41,5 +41,5 @@ def _program(words: list[str]) -> None:
         named = list(takewhile(lambda word: not word.startswith("-"), words[:2]))
         if named in ([], ["device"]):
             import_module("postseal.cli.own_device").run(["--help"])
-        sys.exit(f"postseal: {' '.join(named)} needs the server extra: pip install 'postseal[server]'")
+        sys.exit(f"postseal: {' '.join(named)} needs the server extra: run `pip install '.[server]'` in the repository")
     run()

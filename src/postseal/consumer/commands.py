@@ -93,6 +93,9 @@ class CommandFailed(CommandError):
 class CommandTimeout(CommandError, TimeoutError):
     """The device has not answered yet, and may still run the command. Pass `command` to `result` or `cancel`."""
 
+    def __str__(self) -> str:
+        return f"{super().__str__()}: the device has not answered, and may still run it. Wait again, or cancel it."
+
 
 class Commands:
     """Sends commands with a sender's credential. Threads may share it.

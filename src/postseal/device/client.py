@@ -61,7 +61,7 @@ class Device:
         """
         self._home = Home(home)
         if self._home.is_new():
-            raise NotEnrolled(NO_DEVICE)
+            raise NotEnrolled(f"{self._home.root}: {NO_DEVICE}")
         close_to_group(self._home.root)
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)

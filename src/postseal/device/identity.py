@@ -68,7 +68,7 @@ class KeyStore:
         try:
             self._keyring: Any = import_module("keyring") if home.keyring.exists() else None
         except ModuleNotFoundError:
-            raise HomeUnusable("the system's keyring needs a library: pip install 'postseal[keyring]'") from None
+            raise HomeUnusable("the system's keyring needs a library: pip install keyring") from None
 
     def generate(self) -> SigningKey:
         """Create a key and store it durably."""

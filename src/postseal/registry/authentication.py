@@ -233,7 +233,7 @@ def caller_key(caller: VerifiedIdentity) -> str:
 def require_role(identity: VerifiedIdentity, *roles: Role) -> None:
     """Raise Refused `role_forbidden` unless the caller has one of `roles`."""
     if identity.role not in roles:
-        raise Refused(Reason.ROLE_FORBIDDEN, f"a {identity.role} credential may not do this")
+        raise Refused(Reason.ROLE_FORBIDDEN, f"the credential needs the role {' or '.join(roles)}, not {identity.role}")
 
 
 async def verify(

@@ -153,7 +153,7 @@ def _with_next_step(invitation: Document) -> Document:
     show=_with_next_step,
 )
 async def invite_device(operator: Operator, request: NewInvitation) -> DeviceInvitation:
-    """Create a one-time code with which a device enrolls itself."""
+    """Create a one-time code with which a device enrols itself."""
     device, projects = request.device, sorted(set(request.projects))
     if device == RESERVED_DEVICE:
         raise AdminError(Reason.REQUEST_INVALID, f"{device!r} is the service's own name: choose another")

@@ -86,7 +86,7 @@ def check_url(url: str, *, allow_http: bool) -> None:
     if not url.startswith(("https://", "http://")):
         raise ValueError("The URL must begin with https://.")
     if url.startswith("http://") and not allow_http:
-        raise ValueError("The URL must begin with https://. Set allow_http to allow http://.")
+        raise ValueError("The URL must begin with https://. For http://, set allow_http for all postseal processes.")
     authority = re.split(r"[/?]", url.partition("://")[2], maxsplit=1)[0]
     if "@" in authority:
         raise ValueError("The URL must not contain credentials (user@).")
