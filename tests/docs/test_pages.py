@@ -63,6 +63,12 @@ def test_links_resolve(page: Path):
         assert not anchor or anchor in anchors(target), link
 
 
+def test_nothing_advises_installing_from_a_package_index():
+    """The package is not published, so its name could install someone else's code."""
+    text = SOURCES + "".join(page.read_text() for page in tables.PAGES)
+    assert re.findall(r"(?i)install\s+['`]?postseal\[|pip install ['`]?postseal", text) == []
+
+
 def test_every_page_is_linked():
     """Each page in docs/ can be reached from the README."""
     reached, waiting = set[Path](), [tables.ROOT / "README.md"]

@@ -18,6 +18,7 @@ import pytest
 import tables
 
 from ports import free_port
+from postseal.settings import Settings
 
 QUICKSTART = (tables.DOCS / "quickstart.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- run: ([a-z]+) -->\n```sh\n(.*?)```", QUICKSTART, re.DOTALL))
@@ -151,6 +152,11 @@ def test_demo(home: Path):
     assert results.endswith("delivered status_5xx delivered dead delivered")
     assert re.search(r"Open the console: http://127\.0\.0\.1:[1-9]\d+/sign-in#psl_", output)
     assert not list(home.iterdir())
+
+
+def test_the_receiver_uses_no_port_of_the_service():
+    """The run above replaces all ports, so it cannot notice a collision."""
+    assert int(BLOCKS["port"].partition("=")[2]) not in (Settings().port, Settings().console_port)
 
 
 def test_every_block_of_the_quickstart_is_run():
