@@ -52,6 +52,4 @@ def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path)
     assert "not an Ed25519 private key" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1).why
     key.write_bytes(ed25519.seed_to_pem(ed25519.generate()))
     assert "one JSON object" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", "[]").why
-    assert (
-        "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"x":1.5}').why
-    )
+    assert "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"é":1}').why

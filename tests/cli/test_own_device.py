@@ -297,9 +297,8 @@ def test_usage_error_exits_with_2(machine: Machine, line: str):
     assert not machine.home.exists()
 
 
-def test_wrong_url_and_wrong_home_are_named(machine: Machine, service: Service):
+def test_a_home_without_a_device_is_named(machine: Machine):
     assert str(machine.home) in machine("status").why
-    assert "check the service's URL" in machine("init", "acme", "d1", "--url", f"{service.url}/v1", "--code", "c").why
 
 
 def test_refused_code_leaves_nothing_that_blocks_a_retry(machine: Machine, service: Service):

@@ -4,6 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
+from hostile import answer, listening, problem, recording
 from plane import Opened, Plane, beat, require_once, send
 
 from fleet import as_owner
@@ -69,6 +70,12 @@ def test_a_refused_code_changes_nothing(plane: Plane, home: Path, device: Device
         with pytest.raises(NotEnrolled, match="ask an operator for a new one"):
             enrol_with(plane, home, code, name)
     assert device.status().identity.credential == before.credential
+
+
+def test_url_of_the_console_is_reported(home: Path):
+    console = recording([], answer("405 X", problem("method_not_allowed")))
+    with listening(console) as port, pytest.raises(DeviceError, match="not the console's"):
+        enrol(Home(home), url=f"http://127.0.0.1:{port}", tenant="acme", device="sensor", code="x")
 
 
 def test_url_with_a_wrong_path_is_reported(plane: Plane, home: Path):

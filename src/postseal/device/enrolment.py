@@ -147,6 +147,8 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
             )
         if response.reason == Reason.NOT_FOUND:
             raise DeviceError(f"the service is not at {url}", "Remove the path, unless an operator gave you one.")
+        if response.reason == Reason.METHOD_NOT_ALLOWED:
+            raise DeviceError(f"the service is not at {url}", "Use the API's URL, not the console's.")
         enrolment = response.read(_Enrolment)
         session.credential = enrolment.credential
         next_sequences = {

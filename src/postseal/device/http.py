@@ -130,8 +130,7 @@ class Response:
             raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
-            is_wrong_url = self.reason in (Reason.NOT_FOUND, Reason.METHOD_NOT_ALLOWED)
-            advice = RETRIES + (" check the service's URL." if is_wrong_url else " ask the service's operator.")
+            advice = f"{RETRIES} ask the service's operator."
             raise Unreachable(f"the service {action}: {self.reason}", self.retry_after_s, advice, code="refused")
         try:
             decoded = list(map(msgspec.json.Decoder(schema).decode, documents))
