@@ -19,7 +19,7 @@ from healthy import Healthy
 from outgoing import delivery_request, insert_intent, new_tenant
 from postseal.console.sessions import NewLink, Sessions, create_link
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.delivery import queue
 from postseal.delivery.enqueue import Enqueued
 from postseal.delivery.push.secrets import load_deployment_key
@@ -183,6 +183,41 @@ async def test_the_source_keeps_its_rows_if_the_target_has_lost_the_copy(cells: 
     with pytest.raises(AdminError, match="no copy"):
         await cells.move()
     assert rows_of(cells.source) == before
+
+
+@pytest.mark.parametrize("abort", [False, True])
+async def test_a_source_that_lost_the_switch_in_a_failover_finishes_the_move(cells: Cells, *, abort: bool) -> None:
+    await cells.stop_at("activated")
+    execute(cells.source, "UPDATE fences SET state = 'leaving'")
+    execute(cells.target, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
+    with pytest.raises(AdminError, match="moved again"):
+        await cells.move(abort=abort)
+    execute(cells.target, "DELETE FROM fences")
+    await cells.move(abort=abort)
+    assert cells.active() == [cells.target]
+
+
+async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(cells: Cells) -> None:
+    allow = "INSERT INTO enqueue_logins VALUES ('app', %s, '{apollo}')"
+    new_tenant(cells.target, "umbra")
+    execute(cells.source, allow, "acme")
+    execute(cells.target, allow, "umbra")
+    with pytest.raises(AdminError, match="login app"):
+        await cells.move()
+    assert cells.active() == [cells.source]
+    execute(cells.source, allow, "umbra")
+    await cells.move()
+
+
+async def test_callers_of_a_moved_tenant_use_its_own_share_of_connections(cells: Cells, healthy: Healthy) -> None:
+    await cells.stop_at("paused")
+    async with Database(cells.source.of(Part.INGEST), prepare=True, size=1) as ingest:
+        verifier, credential = TokenVerifier(ingest), healthy.whole.token.reveal()
+        with pytest.raises(Unavailable, match="is moving"):
+            await verifier.verify(credential)
+        async with ingest._shares.place(UNKNOWN_TENANT):
+            with pytest.raises(Unavailable, match="is moving"):
+                await verifier.verify(credential)
 
 
 async def test_a_write_that_ignores_the_fence_stops_the_move(cells: Cells) -> None:

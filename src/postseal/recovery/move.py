@@ -69,8 +69,9 @@ class Move:
                 "Repeat or abort that move, or start from the cell where the tenant is active."
             )
         move = fence.move if fence else uuid4()
-        if fence is None or fence.state == "leaving":
+        if not await self._has_switched(fence):
             await _check_cells(source, target)
+            await _check_logins(source, target)
             await self._check_keys()
             async with source.transaction():
                 await self._set_fence(source, Fence("leaving", move, target.number))
@@ -99,8 +100,7 @@ class Move:
 
     async def abort(self) -> bool:
         """Resume the tenant in the source and discard the copy. After the switch, finish instead and return False."""
-        fence = await read_fence(self.source)
-        if fence and fence.state == "moved":
+        if await self._has_switched(await read_fence(self.source)):
             await self.run()
             return False
         await resume(self.source, self.account)
@@ -112,6 +112,20 @@ class Move:
                 await _delete_rows(self.target, keep=KEPT_TABLES)
                 await self._set_fence(self.target, copy._replace(state="moved", move=uuid4()))
         return True
+
+    async def _has_switched(self, fence: Fence | None) -> bool:
+        """Whether the move is decided. A failover or a restore can undo the source's record, so ask the target too."""
+        if fence is None or fence.state == "arriving":
+            return False
+        if fence.state == "moved":
+            return True
+        was_activated = bool(await self.target.query(FIND_ACTIVATION, move=str(fence.move)))
+        if was_activated and await read_fence(self.target):
+            raise conflict(
+                f"The rows of tenant {self.source.tenant} are outdated here: it reached the target and moved again. "
+                "Only if no other cell has the tenant, resume it with --abort and without --to."
+            )
+        return was_activated
 
     async def _set_fence(self, cell: Cell, fence: Fence) -> None:
         await cell.query(SET_FENCE, **fence._asdict())
@@ -254,6 +268,15 @@ async def _check_cells(source: Cell, target: Cell) -> None:
     fence = await read_fence(target)
     if theirs and (theirs != ours or fence is None or fence.state == "leaving"):
         raise conflict(f"Cell {target.number} has its own tenant {source.tenant}. Choose another cell.")
+
+
+async def _check_logins(source: Cell, target: Cell) -> None:
+    """Rights follow a login's name, so another tenant's login of the same name would gain this tenant's projects."""
+    query = "SELECT login, tenant FROM enqueue_logins"
+    ours, theirs = set(await source.query(query)), set(await target.query(query))
+    for login, tenant in sorted(theirs - ours):
+        if (login, source.tenant) in ours:
+            raise conflict(f"The login {login} serves tenant {tenant} in the target. Give one tenant another login.")
 
 
 # The open transactions of the service and of applications, except logins that serve only other tenants. An application

@@ -100,6 +100,8 @@ class TokenVerifier:
                 return None
             _, tenant, account, device, role, projects, is_fenced = row
             if is_fenced:
+                # The fleet keeps retrying, and must not fill the share in which other tenants first authenticate.
+                self._tenants.put(token.secret_hash, tenant)
                 raise TenantFenced
             return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
