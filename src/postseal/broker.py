@@ -25,7 +25,7 @@ def check_url(url: str) -> None:
     raise ValueError("write the NATS URL as nats://HOST:PORT or tls://USER:PASSWORD@HOST:PORT")
 
 
-async def connect(url: str, *, inbox_prefix: str = "_INBOX") -> "Client":
+async def connect(url: str) -> "Client":
     """Open a connection that never reconnects, so it buffers nothing during an outage. Raises the library's errors."""
     from nats.aio.client import Client  # noqa: PLC0415
 
@@ -45,7 +45,6 @@ async def connect(url: str, *, inbox_prefix: str = "_INBOX") -> "Client":
                 url,
                 name="postseal",
                 error_cb=on_error,
-                inbox_prefix=inbox_prefix,
                 connect_timeout=CONNECT_TIMEOUT_S,
                 ping_interval=PING_EVERY_S,
                 allow_reconnect=False,

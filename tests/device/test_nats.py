@@ -138,7 +138,7 @@ async def ask(client: Client, key: ServiceKey, credential: str, body: bytes) -> 
     """Publish a batch and return its outcomes and reasons."""
     exchange = Exchange.start(key.public)
     replies = await client.subscribe(exchange.reply_subject)
-    await client.jetstream().publish(SUBJECT, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
+    await client.publish(SUBJECT, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
     lines = exchange.decrypt_reply((await replies.next_msg(2 * PATIENCE_S)).data).body.splitlines()
     return [line.get("outcome") or line["reason"] for line in map(json.loads, lines)]
 
@@ -174,20 +174,52 @@ async def test_kill_between_commit_and_acknowledgement_gives_a_duplicate(
         assert list(plane.retained(sensor.name)) == [1]
 
 
-async def test_failed_commit_is_retried_then_reported(plane: Plane, client: Client, key: ServiceKey):
+async def test_failed_commit_frees_its_place_in_the_queue(plane: Plane, client: Client, key: ServiceKey):
     sensor, acknowledgements = fleet.enrol(plane.access), await client.subscribe("$JS.ACK.>")
     with fleet.as_owner(plane.access) as owner:
         owner.execute("REVOKE INSERT ON payloads FROM postseal_ingest")
     assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["unavailable"]
-    kinds = [(await acknowledgements.next_msg(PATIENCE_S)).data[:5].strip() for _ in range(5)]
-    assert kinds == [b"-NAK"] * 4 + [b"+TERM"]
+    assert (await acknowledgements.next_msg(PATIENCE_S)).data == b"+TERM"
+
+
+async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
+    """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
+    jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
+    await jetstream.add_stream(name=inbound.STREAM, subjects=[SUBJECT])
+    await inbound.ensure_consumer(client)
+    requests, stored = await client.subscribe(purge), await client.subscribe(inbound.CONSUMER_SUBJECT, inbound.CONSUMER)
+    async with await connections.connect(broker.device_url) as attacker:
+        for _ in range(2):
+            await attacker.publish(SUBJECT, b"x", reply=purge)
+            await stored.next_msg(PATIENCE_S)
+    assert requests.pending_msgs == 0
+
+
+@pytest.mark.parametrize("has_tenant", [True, False])
+async def test_device_uses_http_if_its_broker_leads_to_another_cell(
+    plane: Plane, shared_access: Access, broker: Broker, opened: Opened, tmp_path: Path, has_tenant: bool
+):
+    with running_plane(shared_access, tmp_path, nats_url="nats://127.0.0.1:1") as running:
+        cell = await asyncio.to_thread(running.with_tenant)
+        await asyncio.to_thread(cell.enrol, tmp_path / "moved", "sensor")
+        if has_tenant:
+            old = replace(plane, tenant=cell.tenant)
+            [[credential]] = cell.query("SELECT c::text FROM credentials c WHERE tenant = %s")
+            old.query("INSERT INTO tenants VALUES (%s)")
+            old.query("INSERT INTO fences VALUES (%s, 'moved', gen_random_uuid(), 1)")
+            with fleet.as_owner(old.access) as owner:
+                owner.execute("INSERT INTO credentials SELECT (%s::credentials).*", [credential])
+        device = opened(tmp_path / "moved", nats=broker.device_url)
+        send(device, 1)
+        assert device.sync(retry_for_s=0).acknowledged == 1
+    assert await broker.drained() == 1
 
 
 async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
     victim = await client.subscribe("victim")
     await client.publish(inbound.CONSUMER_SUBJECT, b"", reply="victim")
     for poison in (b"", b"short", bytes(100), key.public, key.public + bytes(100), bytes(1_500_000)):
-        await client.jetstream().publish(SUBJECT, poison)
+        await client.publish(SUBJECT, poison)
     with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:
         raw.sendall(b'CONNECT {"user":"device","pass":"secret","headers":true}\r\n')
         for header in (b"x", b"NATS/1.0 \xff\xff\xff\r\n\r\n", b"NATS/1.0 408\r\n\r\n"):
@@ -245,7 +277,6 @@ async def test_broker_that_forges_verdicts_loses_no_event(
     of_other_batch = Exchange.accept(key, Exchange.start(key.public).batch_key).encrypt_reply(reply)
 
     async def forge(message: Msg) -> None:
-        await message.respond(b'{"stream":"POSTSEAL_ENVELOPES","seq":1}')
         for forged in (b"", msgspec.json.encode(reply), of_other_batch, message.data[32:]):
             await client.publish(f"postseal.verdicts.{message.data[:32].hex()}", forged)
 

@@ -23,6 +23,9 @@ from postseal.wire.nats import BATCH_PATH, KEY_PATH, SUBJECT, Exchange, NatsKey,
 REPLY_TIMEOUT_S: Final = 30.0
 FALLBACK_S: Final = 60.0  # How long batches use HTTP after a failure.
 POLL_S: Final = 0.1
+# Any other publisher can use up the broker's peer limit. All cells have the same key, so the reply may come from a cell
+# that the tenant has left or never used.
+RETRIED_OVER_HTTP: Final = (Reason.PEER_RATE_LIMITED, Reason.UNAVAILABLE, Reason.UNAUTHENTICATED)
 
 _log: Final = logging.getLogger("postseal.device")
 
@@ -84,17 +87,16 @@ class NatsClient(HttpClient):
         for name, value in reply.headers.items():
             headers[name] = value
         response = self._parse(reply.status, headers, reply.body.encode(), time.monotonic())
-        # Any other publisher can use up the broker's peer limit.
-        return None if response.reason == Reason.PEER_RATE_LIMITED else response
+        return None if response.reason in RETRIED_OVER_HTTP else response
 
     async def _publish(self, exchange: Exchange, message: bytes) -> Reply | None:
-        """Wait for the service's reply. The broker's acknowledgement proves nothing: it may precede the disk write."""
-        client = await broker.connect(self._nats_url, inbox_prefix=exchange.reply_subject)
+        """Wait for the service's reply. The stream sends no acknowledgement of its own."""
+        client = await broker.connect(self._nats_url)
         try:
             if len(message) > client.max_payload:
                 return None
             replies = await client.subscribe(exchange.reply_subject, pending_msgs_limit=16)
-            await client.jetstream().publish(SUBJECT, message)
+            await client.publish(SUBJECT, message)
             deadline_s = time.monotonic() + REPLY_TIMEOUT_S
             while time.monotonic() < deadline_s and not self._aborted.is_set():
                 with suppress(TimeoutError, CryptoError, ValueError):  # A forged reply is ignored.

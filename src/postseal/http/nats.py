@@ -110,10 +110,8 @@ class NatsConsumer:
         reply = await self._post(authorization, body)
         statuses = [line["status"] for line in msgspec.json.Decoder().decode_lines(reply.body)]
         is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in statuses
-        if not is_decided and message.metadata.num_delivered < MAX_ATTEMPTS:
-            await message.nak(delay=RETRY_S)
-            return
         await client.publish(exchange.reply_subject, exchange.encrypt_reply(reply))
+        # The device retries. A message that waited here would hold one of the places that all tenants share.
         await (message.ack() if is_decided else message.term())
 
     async def _post(self, authorization: bytes, body: bytes) -> Reply:
@@ -137,15 +135,18 @@ class NatsConsumer:
 
 
 async def ensure_consumer(client: "Client") -> None:
-    """Create the stream and the consumer if they are missing. Existing ones keep their configuration."""
+    """Create the stream and the consumer if missing. Existing ones keep their configuration, except `no_ack`.
+
+    The broker would publish its acknowledgement to a subject that the publisher chooses, without checking permissions.
+    Its own API would take that message for a request, for example to purge a tenant's deliveries.
+    """
     from nats.js import api, errors  # noqa: PLC0415 - the library is optional
 
     jetstream = client.jetstream()
-    with suppress(errors.NotFoundError):
-        await jetstream.consumer_info(STREAM, CONSUMER)
-        return
     try:
-        await jetstream.stream_info(STREAM)
+        config = (await jetstream.stream_info(STREAM)).config
+        if not config.no_ack:
+            await jetstream.update_stream(config, no_ack=True)
     except errors.NotFoundError:
         await jetstream.add_stream(
             name=STREAM,
@@ -154,7 +155,11 @@ async def ensure_consumer(client: "Client") -> None:
             discard=api.DiscardPolicy.NEW,
             max_bytes=MAX_STREAM_BYTES,
             max_age=MAX_AGE_S,
+            no_ack=True,
         )
+    with suppress(errors.NotFoundError):
+        await jetstream.consumer_info(STREAM, CONSUMER)
+        return
     await jetstream.add_consumer(
         STREAM,
         durable_name=CONSUMER,
