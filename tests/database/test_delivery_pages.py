@@ -174,6 +174,7 @@ def test_a_page_reads_a_bounded_number_of_rows(access: Access):
         "last": "'~'",
         "max_scanned": "10000",
         "rows": "100",
+        "pull_only": "false",
     }
     for statement, key, state, most in (
         (PAGE, "NULL", "NULL", 100),

@@ -180,7 +180,8 @@ class Plane:
 
     def numbers(self, name: str) -> list[int]:
         """Return the numbers of a device's heartbeats, by sequence. A filler has 0."""
-        return [payload["data"]["uptimeMs"] for payload in self.retained(name).values()]
+        events = [payload["data"] for payload in self.retained(name).values()]
+        return [event["uptimeMs"] for event in events if event["kind"] != "command-result"]
 
     def cursor(self, name: str, project: str = PROJECT) -> tuple[int, int]:
         """Return how far a stream is contiguous, and its highest sequence."""

@@ -40,7 +40,7 @@ def test_device_works_with_a_wrong_clock(plane: Plane, home: Path, opened: Opene
     assert plane.numbers("sensor") == [1, 2]
     assert plane.states("sensor") == ["delivered"] * 2
     assert device.status().identity.credential == credential
-    assert len(device.outbox.entries("acknowledged")) == 2
+    assert len(device.outbox.entries("acknowledged")) == 4  # two heartbeats and two results
 
 
 def test_a_clock_that_was_set_raises_no_false_alarm(device: Device, monkeypatch: pytest.MonkeyPatch):
