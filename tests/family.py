@@ -18,12 +18,13 @@ from until import until
 PROGRAM = """
 import sys, msgspec
 from postseal.settings import Settings
+from postseal.cli import supervisor
 from postseal.http import server
-server.MEMORY_FOLDER = sys.argv[2]
+supervisor.MEMORY_FOLDER = sys.argv[2]
 settings = msgspec.json.decode(sys.argv[1], type=Settings)
 listener = server.bind("127.0.0.1", 0)
 number = listener.getsockname()[1]
-server.Supervisor(settings, listener, 2).run(lambda: print(number, flush=True))
+supervisor.Supervisor(settings, listener, 2).run(lambda: print(number, flush=True))
 """
 ENDED_S = 30.0
 

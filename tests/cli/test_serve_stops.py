@@ -16,8 +16,8 @@ from family import cpu_s
 from fleet import Device, as_owner, enrol, stored
 from own_server import own_server
 from ports import free_port
+from postseal.cli.supervisor import SHUTDOWN_S, shutdown_timeout_s
 from postseal.database.access import Access
-from postseal.http.server import SHUTDOWN_S, shutdown_timeout_s
 from postseal.settings import Settings
 from sender import ENVELOPE, require_each_once, sending
 from until import until

@@ -13,8 +13,9 @@ import pytest
 from wire import Client, get
 
 from family import Family, running_family
+from postseal.cli.supervisor import METRICS_PREFIX, _remove_stale_metrics
 from postseal.database.access import Access
-from postseal.http.server import METRICS_PREFIX, _FairAcceptor, _remove_stale_metrics, bind
+from postseal.http.server import _FairAcceptor, bind
 from until import until
 
 

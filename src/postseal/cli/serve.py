@@ -48,7 +48,8 @@ def serve(
     no_sweep: Annotated[bool, Option("--no-sweep", help="Do not delete expired data; run `postseal sweep`.")] = False,
 ) -> None:
     """Run the service until it is stopped."""
-    from postseal.http.server import Supervisor, address_of, bind, run
+    from postseal.cli.supervisor import Supervisor, run
+    from postseal.http.server import address_of, bind
     from postseal.service.compose import connections_per_process
 
     settings = session.settings

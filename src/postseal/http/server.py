@@ -1,49 +1,25 @@
-"""Runs the service on uvicorn: in the caller's event loop, as one process, or as several under a supervisor.
-
-Child processes accept connections from one shared socket. A child reads its settings from standard input and shuts
-down when that pipe closes, so it also stops if the supervisor is killed.
-"""
+"""Serves HTTP on uvicorn, in the caller's event loop."""
 
 import asyncio
 import math
 import os
 import resource
-import shutil
 import socket
-import sys
-import tempfile
-from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
-from pathlib import Path
 from typing import cast
 
-import msgspec
 import structlog
 import uvicorn
-import uvloop
 
-from postseal import logs, metrics
-from postseal.console.app import Console
-from postseal.database.access import Access, open_access
-from postseal.delivery.sweep import running_sweep
 from postseal.errors import StartupError
 from postseal.http.app import App
 from postseal.http.guard import IDLE_S, Connection, Guard
 from postseal.http.nats import NatsConsumer
 from postseal.http.routing import Route
-from postseal.process import (
-    FORCED_EXIT_CODE,
-    allow_open_files,
-    collect_rarely,
-    defer_signals,
-    handling_signals,
-    shutdown_on_signal,
-)
-from postseal.registry.counters import saving
-from postseal.service.compose import Service, running_service
-from postseal.service.worker import running_worker, worker_files
+from postseal.service.compose import Service
+from postseal.service.worker import worker_files
 from postseal.settings import Settings
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
@@ -52,11 +28,8 @@ MAX_CONSOLE_CONNECTIONS = 64
 SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
 GRACE_S = 6.0  # For requests in flight at shutdown.
 CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
-SHUTDOWN_S = 30.0  # Longer than GRACE_S plus one database timeout.
-RESTART_DELAY_S = 1.0
+ACCEPT_RETRY_S = 1.0
 ACCEPT_PAUSE_S = 0.002
-METRICS_PREFIX = "postseal-metrics-"
-MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - only the parent of a private temporary folder
 
 _log = structlog.get_logger()
 
@@ -121,7 +94,7 @@ class _FairAcceptor:
             return
         except OSError as error:
             _log.error("cannot accept connections, retrying", error=error.strerror)
-            pause_s = RESTART_DELAY_S
+            pause_s = ACCEPT_RETRY_S
         self._timer = self._loop.call_later(pause_s, self._accept, accepted + batch)
 
     async def _connect(self, client: socket.socket) -> None:
@@ -204,191 +177,3 @@ def _max_connections(settings: Settings) -> int:
         return MAX_CONNECTIONS
     available = min(1, (limit - SPARE_DESCRIPTORS) / (files_needed(settings) - SPARE_DESCRIPTORS))
     return max(1, int(MAX_CONNECTIONS * available))
-
-
-def shutdown_timeout_s(settings: Settings) -> float:
-    """Return the time after which a process that is shutting down is forced to exit."""
-    return SHUTDOWN_S + (settings.stop_grace_s if settings.worker else 0.0)
-
-
-async def run(
-    settings: Settings,
-    access: Access,
-    listener: socket.socket,
-    ready: Callable[[], None],
-    *,
-    console: socket.socket | None = None,
-    is_child: bool = False,
-) -> None:
-    """Run the service, console, worker and sweep in this process until SIGTERM or SIGINT, then shut down gracefully.
-
-    A second signal forces an exit, except in a child process, where the supervisor decides.
-    """
-    allow_open_files(files_needed(settings))
-    loop = asyncio.get_running_loop()
-    async with AsyncExitStack() as stack:
-        shutdown = stack.enter_context(shutdown_on_signal(shutdown_timeout_s(settings), force_on_repeat=not is_child))
-
-        def on_pipe_closed() -> None:
-            loop.remove_reader(sys.stdin.fileno())
-            shutdown.request()
-
-        if is_child:
-            loop.add_reader(sys.stdin.fileno(), on_pipe_closed)
-        enter = stack.enter_async_context
-        # All parts share the stop event. Stopped one after another, their database timeouts would add up.
-        sweeper = await enter(running_sweep(settings, access, stop=shutdown.requested)) if settings.sweep else None
-        delivery = await enter(running_worker(settings, access, stop=shutdown.requested)) if settings.worker else None
-        service = await enter(
-            running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
-        )
-        await enter(service.evaluator.running())
-        service.sampler.sweeper = sweeper
-        if delivery:
-            service.sampler.watch(delivery.worker, delivery.database)
-            service.sampler.pusher = delivery.pusher
-            service.readiness.watch(delivery.database)
-        pushes = [delivery.worker.outcomes] if delivery else []
-        await enter(saving(service.delivery, service.outcomes, service.pulling.outcomes, *pushes))
-        collect_rarely()
-
-        async def serve_api() -> None:
-            async with listening(service, listener, is_shared=is_child):
-                ready()
-                await shutdown.requested.wait()
-
-        async def serve_console() -> None:
-            if console:
-                async with listening(service, console, routes=Console(service).routes()):
-                    await shutdown.requested.wait()
-
-        await asyncio.gather(serve_api(), serve_console())
-
-
-class Supervisor:
-    """Keeps `count` child processes serving on `listener`. The first child also serves `console`.
-
-    uvicorn's own supervisor does not report readiness, and its children outlive it when it is killed.
-    """
-
-    def __init__(
-        self, settings: Settings, listener: socket.socket, count: int, console: socket.socket | None = None
-    ) -> None:
-        self._settings = settings
-        self._listener = listener
-        self._console = console
-        self._count = count
-        self._children: dict[int, Process] = {}
-        self._stopping = asyncio.Event()
-        self._was_forced = False
-        self._metrics_folder = ""
-
-    def run(self, ready: Callable[[], None]) -> None:
-        """Run until SIGTERM or SIGINT. Calls `ready` once every child accepts requests.
-
-        Raises StartupError if a child fails its first start, and SystemExit if a second signal killed the children.
-        """
-        # Metrics files on a disk could block a child, or crash it when the disk is full.
-        parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else tempfile.gettempdir()
-        _remove_stale_metrics(Path(parent))
-        with tempfile.TemporaryDirectory(prefix=f"{METRICS_PREFIX}{os.getpid()}-", dir=parent) as self._metrics_folder:
-            asyncio.run(self._run(ready))
-        if self._was_forced:
-            sys.exit(FORCED_EXIT_CODE)
-
-    async def _run(self, ready: Callable[[], None]) -> None:
-        with handling_signals(self._on_signal):
-            try:
-                if all(await asyncio.gather(*map(self._start, range(self._count)))):
-                    ready()
-                elif not self._stopping.is_set():
-                    raise StartupError("A server process failed to start. See the errors above.")
-                await asyncio.gather(*map(self._restart_on_exit, self._children))
-            finally:
-                self._stop()
-                await asyncio.gather(*(child.wait() for child in self._children.values()))
-
-    async def _start(self, number: int) -> bool:
-        """Start a child and return whether it became ready."""
-        if self._stopping.is_set():
-            return False
-        descriptors = [each.fileno() for each in (self._listener, None if number else self._console) if each]
-        self._children[number] = child = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", __name__, str(number), *map(str, descriptors)),
-            pass_fds=descriptors,
-            env={**os.environ, metrics.FOLDER_VARIABLE: self._metrics_folder},
-            stdin=PIPE,
-            stdout=PIPE,
-            start_new_session=True,  # Ctrl-C in the terminal would crash a child that is still starting.
-        )
-        stdin, stdout = cast("asyncio.StreamWriter", child.stdin), cast("asyncio.StreamReader", child.stdout)
-        stdin.write(msgspec.json.encode(self._settings) + b"\n")
-        if self._stopping.is_set():
-            stdin.close()
-        return bool(await stdout.readline())
-
-    async def _restart_on_exit(self, number: int) -> None:
-        while True:
-            child = self._children[number]
-            status = await child.wait()
-            if self._stopping.is_set():
-                return
-            _log.error("server process exited, restarting", status=status)
-            metrics.mark_dead(number, self._metrics_folder)
-            while self._children[number] is child and not self._stopping.is_set():
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), RESTART_DELAY_S)
-                try:
-                    await self._start(number)
-                except OSError as error:
-                    _log.error("cannot start server process, retrying", error=error.strerror)
-
-    def _on_signal(self, _number: int) -> None:
-        if self._stopping.is_set():
-            self._was_forced = True
-            for child in self._children.values():
-                with suppress(ProcessLookupError):
-                    child.kill()
-        self._stop()
-
-    def _stop(self) -> None:
-        self._stopping.set()
-        self._listener.close()
-        for child in self._children.values():
-            if child.stdin is not None:
-                child.stdin.close()
-
-
-def _remove_stale_metrics(parent: Path) -> None:
-    """Remove the metrics folders of supervisors that were killed."""
-    for folder in parent.glob(f"{METRICS_PREFIX}*-*"):
-        pid = folder.name.removeprefix(METRICS_PREFIX).partition("-")[0]
-        if pid.isdecimal() and not Path(f"/proc/{pid}").exists() and Path("/proc/self").exists():
-            shutil.rmtree(folder, ignore_errors=True)
-
-
-def _run_child() -> None:
-    # The database checks are not repeated: a child that restarts during an outage must respond with 503, not exit.
-    number, descriptor, *others = map(int, sys.argv[1:])
-    line = sys.stdin.buffer.readline()
-    if not line:
-        return  # The supervisor has already exited.
-    metrics.share_as(number)
-    settings = msgspec.json.decode(line, type=Settings)
-    logs.configure(settings.log_level)
-
-    def report_ready() -> None:
-        with suppress(BrokenPipeError):
-            os.write(sys.stdout.fileno(), b"ready\n")
-
-    try:
-        with defer_signals(), socket.socket(fileno=descriptor) as listener, open_access(settings, log=_log) as access:
-            listener.set_inheritable(False)
-            console = socket.socket(fileno=others[0]) if others else None
-            uvloop.run(run(settings, access, listener, report_ready, console=console, is_child=True))
-    except StartupError as error:
-        sys.exit(f"postseal: {error}")
-
-
-if __name__ == "__main__":
-    _run_child()
