@@ -15,8 +15,8 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part, connect
 from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
-from postseal.delivery.enqueue import DeliveryRow, insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, Settlement, claim, settle
+from postseal.delivery.store import DeliveryRow, insert_deliveries, lock_destinations
 from postseal.registry.operation import In, Operation, Out
 from postseal.rules.delivery import Code, Verdict
 

@@ -12,9 +12,9 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
-from postseal.delivery.enqueue import insert_deliveries, lock_destinations
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, bring_forward, claim
 from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
+from postseal.delivery.store import insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
 from postseal.service.status import read_outbound_backlog

@@ -9,7 +9,7 @@ from psycopg import errors
 from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import Connection
-from postseal.delivery.enqueue import Lookup, find_existing, insert_deliveries, lock_destinations
+from postseal.delivery.store import Lookup, find_existing, insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
 from postseal.registry.signing_keys import SigningKey, list_signing
 

@@ -14,7 +14,6 @@ from postseal.database.transaction import Connection, in_transaction
 from postseal.delivery import destinations
 from postseal.delivery.dead_letters import DeadFilter, redrive_some
 from postseal.delivery.deliveries import cancel
-from postseal.delivery.enqueue import lock_destinations
 from postseal.delivery.queue import (
     ClaimLimit,
     Lease,
@@ -23,6 +22,7 @@ from postseal.delivery.queue import (
     renew,
     settle,
 )
+from postseal.delivery.store import lock_destinations
 from postseal.rules.delivery import Code, Verdict
 
 

@@ -18,12 +18,12 @@ from postseal.delivery import commands
 from postseal.delivery.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
 from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
 from postseal.delivery.deliveries import PAGE as FOUND
-from postseal.delivery.enqueue import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import SEND_NOW
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
+from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
 from postseal.delivery.sweep import DELETE_EXPIRED, LOCK_TENANTS, SET_EXPIRIES
 from postseal.ingest.store import FIND_ADDRESSEE
 

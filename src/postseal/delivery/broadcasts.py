@@ -16,7 +16,8 @@ from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_data
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
-from postseal.delivery.enqueue import STATE, DeliveryRequest, Outbox, check_and_hash, new_id
+from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_hash
+from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.operation import (
     Document,

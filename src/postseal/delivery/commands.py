@@ -15,8 +15,9 @@ from msgspec import UNSET, Meta, Struct
 from postseal.database.transaction import Connection
 from postseal.delivery import deliveries
 from postseal.delivery.deliveries import Cursor, DeliveriesQuery, IdempotencyKey, PageLimit, StateName
-from postseal.delivery.enqueue import STATE, DeliveryRequest, Enqueued, NotEnqueued
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued
 from postseal.delivery.pending import execute_indexed
+from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     DeviceFilter,

@@ -16,10 +16,11 @@ from msgspec import Meta
 
 from postseal.database.transaction import Connection
 from postseal.delivery import pending
-from postseal.delivery.enqueue import STATE, DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
+from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope, execute_indexed
 from postseal.delivery.queue import HEAD
 from postseal.delivery.relay import SHOW_INTENT, UnsignedIntent
+from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import (
     Document,

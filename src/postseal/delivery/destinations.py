@@ -10,13 +10,13 @@ from postseal.database.pool import Connection
 from postseal.delivery import dead_letters, pending, relay
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destination_secrets import DestinationSecret, add_secrets, load_key, read_targets
-from postseal.delivery.enqueue import new_id
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
 from postseal.delivery.push.secrets import PROBE, DeploymentKey, Scheme, SecretUnusable
 from postseal.delivery.queue import Mode, bring_forward
+from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason, Unavailable
 from postseal.registry import streams
 from postseal.registry.operation import (

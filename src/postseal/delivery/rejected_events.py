@@ -7,7 +7,7 @@ from msgspec import Meta, Struct
 
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.deliveries import ENQUEUE_REASONS, DataToEnqueue, StoredDelivery, enqueue
-from postseal.delivery.enqueue import new_id
+from postseal.delivery.store import new_id
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
 from postseal.registry.operation import Document, Operator, ProjectId, Result, Table, View, doc, operation
