@@ -3,14 +3,16 @@
 from pathlib import Path
 
 import pytest
-from console_site import PRIVATE, ConsoleSite, Tenant, Visitor, running_console
+from console_site import PRIVATE, ConsoleSite, Tenant, Visitor, request, running_console
 
 from fleet import enrol, issue
 from outgoing import decision, new_destination
 from postseal.console.app import PAGES
 from postseal.console.sessions import end_sessions
 from postseal.console.visit import operations
+from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
+from until import until
 
 RETIRE = "operations/devices.retire_device?device=pump"
 
@@ -157,3 +159,75 @@ def test_pages_forbid_foreign_content_framing_and_caching(site: ConsoleSite, sam
         assert "frame-ancestors 'none'" in policy
         assert "unsafe" not in policy
         assert headers["Cache-Control"] == "no-store"
+
+
+def test_an_operation_of_one_tenant_does_not_run_without_one(site: ConsoleSite):
+    visitor = site.sign_in()
+    offered = visitor.get("/-/-/operations").find(r'href="/-/-/operations/([^"]+)"')
+    assert {"tenants.create_tenant", "retention.list_holds"} <= set(offered)
+    for name in ("credentials.revoke_credentials", "credentials.set_recovery", "retention.set_retention"):
+        reply = visitor.post(f"/-/-/operations/{name}", days="5")
+        assert (reply.status, "choose a project" in reply.text) == (400, True)
+        assert name not in offered
+    assert visitor.get("/-/-/audit/holds").status == 400
+
+
+def test_a_tenant_can_be_created_from_the_pages_of_another(site: ConsoleSite, sample: Tenant):
+    reply = site.sign_in().post(sample.base + "operations/tenants.create_tenant", name=f"new-{sample.name[1:]}")
+    assert (reply.status, f"new-{sample.name[1:]} created" in reply.text) == (200, True)
+
+
+def test_a_form_names_the_tenants_that_it_changes(site: ConsoleSite, sample: Tenant):
+    visitor = site.sign_in()
+    for base, expected in ((sample.base, sample.name), ("/-/-/", "All tenants")):
+        assert visitor.get(base + "operations/pending.cancel_all").find("<dt>Tenant</dt><dd.*?>(.*?)<") == [expected]
+
+
+def test_query_names_do_not_become_template_arguments(site: ConsoleSite, sample: Tenant):
+    assert site.sign_in().get(sample.base + "audit?_Context__obj=1").status == 200
+
+
+@pytest.mark.parametrize(
+    ("origin", "status"),
+    [
+        ("http://rebound.example:8081", 403),
+        ("http://127.0.0.1.rebound.example", 403),
+        ("http://192.0.2.1:8081", 403),
+        ("http://[::1]:9000", 303),
+        ("http://private.localhost:8081", 303),
+        ("https://console.example", 303),
+    ],
+)
+def test_signing_in_needs_https_or_a_loopback_name(site: ConsoleSite, origin: str, status: int):
+    headers = {"Host": origin.partition("//")[2], "Origin": origin, "Content-Type": "application/x-www-form-urlencoded"}
+    assert request(site.url, "/sign-in", f"secret={site.link()}".encode(), headers).status == status
+
+
+def test_forged_cookies_are_limited_and_lock_no_session_out(site: ConsoleSite, sample: Tenant, tmp_path: Path):
+    with running_console(site.access, tmp_path, peer_burst=2, peer_permits_per_s=1e-6) as limited:
+        visitor, forger = limited.sign_in(), Visitor(limited.url, "__Host-postseal=forged", "wrong")
+        # A 403 for the CSRF token would show that the console has parsed the form of a stranger.
+        paths = [sample.base + RETIRE, "/sign-out"] * 2
+        assert [forger.post(path).status for path in paths] == [303, 303, 429, 429]
+        assert visitor.get("/-/-/projects").status == 200
+
+
+def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant):
+    visitor = site.sign_in(site.link(tenant.name, read_only=True))
+    assert visitor.post(tenant.base + RETIRE).status == 403
+    assert visitor.get(sample.base + "now").status == 404
+    assert visitor.get(tenant.base + "operations/fleet.show_device?device=!").status == 400
+    query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
+    until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
+
+
+def test_pages_count_against_the_limit_of_calls(site: ConsoleSite, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    visitor = site.sign_in(site.link(sample.name))
+    monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 1), lambda: 0))
+    assert visitor.get(sample.base + "now").status == 429
+
+
+def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite, sample: Tenant):
+    visitor, path = site.sign_in(), sample.base + "operations/retention.place_hold?reason="
+    assert ">a_ +=41%41é<" in visitor.get(path + "a_+%2b=41%2541%C3%A9").text
+    assert {visitor.get(path + broken).status for broken in ("%", "%4", "%%41", "&" * 64)} == {400}

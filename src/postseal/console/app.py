@@ -1,22 +1,26 @@
 """The console's routes, and the checks before a page: origin, session, CSRF token, tenant and project."""
 
+import asyncio
+import binascii
 import hmac
+import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 from starlette.datastructures import Headers
 from starlette.requests import cookie_parser
 
 from postseal.console import audit, deliveries, destinations, devices, events, forms, now, projects
 from postseal.console.rendering import redirect, render, static_files
-from postseal.console.sessions import LINK_PREFIX, Sessions, csrf_token
+from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
-from postseal.errors import AdminError, Reason, Refused, Unavailable
+from postseal.correlation import new_correlation_id
+from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
 from postseal.http.request import Request
-from postseal.http.responses import Response, status_of
+from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
+from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service
 
 COOKIE: Final = "__Host-postseal"
@@ -24,6 +28,12 @@ COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
 MAX_FORM_BYTES: Final = 1024 * 1024
 MAX_SIGN_IN_BYTES: Final = 16 * 1024
 MAX_FIELDS: Final = 64
+PAGE_PERMITS: Final = 25
+"""The cost of a page in the caller's limit of calls."""
+BYTES_A_PERMIT: Final = 512
+"""Bytes of a form or a page that cost one more permit. Both take more work than the same amount of JSON."""
+BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+LOOPBACK_HOST: Final = re.compile(r"(127(\.\d+){3}|\[::1\]|([\w-]+\.)*localhost)(:\d+)?")
 
 PageHandler = Callable[[Visit, Any], Awaitable[Page | Response]]
 """The second parameter's type declares the parameters of the path and the query."""
@@ -58,6 +68,7 @@ class Console:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._sessions = Sessions(service.admin, service.authenticator, service.settings)
+        self._refusals = Refusals(service.metrics, service.inbox.refusals)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -80,31 +91,61 @@ class Console:
             query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
             page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
         except (Refused, AdminError, Unavailable) as error:
-            is_signed_out = isinstance(error, Refused) and error.reason is Reason.UNAUTHENTICATED
-            page = redirect("/sign-in") if is_signed_out else _error_page("error.html", error)
-        return render(page, visit) if isinstance(page, Page) else page
+            return await self._refuse(request, error, visit)
+        return self._respond(request, page, visit)
 
-    async def _authorise(self, request: Request) -> Visit:
-        cookie = _cookie(request)
+    async def _refuse(
+        self, request: Request, error: Refused | AdminError | Unavailable, visit: Visit | None = None
+    ) -> Response:
+        if isinstance(error, RateLimited):
+            await asyncio.sleep(LIMITED_DELAY_S)
+        is_sign_in = request.scope["path"] == "/sign-in"
+        page = _error_page("sign_in.html" if is_sign_in else "error.html", error)
+        if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
+            return redirect("/sign-in")
+        return self._respond(request, page, visit)
+
+    def _respond(self, request: Request, page: Page | Response, visit: Visit | None) -> Response:
+        """Render a page. As in the API, a refusal is logged and audited, and the caller pays for the size."""
+        if isinstance(page, Page) and page.reason:
+            refusal = Refusal(page.reason, new_correlation_id())
+            self._refusals.audit(refusal, request.caller, request.peer, request.path.get("project"))
+        response = render(page, visit) if isinstance(page, Page) else page
+        self._charge(request, response.body)
+        return response
+
+    def _charge(self, request: Request, body: bytes) -> None:
+        if request.caller:
+            self._service.authenticator.charge_caller(request.caller, len(body) // BYTES_A_PERMIT)
+
+    async def _find_session(self, request: Request, cookie: str) -> Grant:
         if not cookie:
             raise Refused(Reason.UNAUTHENTICATED)
-        # The form comes first, because the session can end while a body arrives.
-        form = await self._read_form(request, cookie) if request.scope["method"] == "POST" else None
         grant = await self._sessions.find(request.peer, cookie)
+        request.caller = grant.caller
+        return grant
+
+    async def _authorise(self, request: Request) -> Visit:
+        cookie, form = _cookie(request), None
+        # The session comes first, so that a stranger cannot make the service read a large form.
+        grant = await self._find_session(request, cookie)
+        if request.caller:
+            self._service.authenticator.take_permits(request.caller, PAGE_PERMITS)
+        if request.scope["method"] == "POST":
+            form = await self._read_form(request, cookie, MAX_FORM_BYTES)
+            grant = await self._find_session(request, cookie)  # The session can end while the body arrives.
         tenant, project = request.path.get("tenant", NONE), request.path.get("project", NONE)
         query = _decode(request.scope["query_string"])
         visit = Visit(self._service, grant, csrf_token(cookie), tenant, project, request.scope["path"], query, form)
         await visit.authorise()
         return visit
 
-    async def _read_form(self, request: Request, cookie: str | None) -> dict[str, str]:
+    async def _read_form(self, request: Request, cookie: str | None, max_bytes: int) -> dict[str, str]:
         """Read a form that one of our own pages submitted. Only the sign-in form has no cookie and no token."""
-        headers = Headers(scope=request.scope)
-        host = headers.get("host")
-        if headers.get("origin", "") not in (f"http://{host}", f"https://{host}", self._service.settings.console_url):
-            raise Refused(Reason.ROLE_FORBIDDEN, "the form came from another site: behind a proxy, set `console_url`")
-        max_bytes = MAX_FORM_BYTES if cookie else MAX_SIGN_IN_BYTES
-        form = _decode(await request.read_body("application/x-www-form-urlencoded", max_bytes))
+        _require_own_origin(request, self._service.settings.console_url)
+        body = await request.read_body("application/x-www-form-urlencoded", max_bytes)
+        self._charge(request, body)
+        form = _decode(body)
         if cookie is not None and not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(cookie).encode()):
             raise Refused(Reason.ROLE_FORBIDDEN, "the form belongs to another session: reload the page")
         return form
@@ -113,7 +154,7 @@ class Console:
         if request.scope["method"] != "POST":
             return render(Page("sign_in.html"))
         try:
-            form = await self._read_form(request, None)
+            form = await self._read_form(request, None, MAX_SIGN_IN_BYTES)
             secret = form.get("secret", "").strip().rpartition("/sign-in#")[2]
             if secret.startswith(LINK_PREFIX):
                 cookie = await self._sessions.start_with_link(request.peer, secret)
@@ -122,16 +163,30 @@ class Console:
                     request.peer, secret, write="read_only" not in form, read_payloads="payloads" in form
                 )
         except (Refused, Unavailable) as error:
-            return render(_error_page("sign_in.html", error))
+            return await self._refuse(request, error)
         return redirect("/", (b"set-cookie", f"{COOKIE}={cookie}; {COOKIE_ATTRIBUTES}".encode()))
 
     async def _sign_out(self, request: Request) -> Response:
         try:
-            await self._read_form(request, _cookie(request))
-            await self._sessions.end(_cookie(request))
+            cookie = _cookie(request)
+            await self._find_session(request, cookie)
+            await self._read_form(request, cookie, MAX_SIGN_IN_BYTES)
+            await self._sessions.end(cookie)
         except (Refused, Unavailable) as error:
-            return render(_error_page("error.html", error))
+            return await self._refuse(request, error)
         return redirect("/sign-in", (b"set-cookie", f"{COOKIE}=; Max-Age=0; {COOKIE_ATTRIBUTES}".encode()))
+
+
+def _require_own_origin(request: Request, console_url: str | None) -> None:
+    """Without TLS, only a loopback host is trusted. Any site can point its own name at this address (DNS rebinding)."""
+    headers = Headers(scope=request.scope)
+    host, origin = headers.get("host", ""), headers.get("origin", "")
+    if origin in (f"https://{host}", console_url):
+        return
+    if origin != f"http://{host}":
+        raise Refused(Reason.ROLE_FORBIDDEN, "the form came from another site: behind a proxy, set `console_url`")
+    if not LOOPBACK_HOST.fullmatch(host):
+        raise Refused(Reason.ROLE_FORBIDDEN, "the console needs HTTPS at this address: use a TLS proxy or a tunnel")
 
 
 def _cookie(request: Request) -> str:
@@ -139,17 +194,24 @@ def _cookie(request: Request) -> str:
 
 
 def _decode(encoded: bytes) -> dict[str, str]:
-    try:
-        return dict(parse_qsl(encoded.decode(), keep_blank_values=True, max_num_fields=MAX_FIELDS))
-    except ValueError:
-        raise Refused(Reason.REQUEST_INVALID, "the form or the query is malformed") from None
+    """Decode a form or a query. `parse_qsl` would block ingest for most of a second with a megabyte of escapes."""
+    if encoded.count(b"&") >= MAX_FIELDS or BROKEN_ESCAPE.search(encoded):
+        raise Refused(Reason.REQUEST_INVALID, "the form or the query is malformed")
+    fields = (field.partition(b"=") for field in encoded.split(b"&") if field)
+    return {_unquote(name): _unquote(value) for name, _, value in fields}
+
+
+def _unquote(text: bytes) -> str:
+    # Quoted-printable has the same escapes with `=` for `%`, and its decoder is written in C.
+    quoted_printable = text.replace(b"=", b"%3D").replace(b"%", b"=").replace(b"+", b" ")
+    return binascii.a2b_qp(quoted_printable).decode(errors="replace")
 
 
 def _error_page(template: str, error: Refused | AdminError | Unavailable) -> Page:
     if isinstance(error, Unavailable):
         advice = "If you searched, narrow the filters. If you made a change, check the state before you repeat it."
-        return Page(template, status_of(Reason.UNAVAILABLE), error=f"{str(error).rstrip('.')}. {advice}")
-    return Page(template, status_of(error.reason), error=error.detail if isinstance(error, Refused) else str(error))
+        return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {advice}")
+    return Page(template, error.reason, error=error.detail if isinstance(error, Refused) else str(error))
 
 
 async def _constant(response: Response, _request: Request) -> Response:
@@ -157,4 +219,4 @@ async def _constant(response: Response, _request: Request) -> Response:
 
 
 async def _not_found(_request: Request) -> Response:
-    return render(Page("error.html", status_of(Reason.NOT_FOUND), error="there is no such page"))
+    return render(Page("error.html", Reason.NOT_FOUND, error="there is no such page"))

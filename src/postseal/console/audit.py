@@ -46,7 +46,8 @@ async def log_page(visit: Visit, query: EventQuery) -> Page:
     """List audit events, newest first."""
     page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
     actions = [row.action for row in await visit.fetch(_Action, ACTIONS)]
-    return Page("audit.html", rows=page.items[::-1], next=page.next, actions=actions)
+    export_url = visit.url("audit/export", **visit.query)
+    return Page("audit.html", rows=page.items[::-1], next=page.next, actions=actions, export_url=export_url)
 
 
 async def export(visit: Visit, query: EventQuery) -> Response:

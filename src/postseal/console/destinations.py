@@ -1,11 +1,9 @@
 """The Destinations pages."""
 
-from typing import Annotated, Final, Literal, LiteralString
-
-from msgspec import Meta
+from typing import Final, Literal, LiteralString
 
 from postseal.console import deliveries
-from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destinations import FAILING, PAUSED, SELECT, Destination
 from postseal.errors import Reason, Refused
@@ -29,7 +27,7 @@ class DestinationQuery(Request):
     """A page of the destinations whose names start with `search`."""
 
     view: Literal["push", "failing", "disabled", "devices"] = "push"
-    search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)] = ""
+    search: NamePrefix = ""
     after: Id = ""
 
 

@@ -1,13 +1,13 @@
 """The Devices pages."""
 
 from operator import itemgetter
-from typing import Annotated, Any, Final, LiteralString
+from typing import Any, Final, LiteralString
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from postseal.console import deliveries, events
 from postseal.console.rendering import redirect
-from postseal.console.visit import PAGE_ROWS, Page, Visit
+from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.delivery.rejected_events import list_rejected_events
 from postseal.http.responses import Response
 from postseal.registry import fleet
@@ -26,7 +26,7 @@ class DeviceQuery(Request):
     """A page of the devices whose names start with `search`."""
 
     status: fleet.DeviceStatus | None = None
-    search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)] = ""
+    search: NamePrefix = ""
     after: Id | None = None
 
 

@@ -2,16 +2,15 @@
 
 import hashlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
 
-from postseal.console.visit import NONE, AnyOperation, Page, Visit, operations
+from postseal.console.visit import NONE, AnyOperation, Page, Visit, names_tenant, operations
 from postseal.errors import AdminError, Reason, Refused, broken_rule
-from postseal.http.responses import status_of
 from postseal.registry.operation import Document, Field, In, Request, SecretResult, Table, View, fields_of, parse_time
 
 DESTRUCTIVE: Final = {"cancel", "delete", "dismiss", "raise-floor", "release", "remove", "retire", "revoke", "skip"}
@@ -98,7 +97,7 @@ async def list_page(visit: Visit, _: Request) -> Page:
     """List the operations that the session may run, by command group."""
     groups: dict[str, dict[str, AnyOperation]] = {}
     for name, operation in operations().items():
-        if visit.may_run(name):
+        if visit.may_run(name) and not visit.lacks_tenant(operation):
             groups.setdefault(operation.command.split()[0], {})[name] = operation
     return Page("operations.html", groups=groups)
 
@@ -116,6 +115,9 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         raise Refused(Reason.NOT_FOUND, "there is no such operation")
     if not visit.may_run(name.operation):
         raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
+    visit.require_tenant(operation)
+    if names_tenant(operation):
+        visit = replace(visit, tenant=NONE, project=NONE)
 
     is_read, is_submitted = operation.method == "GET", visit.form is not None
     project = {} if visit.project == NONE else {"project": visit.project}
@@ -123,12 +125,13 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     fields = [field for field in operation.fields.values() if not (is_read and field.name in CURSORS)]
     inputs = [_input(visit, operation, field, texts.get(field.name, "")) for field in fields]
     is_destructive = operation.command.split()[1] in DESTRUCTIVE
-    form = {"operation": operation, "inputs": inputs, "is_destructive": is_destructive}
+    tenant = None if names_tenant(operation) else visit.operator.tenant_filter or "All tenants"
+    form = {"operation": operation, "tenant": tenant, "inputs": inputs, "is_destructive": is_destructive}
     try:
         request = operation.validate(read_request(operation.request_type, texts))
     except AdminError as error:
         if is_submitted or (is_read and visit.query):
-            return Page("form.html", status_of(error.reason), **form, error=str(error))
+            return Page("form.html", error.reason, **form, error=str(error))
         return Page("form.html", **form)
 
     try:
@@ -143,7 +146,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
             return Page("form.html", **form)
         result = _document(await visit.run(operation, request))
     except AdminError as error:
-        return Page("form.html", status_of(error.reason), **form, error=str(error))
+        return Page("form.html", error.reason, **form, error=str(error))
 
     view = _render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
     failure = operation.failure(arguments | result) if operation.failure else None
@@ -153,7 +156,7 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
 
 def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> Input:
     is_this_project = field.name == "project" and visit.project != NONE and (field.is_required or bool(visit.query))
-    is_fixed = operation.method == "POST" and (is_this_project or field.name in visit.query)
+    is_fixed = operation.method == "POST" and bool(text) and (is_this_project or field.name in visit.query)
     is_folded = bool(operation.confirm) and not (text or is_fixed or field.is_required)
     return Input(field, control_of(field), text, is_fixed, is_folded)
 

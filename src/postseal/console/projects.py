@@ -1,11 +1,11 @@
 """Choosing a tenant and a project."""
 
-from typing import Annotated, LiteralString
+from typing import LiteralString
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from postseal.console.rendering import redirect
-from postseal.console.visit import NONE, PAGE_ROWS, Page, Visit
+from postseal.console.visit import NONE, PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.http.responses import Response
 from postseal.registry.operation import Id, Request
 
@@ -13,7 +13,7 @@ from postseal.registry.operation import Id, Request
 class TenantQuery(Request):
     """A page of the tenants whose names start with `search`."""
 
-    search: Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)] = ""
+    search: NamePrefix = ""
     after: Id = ""
 
 

@@ -8,6 +8,7 @@ Another way to sign in, such as OIDC, only has to build a `Grant` and call `_sta
 import hashlib
 import hmac
 import secrets
+import time
 from datetime import timedelta
 from typing import Annotated, Final, LiteralString
 
@@ -17,7 +18,8 @@ from nacl.secret import SecretBox
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
 from postseal.database.transaction import require_active
 from postseal.errors import Reason, Refused
-from postseal.registry.authentication import Authenticator, Role, require_role
+from postseal.limits import Cache
+from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
 from postseal.registry.operation import (
     Id,
     Operator,
@@ -34,6 +36,7 @@ from postseal.settings import Settings
 LINK_PREFIX: Final = "psl_"
 LINK_LIFETIME: Final = timedelta(minutes=15)
 SESSION_LIFETIME: Final = timedelta(hours=12)
+MAX_KNOWN_SESSIONS: Final = 10_000
 
 
 class Grant(Struct, frozen=True):
@@ -46,6 +49,15 @@ class Grant(Struct, frozen=True):
     encrypted_credential: bytes | None = None
     projects: list[str] | None = None
     """Looked up for each request. None only without a tenant."""
+    credential_id: str = "link"
+
+    @property
+    def caller(self) -> VerifiedIdentity | None:
+        """The identity for the tenant's rate limit and audit log. None without a tenant."""
+        if self.tenant is None:
+            return None
+        projects = frozenset(self.projects or ())
+        return VerifiedIdentity(self.tenant, self.account, None, Role.OPERATOR, self.credential_id, projects)
 
 
 INSERT: LiteralString = """
@@ -99,6 +111,10 @@ class Sessions:
         self._database = database
         self._authenticator = authenticator
         self._settings = settings
+        # Behind a tunnel all visitors are one peer. Sessions that were valid are exempt from its limit.
+        self._once_valid: Cache[bytes, bool] = Cache(
+            entries=MAX_KNOWN_SESSIONS, ttl_s=SESSION_LIFETIME.total_seconds(), clock=time.monotonic
+        )
 
     async def start_with_link(self, peer: str, token: str) -> str:
         """Use up a link and return the new session's cookie."""
@@ -128,20 +144,25 @@ class Sessions:
 
     async def find(self, peer: str, cookie: str) -> Grant:
         """Return the current rights of a session, within the limits that the settings put on all sessions."""
+        digest = _hash(cookie)
 
         async def find_session(connection: Connection) -> list[Grant]:
-            return await decode_rows(await connection.execute(FIND, [_hash(cookie)]), Grant)
+            return await decode_rows(await connection.execute(FIND, [digest]), Grant)
 
-        charged = await self._authenticator.charge(peer)
+        charged = None if self._once_valid.peek(digest) else await self._authenticator.charge(peer)
         grants = await self._database.transact(find_session, tenant=UNKNOWN_TENANT)
         if not grants:
+            self._once_valid.discard(digest)
             raise Refused(Reason.UNAUTHENTICATED, "the session has ended: sign in again")
         self._authenticator.refund(charged)
+        self._once_valid.put(digest, value=True)
         [grant] = grants
         if grant.encrypted_credential:
             caller = await self._authenticator.identify(peer, _box(cookie).decrypt(grant.encrypted_credential).decode())
             require_role(caller, Role.OPERATOR)
-            grant = structs.replace(grant, tenant=caller.tenant, projects=sorted(caller.projects))
+            grant = structs.replace(
+                grant, tenant=caller.tenant, projects=sorted(caller.projects), credential_id=caller.credential_id
+            )
         return structs.replace(
             grant,
             may_write=grant.may_write and not self._settings.console_read_only,

@@ -3,14 +3,15 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, LiteralString, TypeVar, cast
+from typing import Annotated, Any, Final, LiteralString, TypeVar, cast
 from urllib.parse import urlencode, urlsplit
 
-from msgspec import Struct, structs
+from msgspec import Meta, Struct, structs
 
 from postseal.console.sessions import Grant
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
+from postseal.http.responses import status_of
 from postseal.registry.operation import In, Operation, Operator, Out, Request, Row, load_operations
 from postseal.service.compose import Service
 
@@ -23,14 +24,16 @@ HIDDEN: Final = "(hidden)"
 
 T = TypeVar("T")
 AnyOperation = Operation[Any, Any]
+NamePrefix = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)]
 
 
 class Page:
-    """A template and its variables."""
+    """A template and its variables. A page that reports a refusal also has its reason."""
 
-    def __init__(self, template: str, status: int = 200, /, **variables: Any) -> None:
+    def __init__(self, template: str, reason: Reason | None = None, /, **variables: Any) -> None:
         self.template = template
-        self.status = status
+        self.reason = reason
+        self.status = status_of(reason) if reason else 200
         self.variables = variables
 
 
@@ -42,6 +45,11 @@ def operations() -> dict[str, AnyOperation]:
         for each in load_operations()
         if each.command and not each.command.startswith("console ")
     }
+
+
+def names_tenant(operation: AnyOperation) -> bool:
+    """Whether the tenant is a field of the request, as in `tenant create`, instead of the operator's tenant."""
+    return any(field.metavar == "TENANT" for field in operation.fields.values())
 
 
 @dataclass(frozen=True, repr=False)
@@ -80,8 +88,19 @@ class Visit:
         is_reachable = bool(operation.paths) or self.grant.tenant is None
         return is_reachable and (operation.method == "GET" or self.grant.may_write)
 
+    def lacks_tenant(self, operation: AnyOperation) -> bool:
+        """Whether the operation needs a tenant, and a session of all tenants has not chosen one."""
+        needs_tenant = "TENANT" in operation.command.split() and not names_tenant(operation)
+        return needs_tenant and self.operator.tenant_filter is None
+
+    def require_tenant(self, operation: AnyOperation) -> None:
+        """Raise `request_invalid` if `lacks_tenant`. The operation would match no rows, and could report success."""
+        if self.lacks_tenant(operation):
+            raise Refused(Reason.REQUEST_INVALID, "this page needs a tenant: choose a project first")
+
     async def run(self, operation: Operation[In, Out], request: In) -> Out:
         """Run an operation and redact its result. Each statement of a read has two seconds."""
+        self.require_tenant(operation)
 
         async def read(operator: Operator) -> Out:
             await operator.execute(LIMIT_TIME)

@@ -31,7 +31,7 @@ from postseal.http.request import (
     Request,
     TrustedProxies,
 )
-from postseal.http.responses import NO_STORE, Refusals, Response, from_content
+from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.logs import where
 from postseal.registry.authentication import RateLimited
@@ -39,9 +39,6 @@ from postseal.service.compose import Service
 
 DISCONNECT_PERMITS = 50
 """Rate limit cost of a disconnect. Cancelling a handler can force a new database connection."""
-
-LIMITED_DELAY_S = 0.1
-"""Maximum delay of a 429 response. It slows down clients that retry immediately."""
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0

@@ -26,6 +26,8 @@ from postseal.registry.authentication import RateLimited, VerifiedIdentity
 
 Header = tuple[bytes, bytes]
 
+LIMITED_DELAY_S = 0.1
+"""Maximum delay of a 429 response. It slows down clients that retry immediately."""
 LOG_LINES_PER_S = 20  # Per reason and process.
 RETRY_S = {
     Reason.UNAVAILABLE: 1,  # A lost database connection is replaced within a second.
