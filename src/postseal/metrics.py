@@ -115,7 +115,7 @@ class Metrics:
         self.batches_aborted = _series(aborted, ("rate_limited", "failed", "timed_out"))
         self.in_flight = self._gauge("deliveries_in_flight", "Deliveries that workers have claimed")
         pushed = counter("webhook_requests_total", "Batches sent to webhooks", "result")
-        self.webhook_requests = _series(pushed, ("delivered", "failed"))
+        self.webhook_requests: dict[str, Counter] = _series(pushed, ("delivered", "failed"))
         self.swept = counter("payloads_swept_total", "Expired payloads deleted")
         self.expiries_set = counter("payload_expiries_set_total", "Payloads of settled deliveries given an expiry")
         self.sweeps_failed = counter("sweep_failures_total", "Failed sweep batches")
