@@ -113,6 +113,11 @@ WITH created AS (
 INSERT INTO subscription_cursors (tenant, project, subscription, partition)
 SELECT tenant, project, subscription, generate_series(1, partitions) FROM created
 """
+# Concurrent creations count one after another under this lock. A feed without events has no row to lock yet.
+LOCK_FEED: LiteralString = """
+INSERT INTO feeds (tenant, project, head) VALUES (%s, %s, 0)
+ON CONFLICT (tenant, project) DO UPDATE SET head = feeds.head
+"""
 # Replacing the token fences the current reader, whose next acknowledgement would otherwise undo the move.
 MOVE: LiteralString = """
 UPDATE subscription_cursors s
@@ -127,6 +132,7 @@ async def ensure(
     parameters = structs.asdict(settings) | feed._asdict() | {"subscription": name}
     is_new = bool((await connection.execute(INSERT, parameters)).rowcount)
     if is_new:
+        await connection.execute(LOCK_FEED, feed)
         existing = await connection.execute("SELECT FROM subscriptions WHERE tenant = %s AND project = %s", feed)
         if existing.rowcount > MAX_SUBSCRIPTIONS:
             raise Refused(Reason.CONFLICT, f"a project has at most {MAX_SUBSCRIPTIONS} subscriptions: delete one")
