@@ -15,7 +15,7 @@ from served import Site
 
 from fleet import add_key, payload_of
 from ports import free_port
-from postseal.consumer import AsyncFeed, Closed, Event, Expired, Feed, Missing, Refused, Trimmed, Unavailable
+from postseal.consumer import AsyncFeed, Closed, Commands, Event, Expired, Feed, Missing, Refused, Trimmed, Unavailable
 from postseal.consumer import feed as feed_module
 from postseal.device import http
 from postseal.device.http import HttpClient, Response
@@ -246,3 +246,9 @@ def test_a_malformed_name_is_refused_with_the_rule(option: str, name: str):
     options: dict[str, Any] = {"project": "apollo", option: name}
     with pytest.raises(ValueError, match=f"{option}.*a-z"):
         Feed("http://127.0.0.1:1", "credential", **options)
+
+
+@pytest.mark.parametrize(("client", "path"), [(Feed, "/v1"), (Commands, "/postseal/v1/")])
+def test_a_url_with_the_api_version_is_explained(client: Any, path: str):
+    with pytest.raises(ValueError, match="Remove /v1"):
+        client(f"http://127.0.0.1:1{path}", "credential", project="apollo")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from http import HTTPStatus
 from typing import Final, TypeVar
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
@@ -31,6 +31,8 @@ class Transport:
     def __init__(self, url: str, credential: str, project: str, *, retry_for_s: float, allow_http: bool) -> None:
         if not is_allowed_url(url, allow_http=allow_http):
             raise ValueError("The URL must start with https://. For http:// beyond localhost, pass allow_http=True.")
+        if urlsplit(url).path.rstrip("/").endswith("/v1"):
+            raise ValueError("The URL ends in /v1, which the client adds itself. Remove /v1 from the URL.")
         credential = credential.strip()
         if not (credential and credential.isascii() and credential.isprintable()):
             raise ValueError("The credential is empty or malformed. Create one with `postseal credential create`.")
