@@ -602,8 +602,9 @@ async def replace_secrets(
 
 
 def secrets_view(rotated: Document) -> View:
-    """Show new secrets."""
-    return Table(rotated["secrets"], ("scheme", "receiver"))
+    """Show the values with which the receiver verifies requests."""
+    labels = {"v1": "secret", "v1a": "publicKey"}
+    return {labels[each["scheme"]]: each["receiver"] for each in rotated["secrets"]}
 
 
 @operation(
