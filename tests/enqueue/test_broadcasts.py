@@ -132,3 +132,13 @@ async def test_a_relay_that_lacks_the_kind_still_signs(outbox: Outbox, devices: 
     await broadcasts.accept(accepting, TENANT, PROJECT, None, request, "owner-1")
     await drain(outbox)
     assert [row.event["data"] for row in devices[0].rows()] == [request.data]
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_project_at_its_limit_does_not_block_another(
+    outbox: Outbox, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(broadcasts, "MAX_UNFINISHED", 1)
+    new_destination(access, "a", mode="pull", project="zeus")
+    await send(outbox, "command-1")
+    assert (await broadcasts.accept(outbox, TENANT, "zeus", None, delivery_request(""), "owner-1")).new

@@ -38,7 +38,7 @@ from postseal.rules.delivery import EnqueueCode, State
 
 MAX_LISTED: Final = 10_000
 MAX_DEVICES: Final = 100_000
-MAX_UNFINISHED: Final = 100  # per tenant
+MAX_UNFINISHED: Final = 100  # per project
 MAX_REFUSALS_SHOWN: Final = 1_000
 PATH: Final = "/v1/admin/projects/{project}/broadcasts"
 REASONS: Final = (Reason.PAYLOAD_INVALID, Reason.IDEMPOTENCY_CONFLICT, Reason.SIGNING_UNAVAILABLE)
@@ -60,7 +60,8 @@ INSERT: LiteralString = """
 INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, account, request)
 VALUES (%(tenant)s, %(project)s, %(broadcast)s, %(key)s, %(content_hash)s, %(account)s, %(request)s)
 ON CONFLICT (tenant, project, idempotency_key) DO NOTHING
-RETURNING number, (SELECT count(*) FROM broadcasts WHERE tenant = %(tenant)s AND request IS NOT NULL)
+RETURNING number,
+          (SELECT count(*) FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL)
 """
 FIND_BY_KEY: LiteralString = """
 SELECT broadcast::text, content_hash, devices FROM broadcasts
