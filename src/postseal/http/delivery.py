@@ -47,6 +47,7 @@ from postseal.http.routing import (
     json_response,
     read_headers,
 )
+from postseal.ingest.read import require_project
 from postseal.limits import TimeSlice
 from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
 from postseal.registry.feed import FeedKey
@@ -266,7 +267,8 @@ class SenderEndpoints:
                     break
                 self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
                 command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
-        await request.authenticate()  # The credential may have been revoked during the wait.
+        caller, _ = await request.authenticate()  # The credential may have been revoked or changed during the wait.
+        require_project(caller, request.path["project"])
         return command
 
     async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
