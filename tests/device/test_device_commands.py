@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.device import Command, Device, OutboxFull, Reject
 from postseal.device.store import Store
+from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 
 
@@ -341,3 +343,30 @@ def test_redrive_does_not_undo_a_newer_command_with_the_same_key(plane: Plane, d
     plane.operate(redrive_all, RedriveAll())
     device.receive(lambda _: None, wait_s=30)
     assert states(plane) == ["replaced", "succeeded", "succeeded"]
+
+
+def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plane, device: Device, commands: Commands):
+    flip = "UPDATE payloads SET signature = set_bit(signature, 0, 1 - get_bit(signature, 0)) WHERE tenant = %s"
+    command = send(commands)
+    plane.query(flip)
+    assert device.receive(echo).rejected == 1
+    with pytest.raises(CommandFailed, match="is dead: invalid"):
+        commands.result(command, timeout=0)
+    plane.query(flip)
+    plane.operate(redrive_all, RedriveAll())
+    plane.make_due()
+    device.receive(echo)
+    assert commands.result(command) == {"number": 1}
+
+
+@pytest.mark.usefixtures("device")
+def test_sender_that_loses_the_project_while_waiting_is_refused(commands: Commands, monkeypatch: pytest.MonkeyPatch):
+    command, identify = send(commands), Authenticator.identify
+    projects = [frozenset([PROJECT]), frozenset(["gemini"])]
+
+    async def identify_with_next_projects(*arguments: Any) -> VerifiedIdentity:
+        return replace(await identify(*arguments), projects=projects.pop(0))
+
+    monkeypatch.setattr(Authenticator, "identify", identify_with_next_projects)
+    with pytest.raises(Refused, match="not_found"):
+        commands._request("GET", f"/commands/{command}", dict, query={"wait": 1}, wait_s=1)

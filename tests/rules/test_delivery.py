@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Decision, EnqueueCode, Verdict, decide, gives_up
 
 BACKOFF = Backoff(base_s=5, factor=2, cap_s=3600, jitter=0.2)
-RETRIED = [code for code in Code if code not in {Code.REJECTED, Code.RATE_LIMITED}]
+RETRIED = [code for code in Code if code not in {Code.REJECTED, Code.INVALID, Code.RATE_LIMITED}]
 attempts = st.integers(1, 100)
 randoms = st.floats(0, 1, exclude_max=True)
 

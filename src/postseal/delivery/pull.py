@@ -59,6 +59,8 @@ class PullVerdict(StrEnum):
     UNTRUSTED = "untrusted"
     """Retry later, because the device does not trust the signing key."""
     REJECT = "reject"
+    INVALID = "invalid"
+    """The envelope failed verification, so the device sends no result."""
     RELEASE = "release"
     """The device did not start to handle the delivery, so the attempt does not count."""
 
@@ -69,6 +71,7 @@ _CODES = {
     PullVerdict.RELEASE: Code.DEFERRED,
     PullVerdict.UNTRUSTED: Code.UNTRUSTED,
     PullVerdict.REJECT: Code.REJECTED,
+    PullVerdict.INVALID: Code.INVALID,
 }
 
 

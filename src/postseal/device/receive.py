@@ -295,7 +295,7 @@ class Receiver:
             _log.warning("command %s failed verification: %s", delivery.delivery, refused)
             if refused.reason is not Reason.KEY_UNKNOWN:
                 report.rejected += 1
-                return "reject"
+                return "invalid"
             if not self._conditions.get("signing keys"):  # That condition has the better advice.
                 problem = "a command is signed by a key that this device does not trust"
                 advice = "If the key was revoked, ask an operator to cancel the command and send it again."

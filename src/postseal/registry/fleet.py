@@ -78,7 +78,7 @@ REJECTS_COMMANDS: LiteralString = """
 SELECT destination, project FROM destinations d
 WHERE tenant = %(tenant)s AND project = ANY (%(scope)s) AND mode = 'pull' AND highest > 0
   AND (SELECT true FROM settlements s
-       WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead' AND s.code = 'rejected'
+       WHERE s.tenant = d.tenant AND s.stream = d.stream AND s.state = 'dead' AND s.code IN ('rejected', 'invalid')
        ORDER BY s.settled_at DESC LIMIT 1)
 """
 # A device renews its credential when a third of the lifetime is left, so a healthy device never gets this far.

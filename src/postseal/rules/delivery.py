@@ -36,6 +36,7 @@ class Code(StrEnum):
     RATE_LIMITED = "status_429"
     GONE = "status_410"
     REJECTED = "rejected"  # by the pulling device
+    INVALID = "invalid"  # the envelope failed the pulling device's verification
     DEFERRED = "deferred"  # by the pulling device
     UNTRUSTED = "untrusted"  # the pulling device does not trust the signing key
     LEASE_EXPIRED = "lease_expired"
@@ -147,7 +148,7 @@ def decide(
     counts = failing_long and (attempted.throttled or attempted.code in UNREACHABLE)
     if (attempted.ours or attempted.throttled) and not counts:
         return Decision(Verdict.RELEASE, attempted.code, backoff.delay_s(1, random))
-    if attempted.code is Code.REJECTED or attempt >= attempt_limit:
+    if attempted.code in (Code.REJECTED, Code.INVALID) or attempt >= attempt_limit:
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
     delay_s = backoff.delay_s(attempt - schedule_attempt, random)
