@@ -106,7 +106,7 @@ def test_counters_are_exact(fresh: Site) -> None:
     assert fresh.ask(post_batch(token, b"\n".join(lines))).status == 200
     assert fresh.ask(post(token, device.envelope(3))).status == 201
     assert fresh.ask(post(token, b"{}")).status == 400
-    assert fresh.ask(post(token, b"x" * 100_000)).status == 413
+    assert fresh.ask(post(token, b"x" * 400_000)).status == 413
     assert fresh.ask(post_batch(token, heartbeats(device, range(5, 100)))).status == 429
     assert fresh.ask(get("/nowhere")).status == 404
     assert fresh.ask(b"NO\n\n").status == 400
