@@ -42,8 +42,11 @@ GROUP_ENTRIES = 256
 ENTRY_BYTES = 8192
 """Every ENTRY_BYTES of payload count as one more entry of a group or a queue. This bounds their memory."""
 GATHER_BELOW = 64
-GATHER_S = 0.0005
-"""How long a group below GATHER_BELOW entries waits for more. On an idle service every request pays this."""
+GATHER_S = 0.002
+"""How long a group below GATHER_BELOW entries waits for more, if the previous group had several submissions.
+
+A single caller never waits. Compare PostgreSQL's `commit_delay` and `commit_siblings`.
+"""
 QUEUE_ENTRIES = 20_000
 """About one second of work, divided among the tenants that have entries queued."""
 MAX_WAIT_S = 10.0
@@ -85,6 +88,7 @@ class Committer:
         self.queued_entries = 0
         self._arrived = asyncio.Event()
         self._gathering = asyncio.Lock()
+        self._is_busy = False
         self._is_stopping = False
 
     async def __aenter__(self) -> Self:
@@ -168,8 +172,9 @@ class Committer:
                     self._arrived.clear()
                     await self._arrived.wait()
                 if self.queued_entries < GATHER_BELOW and not self._is_stopping:
-                    await asyncio.sleep(GATHER_S)
+                    await asyncio.sleep(GATHER_S if self._is_busy else 0)
                 if group := self._take():
+                    self._is_busy = len(group) > 1
                     return group
 
     def _take(self) -> list[_Submission]:
