@@ -215,6 +215,7 @@ def test_change_many_deliveries(page: Page, tenant: Tenant):
 def test_manage_a_destination(page: Page, tenant: Tenant):
     page.goto(tenant.base + "destinations")
     assert "whsec_" in act(page, "New destination", destination="billing", url="https://127.0.0.1/hook")
+    assert "address_refused" in act(page, "Test", "billing")
     follow(page, "billing")
     assert "address_refused" in act(page, "Test")
     assert "whsec_" in act(page, "Rotate secret")
@@ -224,7 +225,7 @@ def test_manage_a_destination(page: Page, tenant: Tenant):
     act(page, "Enable")
     follow(page, open_form(page, "Delete").get_by_role("button"))
     expect(page.locator("tbody a.name")).to_have_text(["ledger", "orders"])
-    verbs = ("create", "test", "rotate-secret", "change", "disable", "enable", "disable", "delete")
+    verbs = ("create", "test", "test", "rotate-secret", "change", "disable", "enable", "disable", "delete")
     assert tenant.changes() == [f"destination.{verb}" for verb in verbs]
 
 
@@ -232,6 +233,8 @@ def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Ten
     page.goto(tenant.base + "audit/credentials")
     act(page, "New credential", role="sender", account="shop")
     act(page, "Revoke", "shop")
+    follow(page, page.locator("tr", has_text="shop").get_by_role("link", name="History"))
+    expect(page.locator("tbody td:first-child")).to_have_text(["credential.revoke", "credential.create"])
     follow(page, "Holds")
     act(page, "Place hold", hold="case-8", reason="A court order")
     act(page, "Release", "case-7", reason="Settled")
@@ -243,6 +246,88 @@ def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Ten
     with page.expect_download() as download:
         page.get_by_role("link", name="Export").click()
     assert json.loads(download.value.path().read_text())["account"] == "os:ada"
+
+
+def test_remove_a_revoked_key(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "audit/keys")
+    act(page, "Revoke", "valve")
+    act(page, "Remove", "valve")
+    expect(page.locator("tr", has_text="valve").locator(".badge")).to_have_text("Removed")
+    assert tenant.changes() == ["key.revoke", "key.remove"]
+
+
+def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
+    dead = "SELECT sequence FROM settlements WHERE tenant = %s ORDER BY sequence"
+    postponed = "SELECT sequence FROM queue WHERE tenant = %s AND due_at > now() + '1 hour'"
+    page.goto(tenant.base + "now")
+    page.locator("li", has_text="1 dead letter for ledger").get_by_role("link", name="Retry").click()
+    submit(page)
+    assert tenant.sql(dead) == [1, 2, 3]
+    page.goto(tenant.base + "destinations/orders")
+    act(page, "Retry", "orders #2")
+    assert tenant.sql(dead) == [1, 3]
+    act(page, "Retry dead letters")
+    assert tenant.sql(dead) == []
+    act(page, "Send now", "orders #4")
+    assert tenant.sql(postponed) == [5]
+    act(page, "Send all now")
+    assert tenant.sql(postponed) == []
+    page.goto(tenant.base + "devices/pump")
+    expect(open_form(page, "Retry", "a.b").locator("dt:text-is('Number') + dd")).to_have_text("1")
+    submit(page)
+    expect(page.locator(".timeline")).to_contain_text("Command #1")
+
+
+def test_leave_a_form_and_copy_a_result(page: Page, tenant: Tenant):
+    page.goto(tenant.base + "destinations/orders")
+    dialog = open_form(page, "Retry dead letters")
+    dialog.get_by_text("More options").click()
+    expect(dialog.get_by_label("Code")).to_be_visible()
+    dialog.get_by_role("link", name="Back").click()
+    expect(dialog).to_be_empty()
+    assert tenant.changes() == []
+
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    page.goto(tenant.base + "destinations")
+    open_form(page, "New destination")
+    page.locator("#field-destination").fill("billing")
+    page.locator("#field-url").fill("https://127.0.0.1/hook")
+    dialog.get_by_role("button").click()
+    secret = dialog.locator(".copyable").first
+    secret.get_by_role("button", name="Copy").click()
+    expect(secret.get_by_role("button")).to_have_text("Copied")
+    assert page.evaluate("navigator.clipboard.readText()") == secret.locator("code").text_content()
+    page.locator("main h1").evaluate("(heading) => heading.id = 'before'")
+    dialog.get_by_role("link", name="Close").click()
+    page.wait_for_selector("#before", state="detached")
+    expect(dialog).to_be_empty()
+
+
+def test_page_and_filter_a_list(page: Page, sample: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.console.devices.PAGE_ROWS", 1)
+    page.goto(sample.base + "devices")
+    for button, device in (("Next page", "valve"), ("First page", "pump")):
+        follow(page, button)
+        expect(page.locator("tbody td:first-child")).to_have_text([device])
+    page.get_by_role("searchbox").fill("val")
+    follow(page, page.get_by_role("button", name="Filter"))
+    expect(page.locator("tbody .name")).to_have_text(["valve"])
+
+
+def test_show_details_and_leave_an_error_page(page: Page, sample: Tenant):
+    page.goto(sample.base + "operations/fleet.show_device")
+    page.locator("#field-device").fill("valve")
+    follow(page, page.get_by_role("button", name="Show"))
+    expect(page.locator(".report .facts").first).to_contain_text("valve")
+    page.goto(sample.base + "events/pump/1")
+    page.get_by_role("link", name="Skip to content").press("Enter")
+    expect(page.locator("main:target")).to_be_visible()
+    page.get_by_text("Signed envelope").click()
+    expect(page.locator("details[open]")).to_contain_text("signature")
+    assert page.goto(sample.base + "audit?before=nonsense").status == 400
+    follow(page, "Back")
+    page.locator("summary", has_text="case-7").click()
+    expect(page.locator("details[open]")).to_contain_text(HOSTILE)
 
 
 def test_set_up_a_tenant(page: Page):
