@@ -110,7 +110,7 @@ def test_bad_credentials_are_not_printed(remote: Cli, tenant: str, tmp_path: Pat
     file = tmp_path / "credential"
     for credential, message in (
         (generate_credential().reveal(), "rejected the credential"),
-        (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "a sender credential"),
+        (issue(shared_access, tenant, None, ["apollo"], "sender").reveal(), "role operator, not sender"),
         ("ps_two\nlines", "must contain only the credential"),
         ("", "must contain only the credential"),
     ):

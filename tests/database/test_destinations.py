@@ -86,10 +86,12 @@ def test_retiring_a_device_permanently_disables_its_pull_destinations(access: Ac
 
     with as_owner(access) as owner:
         owner.execute("INSERT INTO devices (tenant, device, account) VALUES ('acme', 'd1', 'd1')")
+        for project in ("apollo", "gemini", "mercury"):
+            owner.execute("INSERT INTO streams (tenant, project, producer) VALUES ('acme', %s, 'd1')", [project])
         try:
             run_operation(access, retire_device, DeviceName("d1"))
         finally:
-            owner.execute("DELETE FROM devices")  # The database is shared with the other tests.
+            owner.execute("DELETE FROM streams; DELETE FROM devices")  # The database is shared with the other tests.
     assert [found(each).disabled_reason for each in mine] == ["retired", "retired"]
     assert (found(mine[0]).disabled_at_ms is None, found(mine[1]).disabled_at_ms) == (False, before)
     assert [found(each).disabled_reason for each in others] == [None, None, None]
