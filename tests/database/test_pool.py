@@ -336,3 +336,14 @@ async def test_an_aborted_connection_logs_no_warning(
     finally:
         structlog.reset_defaults()
         logging.root.setLevel(level)
+
+
+async def test_an_error_from_libpq_in_a_pipeline_is_unavailable(database: Database):
+    """A server that is killed during a pipeline can cause an error without a SQLSTATE."""
+
+    async def lose_connection(connection: Connection) -> None:
+        async with connection.pipeline():
+            raise psycopg.DatabaseError("server closed the connection unexpectedly")
+
+    with pytest.raises(Unavailable):
+        await database.transact(lose_connection, tenant=None)

@@ -328,9 +328,15 @@ class Session(psycopg.AsyncConnection[TupleRow]):
         psycopg normally sends a Flush after it, which stops the timer of `idle_in_transaction_session_timeout`. A
         client that froze at that point would keep its locks.
         """
-        async with super().pipeline() as pipeline:
-            setattr(pipeline, "_exit_gen", partial(_end_by_sync, pipeline))  # noqa: B010 - private API, tested
-            yield pipeline
+        try:
+            async with super().pipeline() as pipeline:
+                setattr(pipeline, "_exit_gen", partial(_end_by_sync, pipeline))  # noqa: B010 - private API, tested
+                yield pipeline
+        except psycopg.DatabaseError as error:
+            # libpq's own errors, such as a lost connection, have no SQLSTATE, so psycopg does not classify them.
+            if type(error) is psycopg.DatabaseError and error.sqlstate is None:
+                raise psycopg.OperationalError(first_line(error)) from error
+            raise
 
 
 def _end_by_sync(pipeline: Any) -> Any:
