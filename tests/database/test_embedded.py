@@ -4,15 +4,18 @@ import os
 import pwd
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import psycopg
 import pytest
 from holders import WAIT_SECONDS, next_line, own_folder, process_on, query, start
+from psycopg.pq import Ping
 
 from made_home import put_made_home
 from postseal.database import embedded
@@ -391,3 +394,26 @@ def test_default_home_follows_the_user(monkeypatch: pytest.MonkeyPatch):
     assert default_home() == Path("/home/someone/.local/share/postseal")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert default_home() == Path("/var/lib/postseal")
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0", Ping.OK),
+        (b"E\0\0\0\x13SFATAL\0C53300\0\0", Ping.OK),  # too many connections
+        (b"E\0\0\0\x13SFATAL\0C57P03\0\0", Ping.REJECT),
+        (b"", Ping.NO_RESPONSE),
+    ],
+    ids=["ready", "full", "starting", "closed"],
+)
+def test_other_threads_run_while_a_ping_waits(answer: bytes, expected: Ping, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(embedded, "PING_SECONDS", WAIT_SECONDS)
+    with own_folder() as folder, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
+        Home(folder).run.mkdir()
+        listener.bind(str(Home(folder).run / f".s.PGSQL.{embedded.PORT}"))
+        listener.listen()
+        ping = threads.submit(embedded.ping, Home(folder))
+        with listener.accept()[0] as client:
+            client.recv(1024)
+            client.sendall(answer)
+        assert ping.result() == expected

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psycopg
@@ -55,7 +56,9 @@ def fill(disk: Path, *, leave_mib: int) -> None:
     filler = disk / "filler"
     filler.unlink(missing_ok=True)
     with filler.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - leave_mib * MIB)
+        while (excess := shutil.disk_usage(disk).free - leave_mib * MIB) > 0:
+            with suppress(OSError):  # PostgreSQL has taken some of the space since it was measured.
+                os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), excess)
 
 
 async def assert_nothing_is_lost(

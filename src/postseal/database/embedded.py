@@ -15,6 +15,7 @@ import re
 import secrets
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -47,11 +48,15 @@ MIN_BUFFERS_MB = 16
 COMMAND_SECONDS = 120
 POLL_SECONDS = 0.02
 CHECK_SECONDS = 1.0
+PING_SECONDS = 2.0
 UNRESPONSIVE_SECONDS = 45  # a running server that refuses connections for this long has failed
 START_SECONDS = 60
 RECOVERY_SECONDS = 900  # replaying 2 GB of write-ahead log takes minutes on a slow disk
 STOP_SECONDS = 60
 MAX_SOCKET_PATH_BYTES = 103  # the limit on macOS; Linux allows 107
+
+STARTUP_MESSAGE = b"\0\3\0\0user\0postgres\0\0"  # version 3.0 of PostgreSQL's protocol
+CANNOT_CONNECT_NOW = b"\0C57P03\0"  # the SQLSTATE field of an error response
 
 BUFFERS_VARIABLE = "POSTSEAL_PG_BUFFERS_MB"
 FOLDER_VARIABLE = "POSTSEAL_PG_BIN"
@@ -355,8 +360,21 @@ def stop_postmaster(home: Home, pid: int | None = None) -> bool:
 
 
 def ping(home: Home) -> pq.Ping:
-    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE."""
-    return pq.Ping(pq.PGconn.ping(make_conninfo(home.dsn, dbname="postgres", connect_timeout=2).encode()))
+    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE.
+
+    psycopg's own ping holds the GIL while it waits and while it hashes the password, which stops the event loop.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX) as server:
+            server.settimeout(PING_SECONDS)
+            server.connect(str(home.run / f".s.PGSQL.{PORT}"))
+            server.sendall((4 + len(STARTUP_MESSAGE)).to_bytes(4) + STARTUP_MESSAGE)
+            answer = server.recv(1024)
+    except OSError:
+        return pq.Ping.NO_RESPONSE
+    if CANNOT_CONNECT_NOW in answer:
+        return pq.Ping.REJECT
+    return pq.Ping.OK if answer else pq.Ping.NO_RESPONSE
 
 
 def server_lives(home: Home) -> bool:
