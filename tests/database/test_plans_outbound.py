@@ -225,6 +225,18 @@ def test_statements_probe_their_indexes(database: Access):
         assert not {kind for kind in plan.types if "Join" in kind or kind == "Hash"}, name
 
 
+@pytest.mark.parametrize("random_page_cost", ["4", "1.1"])
+def test_keys_are_found_by_their_index_when_it_is_taller_than_the_primary_key(
+    access: Access, random_page_cost: LiteralString
+):
+    """After a first broadcast, the statistics say that each destination has one delivery."""
+    with as_owner(access) as owner:
+        owner.execute(FILL.format(tenants=1, destinations=150, deliveries=1).encode())
+        owner.execute(f"ALTER INDEX {KEY[0]} SET (fillfactor = 10); REINDEX INDEX {KEY[0]}".encode())
+    plan = planned(access, FIND_EXISTING, f"SET LOCAL random_page_cost = {random_page_cost}; {SET_BOUNDS_AND_PLANS}")
+    assert KEY[0] in [node.get("Index Name") for node in plan.nodes]
+
+
 def test_tenants_with_intents_are_found_by_index(database: Access):
     """The query reads each tenant's first due intent of either kind."""
     plan = planned(database, TENANTS_WITH_INTENTS)

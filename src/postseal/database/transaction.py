@@ -54,7 +54,13 @@ SET_PLANS: LiteralString = """
        set_config('plan_cache_mode', 'force_generic_plan', true),
        set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true),
        set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+       set_config('random_page_cost', '4', true), set_config('cpu_operator_cost', '0.0005', true),
        set_config('jit', 'off', true)
+"""
+"""Planner options for statements that must probe an index once per row, whatever the statistics say.
+
+The planner treats costs within 1% as equal. With the default costs, one more level in the right index exceeds that
+margin, and the planner reads a whole stream through a flatter index. The costs here keep three levels within it.
 """
 # Combined, because every extra statement adds latency to a group of one envelope.
 SET_BOUNDS_AND_PLANS: LiteralString = f"{SET_BOUNDS}, {SET_PLANS}"
