@@ -34,7 +34,7 @@ from bench.rig import (
     serving,
     workplace,
 )
-from postseal.registry.feed import FeedPage
+from postseal.feed.events import FeedPage
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 from postseal.wire.identity import generate_credential
 

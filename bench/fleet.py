@@ -15,11 +15,11 @@ import psycopg
 from bench.rig import database, publish, workplace
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery import alerts
 from postseal.delivery.enqueue import outbox_of
+from postseal.fleet import alerts
+from postseal.fleet.health import DeviceQuery, DeviceStatus, list_devices, show_device
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import DeviceName
-from postseal.registry.fleet import DeviceQuery, DeviceStatus, list_devices, show_device
 from postseal.registry.operation import Operator
 from postseal.registry.presence import Presence
 from postseal.settings import Settings

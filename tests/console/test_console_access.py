@@ -216,7 +216,7 @@ def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant)
     visitor = site.sign_in(site.link(tenant.name, read_only=True))
     assert visitor.post(tenant.base + RETIRE).status == 403
     assert visitor.get(sample.base + "now").status == 404
-    assert visitor.get(tenant.base + "operations/fleet.show_device?device=!").status == 400
+    assert visitor.get(tenant.base + "operations/health.show_device?device=!").status == 400
     query = "SELECT reason FROM audit_events WHERE tenant = %s AND outcome = 'refused' AND account = 'os:ada'"
     until(lambda: set(tenant.sql(query)) == {"role_forbidden", "not_found", "request_invalid"})
 

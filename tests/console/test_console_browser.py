@@ -315,7 +315,7 @@ def test_page_and_filter_a_list(page: Page, sample: Tenant, monkeypatch: pytest.
 
 
 def test_show_details_and_leave_an_error_page(page: Page, sample: Tenant):
-    page.goto(sample.base + "operations/fleet.show_device")
+    page.goto(sample.base + "operations/health.show_device")
     page.locator("#field-device").fill("valve")
     follow(page, page.get_by_role("button", name="Show"))
     expect(page.locator(".report .facts").first).to_contain_text("valve")

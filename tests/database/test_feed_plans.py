@@ -8,6 +8,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.exchange import Statement
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
+from postseal.feed import events
 from postseal.registry import feed
 
 FILL = """
@@ -19,7 +20,7 @@ INSERT INTO feed_ranges SELECT 't', 'p', n, 1000, n, n, '2020-01-01', false FROM
 INSERT INTO feeds VALUES ('t', 'p', 4000);
 """
 ARGUMENTS = {
-    feed.READ_RANGES: {
+    events.READ_RANGES: {
         "tenant": "t",
         "project": "p",
         "after": 2000,
@@ -28,7 +29,7 @@ ARGUMENTS = {
         "partition": 1,
         "partitions": 2,
     },
-    feed.READ_EVENTS: {"tenant": "t", "streams": "{1000,1000}", "sequences": "{2000,2001}", "max_bytes": 1},
+    events.READ_EVENTS: {"tenant": "t", "streams": "{1000,1000}", "sequences": "{2000,2001}", "max_bytes": 1},
     feed.TRIM: {"tenant": "", "project": "", "feeds": 5, "most": 5, "min_age": "1 day"},
 }
 

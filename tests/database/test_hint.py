@@ -6,7 +6,7 @@ import pytest
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.ingest.read import MAX_HINT_BYTES, listen, send_hint
+from postseal.feed.polls import MAX_HINT_BYTES, listen, send_hint
 
 pytestmark = pytest.mark.anyio
 

@@ -8,12 +8,13 @@ import pytest
 from plane import PROJECT, Opened, Plane, running_plane, send, set_url
 
 from postseal.database.pool import Database, Part
-from postseal.delivery.rejected_events import EventsToRetry, list_rejected_events, retry_rejected_events
 from postseal.device import Device, Reject, client, report
 from postseal.errors import AdminError
-from postseal.registry import fleet, kinds, presence
+from postseal.fleet import health
+from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
+from postseal.fleet.rejected_events import EventsToRetry, list_rejected_events, retry_rejected_events
+from postseal.registry import kinds, presence
 from postseal.registry.devices import DeviceName
-from postseal.registry.fleet import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
 from postseal.registry.kind_schemas import infer_schema
 from postseal.registry.operation import Operator, Request
 from postseal.settings import Settings
@@ -31,7 +32,7 @@ def report_every_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
 
 
-def shown(plane: Plane) -> fleet.Device:
+def shown(plane: Plane) -> health.Device:
     return plane.operate(show_device, SENSOR)
 
 

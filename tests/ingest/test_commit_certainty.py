@@ -23,8 +23,8 @@ from postseal.database.access import Access
 from postseal.database.exchange import Statement
 from postseal.database.transaction import BEGINNING, SET_BOUNDS_AND_PLANS, STATEMENT_TIMEOUT
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.feed.polls import LongPolls
 from postseal.ingest import commit, store
-from postseal.ingest.read import LongPolls
 from postseal.registry.feed import FeedKey
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings

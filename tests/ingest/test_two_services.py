@@ -9,7 +9,8 @@ import pytest
 from fleet import Device, enrol, stored
 from postseal.database.access import Access
 from postseal.errors import Outcome, Receipt, Verdict
-from postseal.registry.feed import FeedKey, FeedReader
+from postseal.feed.events import FeedReader
+from postseal.registry.feed import FeedKey
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 

@@ -19,10 +19,9 @@ from standardwebhooks import Webhook
 from fleet import Device, as_owner, enrol
 from outgoing import audited
 from postseal.database.access import Access
-from postseal.delivery import pusher, webhooks
-from postseal.delivery.pusher import DueWebhook, Pusher, choose
 from postseal.errors import AdminError, Refused
-from postseal.registry import subscriptions
+from postseal.feed import pusher, subscriptions, webhooks
+from postseal.feed.pusher import DueWebhook, Pusher, choose
 from postseal.registry.operation import Operation, Operator
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service

@@ -8,9 +8,10 @@ import pytest
 from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
 from postseal.errors import Refused
+from postseal.feed.events import FeedPage, FeedReader
 from postseal.recovery.backup import back_up, restore
 from postseal.recovery.invariants import CHECKS
-from postseal.registry.feed import FeedKey, FeedPage, FeedReader
+from postseal.registry.feed import FeedKey
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 

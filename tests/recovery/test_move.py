@@ -25,6 +25,7 @@ from postseal.delivery.enqueue import Enqueued
 from postseal.delivery.push.secrets import load_deployment_key
 from postseal.delivery.sweep import composed_sweep
 from postseal.errors import AdminError, Reason, Receipt, Refusal, Unavailable
+from postseal.feed.events import FeedReader
 from postseal.ingest import commit
 from postseal.recovery import move
 from postseal.recovery.backup import back_up, restore
@@ -32,7 +33,7 @@ from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.verify import verify
 from postseal.registry import counters
 from postseal.registry.authentication import TokenVerifier
-from postseal.registry.feed import FeedKey, FeedReader
+from postseal.registry.feed import FeedKey
 from postseal.registry.tenants import NewProject, create_project
 from postseal.service.compose import running_service
 from postseal.service.worker import composed_worker

@@ -12,10 +12,10 @@ from fleet import add_key, as_owner, enrol, issue, local_operator
 from outgoing import delivery_request, new_destination, new_tenant, signing_key
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery import alerts
-from postseal.delivery.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.errors import AdminError, Refused
+from postseal.fleet import alerts
+from postseal.fleet.alerts import AlertFeedQuery, AlertQuery, AlertWebhook, Evaluator
 from postseal.registry.operation import Operator, Request
 from postseal.settings import Settings
 from postseal.wire import ed25519

@@ -13,15 +13,13 @@ from outgoing import Destination, new_destination
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.delivery import destinations
-from postseal.delivery.destination_secrets import DestinationSecret
+from postseal.delivery.destination_secrets import MAX_SECRETS, DestinationSecret, Schemes
 from postseal.delivery.destinations import (
-    MAX_SECRETS,
     MAX_SKIPPED,
     DestinationChange,
     DestinationName,
     DestinationsQuery,
     NewDestination,
-    Schemes,
     SecretRotation,
     Skip,
 )

@@ -10,6 +10,7 @@ from fleet import as_owner, enrol, local_operator
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import AdminError, Reason
+from postseal.fleet.health import DeviceQuery, list_devices
 from postseal.registry import keys
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.authentication import Role, TokenVerifier
@@ -22,7 +23,6 @@ from postseal.registry.credentials import (
     revoke_credential,
 )
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, retire_device
-from postseal.registry.fleet import DeviceQuery, list_devices
 from postseal.registry.keys import KeyName, KeysQuery
 from postseal.registry.operation import Operator, Request
 from postseal.registry.streams import NewFloor, StreamName, StreamQuery, list_streams, raise_floor, show_stream

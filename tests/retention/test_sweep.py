@@ -18,7 +18,7 @@ from postseal.database.pool import Connection
 from postseal.delivery import sweep as sql
 from postseal.delivery.sweep import Counts, Swept, composed_sweep, running_sweep
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable
-from postseal.ingest.read import ClosedRange, EnvelopeRow, read_page
+from postseal.feed.streams import ClosedRange, EnvelopeRow, read_page
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.retention import NewHold, Release, place_hold, release_hold
 from postseal.service.compose import Service

@@ -20,7 +20,7 @@ from postseal.consumer import feed as feed_module
 from postseal.device import http
 from postseal.device.http import HttpClient, Response
 from postseal.errors import RequestLost
-from postseal.registry.feed import FeedReader
+from postseal.feed.events import FeedReader
 from postseal.wire import ed25519
 from until import until
 

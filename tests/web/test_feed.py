@@ -18,9 +18,11 @@ from fleet import as_owner, enrol, payload_of
 from postseal.database import arrays
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery.sweep import composed_sweep
-from postseal.ingest import read, store
+from postseal.feed import polls, subscriptions
+from postseal.feed.events import CLOUDEVENTS
+from postseal.ingest import store
 from postseal.recovery.invariants import CHECKS
-from postseal.registry import feed, subscriptions
+from postseal.registry import feed
 from postseal.registry.authentication import Authenticator
 from postseal.settings import Settings
 from until import until, until_async, waits_for_lock
@@ -46,8 +48,8 @@ def test_an_event_has_its_data_and_on_request_its_envelope(project: Project):
     assert project.get("events?envelope=true").document["items"] == [item | {"envelope": json.loads(body)}]
 
     project.operate("projects/apollo/streams/a/raise-floor", floor=9, reason="lost", force=True)
-    answer = project.get("events?envelope=true", accept=feed.CLOUDEVENTS)
-    assert (answer.headers["content-type"], answer.headers["postseal-next"]) == (feed.CLOUDEVENTS, "2")
+    answer = project.get("events?envelope=true", accept=CLOUDEVENTS)
+    assert (answer.headers["content-type"], answer.headers["postseal-next"]) == (CLOUDEVENTS, "2")
     event, closed = json.loads(answer.body)
     assert (event["id"], event["type"], event["data"]) == (payload["eventId"], "heartbeat", payload["data"])
     assert (event["specversion"], event["time"][-1], event["envelope"]) == ("1.0", "Z", body.decode())
@@ -74,7 +76,7 @@ def test_events_behind_a_gap_appear_when_it_is_filled_closed_or_retired(project:
 def test_filters_and_page_bounds_neither_skip_nor_repeat(
     project: Project, monkeypatch: pytest.MonkeyPatch, bound: str, value: int
 ):
-    monkeypatch.setattr(feed, bound, value)
+    monkeypatch.setattr(f"postseal.feed.events.{bound}", value)
     project.send(project.a, 1, 2, 3)
     project.send(project.b, 1, 2, data=TASK)
     project.send(project.a, 4, data=TASK)
@@ -121,15 +123,15 @@ def test_a_later_position_is_not_visible_before_an_earlier_one(project: Project,
 
 
 def test_a_long_poll_wakes_for_its_selection_in_any_process(project: Project, monkeypatch: pytest.MonkeyPatch):
-    is_waiting, read_heads = threading.Event(), read.read_heads
+    is_waiting, read_heads = threading.Event(), polls.read_heads
 
     async def spy(*arguments: Any) -> Any:
         heads = await read_heads(*arguments)
         is_waiting.set()
         return heads
 
-    monkeypatch.setattr(read, "read_heads", spy)
-    monkeypatch.setattr(read, "POLL_S", 600.0)
+    monkeypatch.setattr(polls, "read_heads", spy)
+    monkeypatch.setattr(polls, "POLL_S", 600.0)
     with running_site(project.site.access, Settings(), device=project.a) as other, ThreadPoolExecutor(1) as pool:
         reader = replace(project, site=other)
         for sequence, writer in enumerate((reader, project), 1):

@@ -9,7 +9,7 @@ from served import Site
 from wire import Answer, get, post
 
 from fleet import Device, as_owner, enrol, issue
-from postseal.ingest import read as reading
+from postseal.feed import streams as reading
 from postseal.registry.streams import Stream, describe_page
 from postseal.rules.stream import Cursor, StreamKey
 from postseal.wire import ed25519

@@ -18,9 +18,9 @@ from fleet import Device, as_owner, enrol, issue
 from postseal.database.access import Access
 from postseal.database.migrate import read_passwords
 from postseal.database.transaction import Connection
+from postseal.feed import polls
+from postseal.feed.polls import channel_of, read_positions
 from postseal.http import ingest
-from postseal.ingest import read
-from postseal.ingest.read import channel_of, read_positions
 from postseal.registry import authentication
 from postseal.rules.stream import StreamKey
 from postseal.settings import Settings
@@ -54,14 +54,14 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> Looks:
         done.put(Look(time.monotonic(), [stream.stream for stream in wanted]))
         return reached
 
-    monkeypatch.setattr(read, "read_positions", look)
+    monkeypatch.setattr(polls, "read_positions", look)
     return done
 
 
 @pytest.fixture
 def rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make polling too infrequent to wake a reader during the test."""
-    monkeypatch.setattr(read, "POLL_S", POLL_S)
+    monkeypatch.setattr(polls, "POLL_S", POLL_S)
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ def test_reader_falls_back_to_polling_without_notifications(access: Access, cons
 def test_readers_of_one_stream_share_one_poll(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read, "POLL_S", 0.4)
+    monkeypatch.setattr(polls, "POLL_S", 0.4)
     with running_site(access, Settings()) as site, contextlib.ExitStack() as stack:
         readers = [stack.enter_context(site.client()) for _ in range(READERS)]
         for reader in readers:
@@ -243,10 +243,10 @@ def test_revocation_ends_a_long_poll_within_the_cache_lifetime(
 @pytest.mark.parametrize("hint", ["x", "1", "1:", "1:2:3", "1:2,", "1:" + "9" * 5000])
 def test_malformed_notification_is_detected(hint: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        read.decode_hint(hint)
+        polls.decode_hint(hint)
 
 
 def test_notification_carries_positions_only_if_they_fit() -> None:
     few = {"1": 5, "acme/apollo": 9_007_199_254_740_991}
-    assert read.decode_hint(read.encode_hint(few)) == few
-    assert read.decode_hint(read.encode_hint(dict.fromkeys(range(1000), 1 << 50))) == {}
+    assert polls.decode_hint(polls.encode_hint(few)) == few
+    assert polls.decode_hint(polls.encode_hint(dict.fromkeys(range(1000), 1 << 50))) == {}

@@ -14,7 +14,8 @@ from postseal.cli.operations import NotStarted, RemoteService
 from postseal.cli.output import echo, print_json, say, text
 from postseal.database.pool import Connection, Database, Part
 from postseal.errors import Unavailable
-from postseal.registry.feed import FeedItem, FeedKey, FeedPage, FeedReader, Selection
+from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
+from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds
 from postseal.registry.streams import COLUMNS, stream_of
 from postseal.wire.envelope import MAX_INTEGER

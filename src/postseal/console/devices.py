@@ -8,9 +8,9 @@ from msgspec import Struct
 from postseal.console import deliveries, events
 from postseal.console.rendering import redirect
 from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
-from postseal.delivery.rejected_events import list_rejected_events
+from postseal.fleet import health
+from postseal.fleet.rejected_events import list_rejected_events
 from postseal.http.responses import Response
-from postseal.registry import fleet
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.devices import DeviceName
 from postseal.registry.keys import KeysQuery, list_keys
@@ -25,7 +25,7 @@ PREVIOUS: LiteralString = "SELECT max(device) AS device FROM devices WHERE tenan
 class DeviceQuery(Request):
     """A page of the devices whose names start with `search`."""
 
-    status: fleet.DeviceStatus | None = None
+    status: health.DeviceStatus | None = None
     search: NamePrefix = ""
     after: Id | None = None
 
@@ -39,15 +39,15 @@ async def list_page(visit: Visit, query: DeviceQuery) -> Page:
     after = query.after
     if query.search and not after:
         after = (await visit.fetch(_Previous, PREVIOUS, query))[0].device
-    request = fleet.DeviceQuery(project=visit.project, status=query.status, after=after, limit=PAGE_ROWS)
-    page = await visit.run(fleet.list_devices, request)
+    request = health.DeviceQuery(project=visit.project, status=query.status, after=after, limit=PAGE_ROWS)
+    page = await visit.run(health.list_devices, request)
     rows = [row for row in page.items if row.device.startswith(query.search)]
     return Page("devices.html", query=query, rows=rows, next=page.next if rows == page.items else None)
 
 
 async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
     """Show a device's status, stream, keys and timeline."""
-    device = await visit.run(fleet.show_device, name)
+    device = await visit.run(health.show_device, name)
     if visit.project not in device.projects:
         return redirect(f"/{visit.operator.tenant}/{device.projects[0]}/devices/{name.device}")
     return Page(

@@ -8,11 +8,11 @@ from msgspec import Struct
 from postseal.console.visit import LIMIT_TIME, PAGE_ROWS, Page, Visit
 from postseal.database.pool import Connection
 from postseal.database.transaction import SET_PLANS
-from postseal.delivery.webhooks import list_webhooks
 from postseal.errors import Reason, Refused
-from postseal.registry.feed import MAX_EVENTS, PAGE_BYTES, READ_EVENTS, KindFilter, Position
+from postseal.feed.events import MAX_EVENTS, PAGE_BYTES, READ_EVENTS, KindFilter, Position
+from postseal.feed.subscriptions import list_subscriptions
+from postseal.feed.webhooks import list_webhooks
 from postseal.registry.operation import Id, Request, Time, milliseconds
-from postseal.registry.subscriptions import list_subscriptions
 from postseal.wire import ed25519
 from postseal.wire.envelope import MAX_INTEGER, to_base64url, unwrap, wrap
 

@@ -8,9 +8,9 @@ from msgspec import Struct
 from postseal.console import deliveries, destinations
 from postseal.console.charts import PERIODS, History, Series
 from postseal.console.visit import Page, Visit
-from postseal.delivery.alerts import Alert, AlertKind
-from postseal.delivery.webhooks import list_webhooks
 from postseal.errors import Outcome, Reason, Unavailable
+from postseal.feed.webhooks import list_webhooks
+from postseal.fleet.alerts import Alert, AlertKind
 from postseal.registry.operation import Operator, Request
 from postseal.rules.delivery import Verdict
 

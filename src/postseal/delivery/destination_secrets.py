@@ -1,4 +1,4 @@
-"""Storage of the secrets that sign requests to destinations and webhooks.
+"""Storage and rotation of the secrets that sign requests to destinations and webhooks.
 
 Secrets are encrypted with the deployment key and shown once, when they are created. The database stores the key's
 fingerprint, so that a process with the wrong key file notices.
@@ -7,19 +7,26 @@ fingerprint, so that a process with the wrong key file notices.
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import LiteralString, NamedTuple
+from typing import Annotated, Final, Literal, LiteralString, NamedTuple
 from uuid import uuid4
 
 import psycopg
 import structlog
+from msgspec import Meta
 from psycopg import sql
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, load_deployment_key, make_secret
-from postseal.errors import StartupError, Unavailable
-from postseal.registry.operation import Operator, SecretResult
+from postseal.errors import AdminError, Reason, StartupError, Unavailable
+from postseal.registry.operation import Document, Operator, Result, SecretResult, View, doc
 from postseal.settings import Settings
+
+MAX_OVERLAP_HOURS: Final = 30 * 24
+MAX_SECRETS: Final = 8
+"""Secrets of a destination that can be valid at once. Each adds a signature to every request."""
+
+Schemes = Literal["v1", "v1a", "both"]
 
 _log = structlog.get_logger("postseal.destinations")
 
@@ -150,3 +157,69 @@ async def read_targets(connection: Connection, tenant: str, streams: Sequence[in
         if scheme is not None:
             target.secrets.append(EncryptedSecret(scheme, encrypted))
     return targets
+
+
+def expand_schemes(choice: Schemes) -> list[Scheme]:
+    """Return the schemes that a choice stands for."""
+    return [Scheme.V1, Scheme.V1A] if choice == "both" else [Scheme(choice)]
+
+
+def secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
+    """Describe secrets for an audit event."""
+    return [{"secret": secret.secret, "scheme": secret.scheme} for secret in secrets]
+
+
+def _parse_hours(text: str) -> int:
+    if not text.isdecimal() or int(text) > MAX_OVERLAP_HOURS:
+        raise ValueError(f"expected 0 to {MAX_OVERLAP_HOURS} hours")
+    return int(text) * 3600
+
+
+Overlap = Annotated[
+    int,
+    Meta(ge=0, le=MAX_OVERLAP_HOURS * 3600),
+    doc("How long old secrets stay valid. Default: a day.", option="--overlap-hours", metavar="N", parse=_parse_hours),
+]
+
+
+class NewSecrets(Result):
+    """New secrets, shown only once."""
+
+    secrets: list[DestinationSecret]
+
+
+LIST_SCHEMES: LiteralString = "SELECT scheme FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
+SET_EXPIRY: LiteralString = """
+UPDATE destination_secrets SET sign_until = least(sign_until, clock_timestamp() + make_interval(secs => %(overlap_s)s))
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND scheme = ANY(%(schemes)s)
+"""
+DELETE_ENDED: LiteralString = """
+DELETE FROM destination_secrets
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND sign_until <= clock_timestamp()
+"""
+
+
+async def replace_secrets(
+    operator: Operator, stream: int, choice: Schemes | None, overlap_s: int
+) -> list[DestinationSecret]:
+    """Rotate the secrets of a locked destination or webhook, by default in all its schemes. Raises `conflict`."""
+    if choice:
+        schemes = expand_schemes(choice)
+    else:
+        cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
+        schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
+    await operator.execute(SET_EXPIRY, overlap_s=overlap_s, stream=stream, schemes=[scheme.value for scheme in schemes])
+    secrets = await add_secrets(operator, stream, schemes)
+    await operator.execute(DELETE_ENDED, stream=stream)
+    if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
+        raise AdminError(
+            Reason.CONFLICT,
+            f"at most {MAX_SECRETS} secrets can be valid at once: wait until old ones expire, or use an overlap of 0",
+        )
+    return secrets
+
+
+def secrets_view(rotated: Document) -> View:
+    """Show the values with which the receiver verifies requests."""
+    labels = {"v1": "secret", "v1a": "publicKey"}
+    return {labels[each["scheme"]]: each["receiver"] for each in rotated["secrets"]}

@@ -1,6 +1,5 @@
 """Destinations, their health, secret rotation and test requests."""
 
-from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Annotated, Any, Final, Literal, LiteralString
 
@@ -9,12 +8,24 @@ from msgspec import Meta, Struct
 from postseal.database.pool import Connection
 from postseal.delivery import dead_letters, pending, relay
 from postseal.delivery.deliveries import DestinationName
-from postseal.delivery.destination_secrets import DestinationSecret, add_secrets, load_key, read_targets
+from postseal.delivery.destination_secrets import (
+    DestinationSecret,
+    NewSecrets,
+    Overlap,
+    Schemes,
+    add_secrets,
+    expand_schemes,
+    load_key,
+    read_targets,
+    replace_secrets,
+    secret_ids,
+    secrets_view,
+)
 from postseal.delivery.pending import IN_SCOPE, Scope, resume
 from postseal.delivery.push.addresses import MAX_URL_CHARACTERS, check_url
 from postseal.delivery.push.http import PushRequest
 from postseal.delivery.push.nats import NATS_URL, configured_sender
-from postseal.delivery.push.secrets import PROBE, DeploymentKey, Scheme, SecretUnusable
+from postseal.delivery.push.secrets import PROBE, DeploymentKey, SecretUnusable
 from postseal.delivery.queue import Mode, bring_forward
 from postseal.delivery.store import new_id
 from postseal.errors import AdminError, Reason, Unavailable
@@ -38,9 +49,6 @@ from postseal.rules.delivery import AttemptResult, Code
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID
 
-MAX_OVERLAP_HOURS: Final = 30 * 24
-MAX_SECRETS: Final = 8
-"""Secrets of a destination that can be valid at once. Each adds a signature to every request."""
 MAX_SKIPPED: Final = 1_000_000_000
 """Sequences per `skip`, so that a typo cannot exhaust the range."""
 SKIPPED: Final = "destination.skip"
@@ -50,7 +58,6 @@ MAX_TESTS_PER_TENANT: Final = 4
 
 PATH: Final = "/v1/admin/projects/{project}/destinations"
 
-Schemes = Literal["v1", "v1a", "both"]
 Url = Annotated[str, Meta(min_length=1, max_length=MAX_URL_CHARACTERS)]
 ReceiverUrl = Annotated[Url | None, doc("The receiver's URL, to which deliveries are pushed.", option="--webhook-url")]
 Unordered = Annotated[
@@ -534,77 +541,11 @@ async def skip_sequences(operator: Operator, request: Skip) -> Destination:
     return await _describe(operator, row.stream)
 
 
-def expand_schemes(choice: Schemes) -> list[Scheme]:
-    """Return the schemes that a choice stands for."""
-    return [Scheme.V1, Scheme.V1A] if choice == "both" else [Scheme(choice)]
-
-
-def secret_ids(secrets: Sequence[DestinationSecret]) -> list[dict[str, str]]:
-    """Describe secrets for an audit event."""
-    return [{"secret": secret.secret, "scheme": secret.scheme} for secret in secrets]
-
-
-def _parse_hours(text: str) -> int:
-    if not text.isdecimal() or int(text) > MAX_OVERLAP_HOURS:
-        raise ValueError(f"expected 0 to {MAX_OVERLAP_HOURS} hours")
-    return int(text) * 3600
-
-
-Overlap = Annotated[
-    int,
-    Meta(ge=0, le=MAX_OVERLAP_HOURS * 3600),
-    doc("How long old secrets stay valid. Default: a day.", option="--overlap-hours", metavar="N", parse=_parse_hours),
-]
-
-
 class SecretRotation(DestinationName):
     """The secrets to replace."""
 
     scheme: Annotated[Schemes | None, doc("Only this scheme. Default: all that the destination has.")] = None
     overlap_s: Overlap = 86_400
-
-
-class NewSecrets(Result):
-    """New secrets, shown only once."""
-
-    secrets: list[DestinationSecret]
-
-
-LIST_SCHEMES: LiteralString = "SELECT scheme FROM destination_secrets WHERE tenant = %(tenant)s AND stream = %(stream)s"
-SET_EXPIRY: LiteralString = """
-UPDATE destination_secrets SET sign_until = least(sign_until, clock_timestamp() + make_interval(secs => %(overlap_s)s))
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND scheme = ANY(%(schemes)s)
-"""
-DELETE_ENDED: LiteralString = """
-DELETE FROM destination_secrets
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND sign_until <= clock_timestamp()
-"""
-
-
-async def replace_secrets(
-    operator: Operator, stream: int, choice: Schemes | None, overlap_s: int
-) -> list[DestinationSecret]:
-    """Rotate the secrets of a locked destination or webhook, by default in all its schemes. Raises `conflict`."""
-    if choice:
-        schemes = expand_schemes(choice)
-    else:
-        cursor = await operator.connection.execute(LIST_SCHEMES, {"tenant": operator.tenant, "stream": stream})
-        schemes = sorted({Scheme(scheme) for (scheme,) in await cursor.fetchall()})
-    await operator.execute(SET_EXPIRY, overlap_s=overlap_s, stream=stream, schemes=[scheme.value for scheme in schemes])
-    secrets = await add_secrets(operator, stream, schemes)
-    await operator.execute(DELETE_ENDED, stream=stream)
-    if await operator.execute(LIST_SCHEMES, stream=stream) > MAX_SECRETS:
-        raise AdminError(
-            Reason.CONFLICT,
-            f"at most {MAX_SECRETS} secrets can be valid at once: wait until old ones expire, or use an overlap of 0",
-        )
-    return secrets
-
-
-def secrets_view(rotated: Document) -> View:
-    """Show the values with which the receiver verifies requests."""
-    labels = {"v1": "secret", "v1a": "publicKey"}
-    return {labels[each["scheme"]]: each["receiver"] for each in rotated["secrets"]}
 
 
 @operation(

@@ -23,16 +23,12 @@ from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
 from postseal.http.device import DeviceEndpoints
 from postseal.http.feed import FeedEndpoints
-from postseal.http.ingest import EnvelopeEndpoints, StreamEndpoints
+from postseal.http.ingest import EnvelopeEndpoints
 from postseal.http.openapi import reference_routes
-from postseal.http.request import (
-    BodyBudget,
-    InvalidRequest,
-    Request,
-    TrustedProxies,
-)
+from postseal.http.request import BodyBudget, InvalidRequest, Request, TrustedProxies
 from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
+from postseal.http.streams import StreamEndpoints
 from postseal.logs import where
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service

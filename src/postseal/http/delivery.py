@@ -28,6 +28,7 @@ from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, 
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
+from postseal.feed.streams import require_project
 from postseal.http import responses
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
@@ -47,7 +48,6 @@ from postseal.http.routing import (
     json_response,
     read_headers,
 )
-from postseal.ingest.read import require_project
 from postseal.limits import TimeSlice
 from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
 from postseal.registry.feed import FeedKey

@@ -8,8 +8,8 @@ from uuid import UUID
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.correlation import new_correlation_id
-from postseal.delivery.rejected_events import is_retry_due
 from postseal.errors import Reason, Refused, Unavailable
+from postseal.fleet.rejected_events import is_retry_due
 from postseal.http.request import Request
 from postseal.http.responses import Response
 from postseal.http.routing import (

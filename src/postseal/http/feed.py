@@ -11,6 +11,19 @@ from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
 from postseal.errors import Reason, Refused
+from postseal.feed import subscriptions
+from postseal.feed.events import (
+    CLOUDEVENTS,
+    MAX_PARTITIONS,
+    FeedPage,
+    FeedReader,
+    KindFilter,
+    Position,
+    Selection,
+    encode_cloudevents,
+)
+from postseal.feed.streams import require_project
+from postseal.feed.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.http.routing import (
     AUTHENTICATE_EVERY_S,
@@ -24,22 +37,9 @@ from postseal.http.routing import (
     json_body,
     json_response,
 )
-from postseal.ingest.read import require_project
-from postseal.registry import subscriptions
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
-from postseal.registry.feed import (
-    CLOUDEVENTS,
-    MAX_PARTITIONS,
-    FeedKey,
-    FeedPage,
-    FeedReader,
-    KindFilter,
-    Position,
-    Selection,
-    encode_cloudevents,
-)
+from postseal.registry.feed import FeedKey
 from postseal.registry.operation import DEFAULT_LIMIT, TENANT_HEADER, DeviceFilter, Limit, Request, Result, Uuid, doc
-from postseal.registry.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
 from postseal.service.compose import Service
 
 REREAD_S = 0.02

@@ -1,5 +1,5 @@
-"""Accepting envelopes and reading them back (protocol sections 4 to 6).
+"""Accepting envelopes (protocol sections 4 to 6).
 
 An envelope goes from `http/ingest.py` through `receive.py` (checks), `commit.py` (queue and decision) and `store.py`
-(SQL). Consumers read it through `read.py`.
+(SQL). Consumers read it through the package `feed`.
 """

@@ -1,4 +1,6 @@
-"""Records when devices were seen, what they sent and what they report. `fleet.py` derives their status from this.
+"""Records when devices were seen, what they sent and what they report.
+
+`fleet/health.py` derives their status from this.
 
 Requests are counted in memory. Each process writes its counts once a minute, so a crash or an outage loses some. No
 decision about an event or a delivery depends on them.

@@ -12,7 +12,6 @@ from functools import partial
 
 from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, READ_POOL_SIZE, Database, Part, connect
-from postseal.delivery import alerts
 from postseal.delivery.destination_secrets import load_key_at_start
 from postseal.delivery.enqueue import Enqueued, Outbox, outbox_of
 from postseal.delivery.failover import watched_database
@@ -20,8 +19,9 @@ from postseal.delivery.pull import PullQueue
 from postseal.delivery.push.http import Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.sweep import SWEEP_CONNECTIONS
+from postseal.feed.polls import LongPolls
+from postseal.fleet import alerts
 from postseal.ingest.commit import CommitConnection, Committer
-from postseal.ingest.read import LongPolls
 from postseal.ingest.receive import Inbox
 from postseal.ingest.store import ENVELOPE, Group
 from postseal.limits import Rate

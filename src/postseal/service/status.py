@@ -20,16 +20,16 @@ from postseal.database.pool import Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
-from postseal.delivery.pusher import Pusher
 from postseal.delivery.schedule import DUE_PUSHES
 from postseal.delivery.sweep import Sweeper
 from postseal.delivery.worker import Worker
 from postseal.errors import StartupError, Unavailable
+from postseal.feed import subscriptions
+from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
 from postseal.logs import where
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
-from postseal.registry import subscriptions
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings

@@ -8,17 +8,14 @@ from dataclasses import dataclass
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.delivery.destination_secrets import (
-    deployment_key_file,
-    load_key_at_start,
-)
+from postseal.delivery.destination_secrets import deployment_key_file, load_key_at_start
 from postseal.delivery.enqueue import Outbox, outbox_of
 from postseal.delivery.push.http import Sender
 from postseal.delivery.push.nats import configured_sender
-from postseal.delivery.pusher import Pusher
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
 from postseal.delivery.worker import PUSHES_PER_BATCH, BatchReport, Targets, Worker, WorkerConfig
+from postseal.feed.pusher import Pusher
 from postseal.limits import Rate
 from postseal.registry.signing_keys import SigningKeys
 from postseal.settings import Settings

@@ -22,8 +22,9 @@ from msgspec import Struct, structs
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.worker import Targets
+from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import where
-from postseal.registry.feed import CLOUDEVENTS, FeedItem, FeedKey, FeedReader, Selection, encode_cloudevents
+from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from postseal.settings import Settings
 

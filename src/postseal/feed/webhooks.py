@@ -8,13 +8,23 @@ from typing import Annotated, Final, Literal, LiteralString
 from msgspec import Meta, field
 
 from postseal.delivery import destinations
-from postseal.delivery.destination_secrets import add_secrets
-from postseal.delivery.destinations import NewSecrets, Overlap, Schemes, Url
+from postseal.delivery.destination_secrets import (
+    NewSecrets,
+    Overlap,
+    Schemes,
+    add_secrets,
+    expand_schemes,
+    replace_secrets,
+    secret_ids,
+    secrets_view,
+)
+from postseal.delivery.destinations import Url
 from postseal.errors import AdminError, Reason
-from postseal.registry import subscriptions
-from postseal.registry.feed import FeedKey, KindFilter
+from postseal.feed import subscriptions
+from postseal.feed.events import KindFilter
+from postseal.feed.subscriptions import NAMED, SubscriptionName, SubscriptionQuery, SubscriptionSettings, Target
+from postseal.registry.feed import FeedKey
 from postseal.registry.operation import DeviceFilter, Operator, Result, doc, operation
-from postseal.registry.subscriptions import NAMED, SubscriptionName, SubscriptionQuery, SubscriptionSettings, Target
 
 PATH: Final = "/v1/admin/projects/{project}/webhooks"
 
@@ -59,7 +69,7 @@ async def _lock(operator: Operator, name: SubscriptionName) -> int:
     status=201,
     errors=[Reason.CONFLICT, Reason.POSITION_LOST],
     command="webhook create TENANT PROJECT SUBSCRIPTION",
-    show=destinations.secrets_view,
+    show=secrets_view,
 )
 async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
     """Push a subscription to a URL. The secrets are shown only once.
@@ -73,9 +83,9 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
     if not await operator.execute(INSERT, request):
         raise AdminError(Reason.CONFLICT, f"subscription {name!r} has a webhook: use `postseal webhook change`")
     await operator.execute(FENCE_READER + NAMED, request)
-    secrets = await add_secrets(operator, await _lock(operator, request), destinations.expand_schemes(request.scheme))
+    secrets = await add_secrets(operator, await _lock(operator, request), expand_schemes(request.scheme))
     # A URL can contain a token, so no audit event has it.
-    await operator.audit("webhook.create", feed.project, subscription=name, secrets=destinations.secret_ids(secrets))
+    await operator.audit("webhook.create", feed.project, subscription=name, secrets=secret_ids(secrets))
     return NewSecrets(secrets)
 
 
@@ -187,12 +197,12 @@ class WebhookRotation(SubscriptionName):
     PATH + "/{subscription}/rotate-secret",
     errors=[Reason.CONFLICT],
     command="webhook rotate-secret TENANT PROJECT SUBSCRIPTION",
-    show=destinations.secrets_view,
+    show=secrets_view,
 )
 async def rotate_webhook_secret(operator: Operator, request: WebhookRotation) -> NewSecrets:
     """Create new secrets, shown only once. During the overlap, the old secrets also sign each request."""
-    secrets = await destinations.replace_secrets(operator, await _lock(operator, request), None, request.overlap_s)
-    detail = {"secrets": destinations.secret_ids(secrets), "overlapSeconds": request.overlap_s}
+    secrets = await replace_secrets(operator, await _lock(operator, request), None, request.overlap_s)
+    detail = {"secrets": secret_ids(secrets), "overlapSeconds": request.overlap_s}
     await operator.audit("webhook.rotate-secret", request.project, subscription=request.subscription, **detail)
     return NewSecrets(secrets)
 

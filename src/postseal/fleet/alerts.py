@@ -21,10 +21,11 @@ from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
 from postseal.errors import AdminError, Reason, Refused
+from postseal.fleet import health
+from postseal.fleet.health import DeviceStatus
 from postseal.logs import where
 from postseal.periodic import repeating
-from postseal.registry import fleet, signing_keys
-from postseal.registry.fleet import DeviceStatus
+from postseal.registry import signing_keys
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
     Id,
@@ -65,7 +66,7 @@ class AlertKind(StrEnum):
     NO_PROGRESS = "no_progress"
 
 
-# These queries return a device and a project, like the queries in `fleet.py`.
+# These queries return a device and a project, like the queries in `health.py`.
 
 # After a normal rotation the device signs with its new key, and the end of the old key is harmless.
 DEVICE_KEY_ENDS: LiteralString = """
@@ -79,8 +80,8 @@ WHERE tenant = %(tenant)s AND accept_until BETWEEN now() AND now() + interval '3
       WHERE o.tenant = k.tenant AND o.device = k.device
   )
 """
-DEVICE_DISK_LOW: LiteralString = f"{fleet.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
-OUTBOX_STALLED: LiteralString = f"""{fleet.SEEN}
+DEVICE_DISK_LOW: LiteralString = f"{health.SEEN} AND disk_free_bytes < 100 * 1024 * 1024"
+OUTBOX_STALLED: LiteralString = f"""{health.SEEN}
 AND waiting > 0 AND greatest(oldest_waiting_at, last_event_at) < reported_at - interval '15 minutes'
 """
 # The whole fleet can fall silent at once, so streams are looked up only if the query does not name the project.
@@ -146,7 +147,7 @@ CREDENTIAL_ENDS: LiteralString = """
 SELECT CASE WHEN cardinality(projects) = 1 THEN projects[1] ELSE '' END, 'credential/' || credential_id,
        concat('of ', role, ' ', account, ' expires at ', to_char(expires_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MIZ'))
 FROM credentials c WHERE tenant = %(tenant)s AND device IS NULL AND expires_at > now() - interval '7 days' AND {soon}
-""".replace("{soon}", fleet.EXPIRES_SOON)
+""".replace("{soon}", health.EXPIRES_SOON)
 SIGNING_KEY_ENDS: LiteralString = """
 SELECT '', 'key/' || keyid, 'is about to expire, and the tenant has no active signing key' FROM signing_keys
 WHERE tenant = %(tenant)s AND accept_until < now() + interval '3 days'
@@ -165,12 +166,14 @@ class Rule(Struct, frozen=True):
 
 RULES: Final = (
     # The delay lets devices return after an outage of the service.
-    Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", fleet.SILENT)], delay_s=180),
-    Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", fleet.CLONED)]),
-    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *fleet.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
+    Rule(AlertKind.DEVICE_SILENT, [_about_devices("is silent", health.SILENT)], delay_s=180),
+    Rule(AlertKind.DEVICE_CLONED, [_about_devices("was cloned, or restored from a backup", health.CLONED)]),
+    Rule(AlertKind.DEVICE_BLOCKED, [_about_devices("cannot send", *health.QUERIES[DeviceStatus.BLOCKED])], delay_s=180),
     Rule(AlertKind.DESTINATION_FAILING, [DESTINATION_FAILS, WEBHOOK_FAILS], delay_s=300),
     Rule(AlertKind.DEAD_LETTERS, [HAS_DEAD_LETTERS]),
-    Rule(AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", fleet.EXPIRING), CREDENTIAL_ENDS]),
+    Rule(
+        AlertKind.CREDENTIAL_EXPIRING, [_about_devices("must renew its credential", health.EXPIRING), CREDENTIAL_ENDS]
+    ),
     Rule(AlertKind.KEY_EXPIRING, [_about_devices("uses a key that ends soon", DEVICE_KEY_ENDS), SIGNING_KEY_ENDS]),
     Rule(AlertKind.DISK_LOW, [_about_devices("has less than 100 MiB free", DEVICE_DISK_LOW), DATABASE_DISK_LOW]),
     Rule(
@@ -304,7 +307,7 @@ class Evaluator:
 
     async def _apply(self, operator: Operator, rule: Rule) -> None:
         await operator.execute(LOCK_FEED)
-        scope, kind = await fleet.open_scope(operator), rule.kind.value
+        scope, kind = await health.open_scope(operator), rule.kind.value
         observe = OBSERVE.replace("{query}", " UNION ALL ".join(rule.queries))
         await operator.execute(observe, kind=kind, scope=scope, is_disk_low=self._is_disk_low(), limit=MAX_CHANGES)
         await operator.execute(ANNOUNCE, kind=kind, delay_s=rule.delay_s, resolve_after_s=RESOLVE_AFTER_S)

@@ -10,7 +10,8 @@ from msgspec import Meta, Struct, field, structs
 
 from postseal.database.pool import Connection
 from postseal.errors import Reason, Refused
-from postseal.registry.feed import MAX_PARTITIONS, FeedKey, KindFilter, Position, Selection, read_heads
+from postseal.feed.events import MAX_PARTITIONS, KindFilter, Position, Selection
+from postseal.registry.feed import FeedKey, read_heads
 from postseal.registry.operation import (
     DeviceFilter,
     Id,

@@ -1,0 +1,1 @@
+"""Accepted events on their way to consumers: reads, long polls, subscriptions and webhooks."""

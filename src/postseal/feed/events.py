@@ -1,0 +1,303 @@
+"""Reading a project's feed (protocol section 10). `registry/feed.py` assigns its positions.
+
+A restore can give a position to another event. Each item therefore has a `check`: the time at which its range was
+appended. A reader sends the check back with its position, and a mismatch is refused.
+"""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from itertools import islice
+from typing import Annotated, Any, Final, Literal, LiteralString, NamedTuple
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType
+
+from postseal.database import arrays
+from postseal.database.exchange import Call, Statement
+from postseal.database.pool import Connection, Database
+from postseal.database.transaction import beginning, in_one_exchange
+from postseal.errors import Reason, Refused
+from postseal.registry.authentication import BYTES_A_PERMIT
+from postseal.registry.feed import FeedKey
+from postseal.registry.operation import DEFAULT_LIMIT, EPOCH, Result, doc
+from postseal.wire.envelope import MAX_INTEGER, wrap
+
+CLOUDEVENTS: Final = "application/cloudevents-batch+json"
+PAGE_BYTES = 1024 * 1024
+"""A page ends with the event that brings the payloads read to this size."""
+MAX_EVENTS = 1_000
+"""Maximum events that one read scans when it filters by kind."""
+MAX_RANGES = 5_000
+"""Maximum ranges that one read scans when it filters by device or partition."""
+RANGES_PER_PERMIT = 32
+MAX_PARTITIONS: Final = 64
+
+Position = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
+KindFilter = Annotated[
+    Annotated[str, Meta(pattern=r"^[!-~]+\Z", max_length=128)] | None, doc("Only events of this kind.")
+]
+
+
+class FeedItem(Result):
+    """An `event`, an event whose payload has `expired`, or the `closed` range `sequence` to `lastSequence`.
+
+    A `trimmed` item stands for all positions up to its own, which were removed after their payloads expired.
+    """
+
+    position: int
+    type: Literal["event", "expired", "closed", "trimmed"]
+    check: str
+    device: str | UnsetType = UNSET
+    sequence: int | UnsetType = UNSET
+    last_sequence: int | UnsetType = UNSET
+    event_id: str | UnsetType = UNSET
+    event_identity: str | UnsetType = UNSET
+    accepted_at_ms: int | UnsetType = UNSET
+    issued_at_ms: int | UnsetType = UNSET
+    kind: str | UnsetType = UNSET
+    data: Annotated[Any, Meta(extra_json_schema={"type": "object"})] = UNSET
+    envelope: Annotated[Any, Meta(extra_json_schema={"$ref": "#/components/schemas/Envelope"})] = UNSET
+
+
+class FeedPage(Result):
+    """Items in order. Continue with `after=next` and `check`. More follows if `next` is below `head`."""
+
+    items: list[FeedItem]
+    next: int
+    check: str
+    head: int
+
+
+class Selection(Struct, frozen=True):
+    """The part of a feed to read. `partition` counts from 1."""
+
+    device: str | None = None
+    kind: str | None = None
+    partition: int = 1
+    partitions: int = 1
+
+
+EVERYTHING: Final = Selection()
+
+
+class _Range(NamedTuple):
+    first_position: int
+    last_position: int
+    check: str
+    is_selected: bool
+    device: str
+    stream: int
+    first_sequence: int
+    last_sequence: int
+    is_closed: bool
+
+    def item(self, position: int) -> FeedItem:
+        if self.is_closed:
+            return FeedItem(position, "closed", self.check, self.device, self.first_sequence, self.last_sequence)
+        return FeedItem(
+            position, "event", self.check, self.device, self.first_sequence + position - self.first_position
+        )
+
+
+# The scan starts with the range that contains `after`, to compare its check. The first and last ranges are returned
+# even if they are not selected, because they show what the scan has covered. One statement reads the head and the
+# ranges, so that they agree.
+READ_RANGES: LiteralString = """
+WITH scanned AS MATERIALIZED (
+    SELECT * FROM feed_ranges
+    WHERE tenant = %(tenant)s::text AND project = %(project)s::text AND last_position >= %(after)s::bigint
+    ORDER BY last_position LIMIT %(limit)s::bigint
+), matched AS (
+    SELECT r.*, s.producer,
+           %(device)s::text IN ('', s.producer) AND (%(partitions)s::bigint = 1 OR %(partition)s::bigint = 1 + mod(
+               ('x' || left(encode(sha256(s.producer::bytea), 'hex'), 4))::bit(16)::int, %(partitions)s::bigint
+           )) AS selected
+    FROM scanned r
+    CROSS JOIN LATERAL (
+        SELECT producer FROM streams s WHERE s.tenant = r.tenant AND s.stream BETWEEN r.stream AND r.stream
+        ORDER BY s.stream LIMIT 1
+    ) AS s
+)
+SELECT f.head, last_position - CASE WHEN closed THEN 0 ELSE last_sequence - first_sequence END, last_position,
+       encode(timestamptz_send(appended_at), 'hex'), selected, producer, stream, first_sequence, last_sequence, closed
+FROM feeds f
+LEFT JOIN matched ON selected
+     OR last_position IN ((SELECT min(last_position) FROM scanned), (SELECT max(last_position) FROM scanned))
+WHERE f.tenant = %(tenant)s::text AND f.project = %(project)s::text
+ORDER BY last_position
+"""
+
+# An expired payload is hidden even before the sweep deletes it, unless the tenant has a legal hold. `octet_length` does
+# not fetch a large payload, so the rows beyond `max_bytes` cost only their index probes.
+READ_EVENTS: LiteralString = """
+SELECT event_id::text, event_identity, floor(extract(epoch FROM accepted_at) * 1000)::bigint, keyid, payload, signature
+FROM (
+    SELECT *, sum(octet_length(payload)) OVER earlier AS earlier_bytes
+    FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) WITH ORDINALITY AS w (stream, sequence, number)
+    LEFT JOIN LATERAL (
+        SELECT event_id, event_identity, accepted_at, keyid FROM identities i
+        WHERE i.tenant = %(tenant)s::text AND i.stream = w.stream AND i.sequence BETWEEN w.sequence AND w.sequence
+        ORDER BY i.sequence LIMIT 1
+    ) AS i ON true
+    LEFT JOIN LATERAL (
+        SELECT payload, signature, expires_at FROM payloads p
+        WHERE p.tenant = %(tenant)s::text AND p.stream = w.stream AND p.sequence = w.sequence LIMIT 1
+    ) AS p ON coalesce(now() < expires_at, true) OR EXISTS (SELECT FROM holds WHERE tenant = %(tenant)s::text)
+    WINDOW earlier AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+) AS measured
+WHERE coalesce(earlier_bytes, 0) < %(max_bytes)s::bigint
+ORDER BY number
+"""
+_READ_RANGES = Statement(READ_RANGES)
+_READ_EVENTS = Statement(READ_EVENTS)
+
+
+class _Payload(Struct, rename="camel"):
+    issued_at_ms: int
+    data: Raw
+
+
+class _Data(Struct):
+    kind: str
+
+
+_PAYLOAD, _DATA = msgspec.json.Decoder(_Payload), msgspec.json.Decoder(_Data)
+
+
+class FeedReader:
+    """Reads a feed as the ingest role. The caller has authorised the project.
+
+    Methods raise Unavailable, and Refused (`position_lost`) for a position that a restore or a failover has undone.
+    """
+
+    def __init__(
+        self, database: Database, feed: FeedKey, selection: Selection = EVERYTHING, *, with_envelopes: bool = False
+    ) -> None:
+        self._database = database
+        self._feed = feed
+        self._selection = selection
+        self._with_envelopes = with_envelopes
+        self.permits = 0.0
+        """The cost of applying the selection, in permits of the rate limit."""
+
+    async def read(self, after: int, check: str = "", limit: int = DEFAULT_LIMIT) -> FeedPage:
+        """Return up to `limit` items that follow `after`. With a selection, a page before the head can be empty."""
+        selection = self._selection
+        candidates = MAX_EVENTS if selection.kind else limit
+        scanned = MAX_RANGES if selection.device else min(MAX_RANGES, candidates * selection.partitions)
+        head, ranges = await self._read_ranges(after, check, scanned + 1)
+        trimmed = ranges[0].first_position - 1 if ranges else head
+        if after < trimmed:
+            return FeedPage([FeedItem(trimmed, "trimmed", "")], trimmed, "", head)
+        if not ranges:
+            return FeedPage([], after, "", head)
+        end = ranges[-1]
+        if selection != EVERYTHING:
+            self.permits += min(scanned, end.last_position - after) / RANGES_PER_PERMIT
+
+        selected = (
+            (each.stream, each.item(position))
+            for each in ranges
+            if each.is_selected
+            for position in range(max(after + 1, each.first_position), each.last_position + 1)
+        )
+        wanted = list(islice(selected, candidates))
+        examined = await self._load_events(wanted)
+        # Expired events and closed ranges have no kind. They are returned, because they may have had the wanted one.
+        items = [item for item in examined if not selection.kind or item.kind in (UNSET, selection.kind)]
+        if len(items) >= limit:
+            last = items[limit - 1]
+        elif len(examined) < len(wanted) or len(wanted) == candidates:
+            last = examined[-1]
+        else:
+            return FeedPage(items, end.last_position, end.check, head)
+        return FeedPage(items[:limit], last.position, last.check, head)
+
+    async def require_position(self, position: int, check: str = "") -> None:
+        """Raise Refused unless the feed has reached `position` and the item there still has this `check`."""
+        await self._read_ranges(position, check, 1)
+
+    async def _read_ranges(self, after: int, check: str, limit: int) -> tuple[int, list[_Range]]:
+        rows = await self._fetch(
+            _READ_RANGES(
+                tenant=self._feed.tenant.encode(),
+                project=self._feed.project.encode(),
+                after=arrays.int8(after),
+                limit=arrays.int8(limit),
+                device=(self._selection.device or "").encode(),
+                partition=arrays.int8(self._selection.partition),
+                partitions=arrays.int8(self._selection.partitions),
+            )
+        )
+        head = rows[0][0] if rows else 0
+        ranges = [_Range._make(row[1:]) for row in rows if row[1] is not None]
+        advice = "If the database was restored, read again from before the backup and skip the eventIds that you know."
+        if after > head:
+            raise Refused(Reason.POSITION_LOST, f"The feed ends at position {head}, before {after}. {advice}")
+        if check and ranges and ranges[0].first_position <= after and check != ranges[0].check:
+            raise Refused(Reason.POSITION_LOST, f"Position {after} has another item than the one you read. {advice}")
+        return head, ranges
+
+    async def _load_events(self, wanted: list[tuple[int, FeedItem]]) -> list[FeedItem]:
+        """Fill in the items, each given with its stream. Returns the first items that fit into PAGE_BYTES."""
+        if not wanted:
+            return []
+        rows = await self._fetch(
+            _READ_EVENTS(
+                tenant=self._feed.tenant.encode(),
+                streams=arrays.int8s([stream for stream, _ in wanted]),
+                sequences=arrays.int8s([item.sequence or 0 for _, item in wanted]),
+                max_bytes=arrays.int8(PAGE_BYTES),
+            )
+        )
+        items = [item for _, item in wanted[: len(rows)]]
+        for item, (event_id, identity, accepted_at_ms, keyid, payload, signature) in zip(items, rows, strict=True):
+            if item.type == "closed":
+                continue
+            item.event_id, item.event_identity, item.accepted_at_ms = event_id, identity.hex(), accepted_at_ms
+            if payload is None:
+                item.type = "expired"
+                continue
+            decoded = _PAYLOAD.decode(payload)
+            item.issued_at_ms, item.kind, item.data = (
+                decoded.issued_at_ms,
+                _DATA.decode(decoded.data).kind,
+                decoded.data,
+            )
+            if self._with_envelopes:
+                item.envelope = Raw(wrap(payload, keyid, signature))
+            if self._selection.kind:
+                self.permits += len(payload) / BYTES_A_PERMIT
+        return items
+
+    async def _fetch(self, call: Call) -> list[tuple[Any, ...]]:
+        async def read_feed(connection: Connection) -> list[tuple[Any, ...]]:
+            async with beginning(connection):  # A read can be repeated on another connection.
+                return (await in_one_exchange(connection, [call], self._feed.tenant))[0].rows
+
+        return await self._database.exchange(read_feed, tenant=self._feed.tenant)
+
+
+def encode_cloudevents(feed: FeedKey, items: Sequence[FeedItem]) -> bytes:
+    """Encode items as a CloudEvents 1.0 JSON batch. Numbers are strings, because its integers have 32 bits."""
+    project = f"/tenants/{feed.tenant}/projects/{feed.project}"
+    events: list[dict[str, Any]] = []
+    for item in items:
+        attributes = {
+            "specversion": "1.0",
+            "id": item.event_id or f"{item.type}-{item.sequence or item.position}",
+            "source": f"{project}/devices/{item.device}" if item.device else project,
+            "type": item.kind or f"postseal.feed.{item.type}",
+            "subject": item.device,
+            "time": item.accepted_at_ms and EPOCH + timedelta(milliseconds=item.accepted_at_ms),
+            "position": str(item.position),
+            "check": item.check,
+            "sequence": item.sequence and f"{item.sequence:016}",  # The extension compares sequences as text.
+            "issuedatms": item.issued_at_ms and str(item.issued_at_ms),
+            "eventidentity": item.event_identity,
+            "envelope": item.envelope and bytes(item.envelope).decode(),
+            "datacontenttype": "application/json",
+            "data": item.data or item,
+        }
+        events.append({name: value for name, value in attributes.items() if value})
+    return msgspec.json.encode(events)
