@@ -279,3 +279,12 @@ def test_migrate_shows_a_plan_and_applies_it_once(on_database: Cli, access: Acce
     assert on_database("migrate").text == "".join(f"applied {name}\n" for name in files)
     assert on_database("migrate", "--json").document == {"applied": []}
     assert on_database("tenant", "list", "--json").document == {"items": []}
+
+
+def test_a_fleet_code_expires_at_a_time_or_after_a_duration(on_database: Cli) -> None:
+    on_database("tenant", "create", "acme")
+    on_database("project", "create", "acme", "apollo")
+    words = ["fleet-code", "create", "acme", "kiosks", "--project", "apollo", "--max-devices", 1]
+    assert on_database(*words).code == on_database(*words, "--expires-in", 1, "--expires-at", "2099-01-01").code == 2
+    created = on_database(*words, "--expires-in", 86_400, "--json").document
+    assert created["expiresAtMs"] / 1000 == pytest.approx(time.time() + 86_400, abs=3600)

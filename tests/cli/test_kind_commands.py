@@ -25,7 +25,7 @@ def test_an_inferred_schema_is_stored_shown_and_removed(
     ]
     assert on_database("kind", "show", "acme", "acme.reading").text == file.read_text()
     assert on_database("kind", "remove", "acme", "acme.reading").code == 0
-    assert "has no kind" in on_database("kind", "remove", "acme", "acme.reading").why
+    assert "has no kind" in on_database("kind", "delete", "acme", "acme.reading").why
 
     file.write_text(file.read_text().replace("number", "string"))
     assert "#/properties/celsius: a string needs maxLength" in on_database("kind", "put", "acme", file).why

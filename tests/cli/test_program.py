@@ -56,7 +56,7 @@ def test_help_describes_every_command(cli: Cli) -> None:
 
 @pytest.mark.parametrize("noun", NOUNS)
 def test_group_help_has_one_complete_line_per_command(cli: Cli, noun: str) -> None:
-    lines = cli(noun, "--help").text.rstrip().partition("Commands:\n")[2].splitlines()
+    lines = [line for line in cli(noun, "--help").text.partition("\nCommands")[2].splitlines() if line.startswith("  ")]
     assert lines
     assert all(line.endswith(".") and not line.endswith("...") for line in lines)
 

@@ -238,7 +238,7 @@ def test_feed_and_subscription_commands(
     assert local("feed", "tail", *project).err == "postseal: events of d2 up to 5 wait for the missing sequence 3\n"
     remote("stream", "raise-floor", *project, "d2", 4, "--reason", "lost")
 
-    created = remote("subscription", "create", *project, "billing", "--from", "now", "--partitions", 2, "--json")
+    created = remote("subscription", "create", *project, "billing", "--after", "now", "--partitions", 2, "--json")
     assert created.document["positions"] == [4, 4]
     assert local("subscription", "seek", *project, "billing", 1, "--yes", "--json").document["lag"] == 3
     assert remote("feed", "lag", tenant).text.splitlines()[1].split()[:5] == ["apollo", "billing", "4", "1,1", "3"]

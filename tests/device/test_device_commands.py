@@ -215,7 +215,7 @@ def test_commands_stay_within_their_project_and_role(service: Plane, tmp_path: P
 def test_expired_and_cancelled_commands_are_skipped(plane: Plane, device: Device, commands: Commands):
     expiring, cancelled, _ = send(commands, expires_in=1, replace_key="a"), send(commands), send(commands)
     with pytest.raises(CommandTimeout, match="may still run") as raised:
-        commands.result(cancelled, timeout=0)
+        commands.result(cancelled, wait_s=0)
     commands.cancel(raised.value.command)
     with pytest.raises(CommandFailed, match="is expired"):
         commands.result(expiring)
@@ -285,7 +285,7 @@ def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Comm
     send(commands, 2)  # This signs the broadcast.
     device.receive(echo, wait_s=30)
     monkeypatch.setattr(commands._closed, "wait", lambda _: pytest.fail("the client waits"))
-    assert list(commands.results(broadcast, timeout=3600)) == ["sensor", "nobody"]
+    assert list(commands.results(broadcast, wait_s=3600)) == ["sensor", "nobody"]
 
 
 def test_broadcast_results_name_refused_devices(device: Device, commands: Commands):
@@ -351,7 +351,7 @@ def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plan
     plane.query(flip)
     assert device.receive(echo).rejected == 1
     with pytest.raises(CommandFailed, match="is dead: invalid"):
-        commands.result(command, timeout=0)
+        commands.result(command, wait_s=0)
     plane.query(flip)
     plane.operate(redrive_all, RedriveAll())
     plane.make_due()

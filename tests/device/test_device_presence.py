@@ -12,7 +12,12 @@ from postseal.device import Device, Reject, client, report
 from postseal.errors import AdminError
 from postseal.fleet import health
 from postseal.fleet.health import DeviceQuery, DeviceStatus, NewSilence, list_devices, set_silence, show_device
-from postseal.fleet.rejected_events import EventsToRetry, list_rejected_events, retry_rejected_events
+from postseal.fleet.rejected_events import (
+    EventsToRetry,
+    RejectedEventQuery,
+    list_rejected_events,
+    retry_rejected_events,
+)
 from postseal.registry import kinds, presence
 from postseal.registry.devices import DeviceName
 from postseal.registry.kind_schemas import infer_schema
@@ -95,7 +100,9 @@ def test_a_sync_reports_the_outbox(plane: Plane, device: Device):
     assert (seen.waiting_events, seen.rejected_events, seen.pending_commands, seen.gaps) == (0, 1, 2, 2)
     assert seen.client_version not in (None, "unknown")
     assert seen.disk_free_bytes
-    assert [each.kind for each in plane.operate(list_rejected_events, SENSOR).items] == ["acme.unknown"]
+    assert [each.kind for each in plane.operate(list_rejected_events, RejectedEventQuery(SENSOR.device)).items] == [
+        "acme.unknown"
+    ]
     assert "hunter2" not in str(plane.query("SELECT * FROM presence WHERE tenant = %s"))
 
 
@@ -114,7 +121,7 @@ def test_an_operator_retries_rejected_events(plane: Plane, device: Device, *, ha
     for text in "abc":
         device.send("acme.note", {"text": text})
     device.sync()
-    _, second, _ = plane.operate(list_rejected_events, SENSOR).items
+    _, second, _ = plane.operate(list_rejected_events, RejectedEventQuery(SENSOR.device, "apollo")).items
     assert (second.reason, second.detail[:11]) == ("payload_invalid", "$.data.text")
 
     plane.operate(kinds.put_kind, kinds.NewKind(infer_schema([{"kind": "acme.note", "text": "a"}])))
@@ -230,11 +237,12 @@ def test_a_report_stays_in_its_tenant_and_project(service: Plane, opened: Opened
     assert (shown(plane).status, shown(other).status) == ("refusing", "online")
 
     async def look(operator: Operator, _: Request) -> None:
+        assert not (await list_rejected_events(operator, RejectedEventQuery(SENSOR.device, "zeus"))).items
         operator.projects = frozenset(["zeus"])
         [seen] = (await list_devices(operator, DeviceQuery())).items
         assert (seen.projects, seen.statuses, seen.rejected_events) == (["zeus"], ["online"], None)
         assert not (await list_devices(operator, DeviceQuery(status=DeviceStatus.REFUSING))).items
-        assert not (await list_rejected_events(operator, SENSOR)).items
+        assert not (await list_rejected_events(operator, RejectedEventQuery(SENSOR.device))).items
         with pytest.raises(AdminError):
             await show_device(operator, DeviceName("hidden"))
 

@@ -276,6 +276,7 @@ def good_fleets(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]
 def good_kinds() -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     """Valid requests for a tenant's kinds."""
     yield "POST /v1/admin/kinds", "operator", {"body": {"schema": infer_schema([{"kind": "acme.note"}])}}
+    yield "POST /v1/admin/infer-kind", "operator", {"body": {"examples": [{"celsius": 21.5}]}}
     yield "GET /v1/admin/kinds", "operator", {}
     yield "GET /v1/device/kinds", "device", {}
     yield "GET /v1/admin/kinds/{kind}", "operator", {"path_parameters": {"kind": "acme.note"}}

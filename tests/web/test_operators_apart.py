@@ -40,6 +40,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     "/credentials": [{"role": role, "projects": ["apollo", "zeus"]} for role in ("consumer", "sender")],
     "/keys": [{"device": device, "publicKey": ..., "overlapS": 0} for device in DEVICES],
     "/kinds": [{"schema": infer_schema([{"kind": "acme.note"}])}],
+    "/infer-kind": [{"examples": [{"celsius": 21.5}]}],
     "/alerts/webhook": [{"project": "apollo", "destination": "orders"}],
     "/projects/{project}/silence": [{"minutes": 5}],
     "/projects/{project}/devices/{device}/retry-rejected": [{}],

@@ -5,9 +5,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Annotated
+from typing import Annotated, Any
 
 from typer import Option, Typer
+from typer.core import TyperGroup
 
 from postseal.cli import ON_DEVICE
 from postseal.registry import OPERATION_MODULES
@@ -57,6 +58,25 @@ NOUNS = {
     "login": "Manage the database logins that may enqueue.",
     "envelope": "Sign or inspect an envelope.",
 }
+SYNONYMS = {"enrol": "enroll", "delete": "remove", "remove": "delete"}
+
+
+class _Group(TyperGroup):
+    """Accepts the synonyms of its commands, and lists the commands that run on a device separately."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        return super().get_command(ctx, cmd_name) or self.commands.get(SYNONYMS.get(cmd_name, ""))
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        if self.name != "device":
+            super().format_commands(ctx, formatter)
+            return
+        with formatter.section("Commands for operators"):
+            formatter.write_dl(
+                [(name, each.get_short_help_str(formatter.width)) for name, each in self.commands.items()]
+            )
+        with formatter.section("Commands on the device"):
+            formatter.write_dl(list(ON_DEVICE.items()))
 
 
 def program(arguments: Sequence[str]) -> Typer:
@@ -80,15 +100,12 @@ def program(arguments: Sequence[str]) -> Typer:
             app.command(name, help=text)(_only_listed)
     for name, text in NOUNS.items():
         commands = _commands(name) if name == named else Typer()
-        if name == "device":
-            for verb, purpose in ON_DEVICE.items():
-                commands.command(verb, help=purpose)(_only_listed)
-        app.add_typer(commands, name=name, help=text, no_args_is_help=True)
+        app.add_typer(commands, name=name, cls=_Group, help=text, no_args_is_help=True)
     return app
 
 
 def _commands(name: str) -> Typer:
-    """Load a group's hand-written commands, if it has any, and those of its operations."""
+    """Load the commands of a group's operations, then its hand-written commands, which take precedence."""
     _import_structlog()
     module = f"postseal.cli.{name.replace('-', '_')}"
     app: Typer = getattr(import_module(module), "app", Typer()) if find_spec(module) else Typer()

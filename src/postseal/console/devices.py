@@ -9,7 +9,7 @@ from postseal.console import deliveries, events
 from postseal.console.rendering import redirect
 from postseal.console.visit import PAGE_ROWS, NamePrefix, Page, Visit
 from postseal.fleet import health
-from postseal.fleet.rejected_events import list_rejected_events
+from postseal.fleet.rejected_events import RejectedEventQuery, list_rejected_events
 from postseal.http.responses import Response
 from postseal.registry.audit import EventQuery, list_events
 from postseal.registry.devices import DeviceName
@@ -55,7 +55,9 @@ async def device_page(visit: Visit, name: DeviceName) -> Page | Response:
         device=device,
         stream=await visit.run(show_stream, StreamName(visit.project, name.device)),
         keys=(await visit.run(list_keys, KeysQuery(name.device))).items,
-        rejected=(await visit.run(list_rejected_events, name)).items if device.rejected_events else [],
+        rejected=(await visit.run(list_rejected_events, RejectedEventQuery(name.device))).items
+        if device.rejected_events
+        else [],
         timeline=await _timeline(visit, name.device),
     )
 

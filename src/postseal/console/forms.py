@@ -31,7 +31,7 @@ def control_of(field: Field) -> str:
             return "datetime-local" if field.name.endswith("_ms") else "number"
         case inspect.StrType():
             return "textarea" if field.metavar == "FILE" else "text"
-        case inspect.ListType():
+        case inspect.ListType(item_type=inspect.StrType()):
             return "list"
         case _:
             return "json"

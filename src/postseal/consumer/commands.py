@@ -131,10 +131,10 @@ class Commands:
             transport.close()
 
     def call(
-        self, device: str, kind: str, data: Data = None, *, timeout: float = 30.0, **options: Unpack[CommandOptions]
+        self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `result` for the errors."""
-        return self.result(self.send(device, kind, data, **options), timeout=timeout)
+        return self.result(self.send(device, kind, data, **options), wait_s=wait_s)
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id."""
@@ -151,36 +151,36 @@ class Commands:
         """Send a command to every device of the project."""
         return self._post("/broadcasts", Broadcast, {"devices": "all", "kind": kind}, data, **options)
 
-    def result(self, command: str, *, timeout: float = 30.0) -> dict[str, Any] | None:
-        """Wait up to `timeout` seconds, rounded up, and return the value of the device's handler.
+    def result(self, command: str, *, wait_s: float = 30.0) -> dict[str, Any] | None:
+        """Wait up to `wait_s` seconds, rounded up, and return the value of the device's handler.
 
         Raises CommandRejected, CommandFailed and CommandTimeout.
         """
-        status = self.status(command, timeout=timeout)
+        status = self.status(command, wait_s=wait_s)
         if status.state == "succeeded":
             return status.value
         if status.state == "rejected":
             raise CommandRejected(status)
         raise CommandFailed(status) if status.done else CommandTimeout(status)
 
-    def status(self, command: str, *, timeout: float = 0.0) -> CommandStatus:
-        """Return a command's status once it is done, or after `timeout` seconds."""
-        deadline_s = time.monotonic() + timeout
+    def status(self, command: str, *, wait_s: float = 0.0) -> CommandStatus:
+        """Return a command's status once it is done, or after `wait_s` seconds."""
+        deadline_s = time.monotonic() + wait_s
         while True:
             began_s = time.monotonic()
-            wait_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
-            status = self._request("GET", f"/commands/{command}", CommandStatus, query={"wait": wait_s}, wait_s=wait_s)
+            poll_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
+            status = self._request("GET", f"/commands/{command}", CommandStatus, query={"wait": poll_s}, wait_s=poll_s)
             if status.done or time.monotonic() >= deadline_s:
                 return status
             self._closed.wait(began_s + MIN_POLL_S - time.monotonic())
 
-    def results(self, broadcast: Broadcast, *, timeout: float = 30.0) -> dict[str, CommandStatus]:
-        """Return a broadcast's statuses by device, once all are done or after `timeout` seconds.
+    def results(self, broadcast: Broadcast, *, wait_s: float = 30.0) -> dict[str, CommandStatus]:
+        """Return a broadcast's statuses by device, once all are done or after `wait_s` seconds.
 
         Up to 1,000 devices for which the service refused the command have the state `refused`, a `code` and an empty
         `command`. After a timeout, devices whose command is not signed yet are missing.
         """
-        deadline_s = time.monotonic() + timeout
+        deadline_s = time.monotonic() + wait_s
         while True:
             progress = self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress)
             statuses = {status.device: status for status in self._list(broadcast.idempotency_key)}

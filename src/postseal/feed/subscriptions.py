@@ -38,7 +38,7 @@ def _parse_target(text: str) -> int | str:
 
 Target = Annotated[
     Position | Literal["start", "now"],
-    doc("Read what follows: start, now or a position.", option="--from", metavar="POSITION", parse=_parse_target),
+    doc("Start after a position, or at `start` or `now`.", option="--after", metavar="POSITION", parse=_parse_target),
 ]
 SubscriptionId = Annotated[Id, doc("The name of the subscription.")]
 

@@ -10,13 +10,29 @@ from postseal.delivery.deliveries import ENQUEUE_REASONS, DataToEnqueue, StoredD
 from postseal.delivery.store import new_id
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.registry.devices import DeviceName, require_visible
-from postseal.registry.operation import Document, Operator, ProjectId, Result, Table, View, doc, operation
+from postseal.registry.operation import (
+    Document,
+    Operator,
+    ProjectFilter,
+    ProjectId,
+    Result,
+    Table,
+    View,
+    doc,
+    operation,
+)
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import OUTBOX_RETRY
 from postseal.wire.report import RejectedEvent
 
 KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
 """Marks the command's idempotency key, so that the service can recognise the command without reading its payload."""
+
+
+class RejectedEventQuery(DeviceName):
+    """The rejected events of a device, in one project or in all."""
+
+    project: ProjectFilter = None
 
 
 class RejectedEventList(Result):
@@ -34,6 +50,7 @@ class _Reported(Struct):
 LIST: LiteralString = """
 SELECT rejected, rejected_events FROM presence
 WHERE tenant = %(tenant)s AND device = %(device)s AND rejected > 0
+  AND (%(project)s::text IS NULL OR project = %(project)s)
   AND (%(allowed_projects)s::text[] IS NULL OR project = ANY (%(allowed_projects)s))
 ORDER BY project
 """
@@ -48,10 +65,10 @@ def _list_view(page: Document) -> View:
     "GET",
     "/v1/admin/devices/{device}/rejected-events",
     checks_projects=True,
-    command="rejected-event list TENANT DEVICE",
+    command="rejected-event list TENANT PROJECT DEVICE",
     show=_list_view,
 )
-async def list_rejected_events(operator: Operator, request: DeviceName) -> RejectedEventList:
+async def list_rejected_events(operator: Operator, request: RejectedEventQuery) -> RejectedEventList:
     """List the rejected events that a device has reported."""
     await require_visible(operator, request.device)
     rows = await operator.fetch(_Reported, LIST, request)

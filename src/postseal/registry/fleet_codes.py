@@ -6,6 +6,7 @@ invitation in the same transaction, so a refused enrolment does not count.
 
 import hashlib
 import secrets
+import time
 from typing import Annotated, Final, Literal, LiteralString
 
 from msgspec import Meta
@@ -41,11 +42,19 @@ class FleetCodeName(Request):
 
 
 class NewFleetCode(FleetCodeName):
-    """A fleet code to create."""
+    """A fleet code to create, with exactly one of the two forms of expiry."""
 
     projects: ProjectIds
     max_devices: Annotated[int, Meta(ge=1, le=1_000_000), doc("How many devices can enrol.", metavar="N")]
-    expires_at_ms: Annotated[Time, doc("When the code ends, such as 2030-06-30.")]
+    expires_at_ms: Annotated[Time | None, doc("The code expires at this time, such as 2030-06-30.")] = None
+    expires_in_s: Annotated[
+        Annotated[int, Meta(ge=1, le=10**9)] | None,
+        doc("The code expires after this many seconds.", option="--expires-in", metavar="SECONDS"),
+    ] = None
+
+    def __post_init__(self) -> None:
+        if (self.expires_at_ms is None) == (self.expires_in_s is None):
+            raise ValueError("set the expiry either as a time or as a number of seconds")
 
 
 class CreatedFleetCode(SecretResult):
@@ -75,6 +84,8 @@ def _with_next_step(created: Document) -> Document:
 async def create_fleet_code(operator: Operator, request: NewFleetCode) -> CreatedFleetCode:
     """Create a code with which many new devices enrol themselves. It is shown only once."""
     fleet, projects = request.fleet, sorted(set(request.projects))
+    if request.expires_at_ms is None:
+        request.expires_at_ms = round(1000 * (time.time() + (request.expires_in_s or 0)))
     if not await operator.execute("SELECT 1 WHERE clock_timestamp() < %(expires_at)s", request):
         raise AdminError(Reason.REQUEST_INVALID, "the expiry has passed: choose a time in the future")
     code = FLEET_CODE_PREFIX + secrets.token_urlsafe(32)

@@ -341,9 +341,12 @@ def _infer(values: list[Any]) -> dict[str, Any]:
         by_type.setdefault(value.__class__.__name__, []).append(value)
     branches: list[dict[str, Any]] = []
     if objects := by_type.get("dict"):
-        names = dict.fromkeys(name for each in objects for name in each)
-        required = [name for name in names if all(name in each for each in objects)]
-        members = {name: _infer([each[name] for each in objects if name in each]) for name in names}
+        by_name: dict[str, list[Any]] = {}
+        for each in objects:
+            for name, value in each.items():
+                by_name.setdefault(name, []).append(value)
+        required = [name for name, found in by_name.items() if len(found) == len(objects)]
+        members = {name: _infer(found) for name, found in by_name.items()}
         branches.append({"type": "object", "additionalProperties": False, "required": required, "properties": members})
     if arrays := by_type.get("list"):
         items = _infer([item for each in arrays for item in each])

@@ -23,6 +23,7 @@ from postseal.registry.kind_schemas import (
     SchemaError,
     check_tenant_schema,
     compile_kind,
+    infer_schema,
     parse_schema,
 )
 from postseal.registry.operation import Id, Operator, Request, Result, doc, operation
@@ -31,6 +32,7 @@ from postseal.wire.payload import CUSTOM_KIND, Kind
 CACHE_TTL_S: Final = 2.0
 CACHE_ENTRIES: Final = 1_000
 PATH: Final = "/v1/admin/kinds"
+DEFAULT_KIND: Final = "app.event"
 
 
 class TenantKinds:
@@ -159,11 +161,12 @@ class KindSchema(Result):
     schema: dict[str, Any]
 
 
-def _show_schema(result: dict[str, Any]) -> list[Any]:
+def format_schema(result: dict[str, Any]) -> list[Any]:
+    """Return the lines of a result's schema, as `kind put` reads them."""
     return json.dumps(result["schema"], indent=2).splitlines()
 
 
-@operation("GET", PATH + "/{kind}", command="kind show TENANT KIND", show=_show_schema)
+@operation("GET", PATH + "/{kind}", command="kind show TENANT KIND", show=format_schema)
 async def show_kind(operator: Operator, request: KindName) -> KindSchema:
     """Get the schema of a kind."""
     query = "SELECT schema FROM kinds WHERE tenant = %(tenant)s AND kind = %(kind)s"
@@ -180,6 +183,35 @@ async def remove_kind(operator: Operator, request: KindName) -> None:
     if not await operator.execute("DELETE FROM kinds WHERE tenant = %(tenant)s AND kind = %(kind)s", request):
         raise _not_found(operator, request.kind)
     await operator.audit("kind.remove", kind=request.kind)
+
+
+class Examples(Request):
+    """Example data for a new kind."""
+
+    examples: Annotated[list[dict[str, Any]], Meta(min_length=1, max_length=100), doc("An array of event data.")]
+    kind: Annotated[str, Meta(max_length=200), doc("The kind's name, unless the data has one.")] = DEFAULT_KIND
+
+    def infer(self) -> dict[str, Any]:
+        """Return a schema that accepts the examples. Raises `request_invalid`."""
+        try:
+            return infer_schema([{"kind": self.kind} | each for each in self.examples])
+        except SchemaError as error:
+            raise AdminError(Reason.REQUEST_INVALID, f"no schema accepts this data, at {error}") from None
+        except RecursionError:
+            raise AdminError(Reason.REQUEST_INVALID, "the data is nested too deep: flatten it") from None
+
+
+@operation(
+    "POST",
+    "/v1/admin/infer-kind",
+    checks_projects=True,
+    may_do_nothing=True,
+    command="kind infer",
+    show=format_schema,
+)
+async def infer_kind(_: Operator, request: Examples) -> KindSchema:
+    """Suggest a schema for example data. Nothing is stored."""
+    return KindSchema(request.infer())
 
 
 def _not_found(operator: Operator, kind: str) -> AdminError:
