@@ -185,13 +185,17 @@ def _normalise(value: object) -> object:
         number = float(value)  # msgspec refuses subclasses, such as NumPy's.
         return number if abs(number) >= _PLAIN_FROM and not number.is_integer() else msgspec.Raw(_format_double(number))
     if isinstance(value, list):
-        return [_normalise(item) for item in cast("list[object]", value)]
+        # Long lists usually hold measurements. Skipping the call for ordinary fractions makes them much cheaper.
+        return [
+            item if type(item) is float and abs(item) % 1 >= _PLAIN_FROM else _normalise(item)
+            for item in cast("list[object]", value)
+        ]
     if isinstance(value, dict):
         members: dict[str, object] = {}
         for name, item in cast("dict[object, object]", value).items():
             if not (isinstance(name, str) and name.isascii()):
                 raise ValueError("a member name is not ASCII text")
-            members[name] = _normalise(item)
+            members[name] = item if type(item) is str else _normalise(item)
         return members
     raise ValueError(f"a {type(value).__name__} has no canonical JSON form")
 
