@@ -8,10 +8,11 @@ from collections.abc import Collection, Sequence
 from typing import Literal, LiteralString
 from uuid import UUID
 
-from msgspec import Struct, field
+from msgspec import Struct, convert, field
 
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
+from postseal.database.exchange import Statement, exchange
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
@@ -25,7 +26,7 @@ from postseal.rules.delivery import State
 
 def new_id() -> UUID:
     """Return a UUID version 7, which keeps new rows together in an index."""
-    return UUID(bytes=new_correlation_id())
+    return convert(new_correlation_id(), UUID)  # three times as fast as the constructor
 
 
 class LockedDestination(Struct, gc=False):
@@ -136,6 +137,19 @@ JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (n.tenant, n.stream) A
 
 READ_CLOCK: LiteralString = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
+_LOCK_AND_READ = [
+    Statement(text)
+    for text in (
+        f"SELECT {SET_PLANS}",
+        LOCK_DESTINATIONS,
+        READ_SETTLED,
+        READ_CLOCK,
+        signing_keys.FIND_ACTIVE,
+        broadcast_queue.HAS_UNFINISHED,
+        READ_TIMELINE,
+    )
+]
+
 
 async def lock_destinations(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> Locked:
     """Lock destinations by (project, name) in stream order, and set the planner options for the transaction.
@@ -143,23 +157,16 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
     After a restore or failover, a destination first skips the sequences that its receiver may have seen.
     """
     parameters = {
+        "tenant": tenant.encode(),
         "tenants": arrays.repeated(tenant, len(names)),
         "projects": arrays.texts([project for project, _ in names]),
         "names": arrays.texts([name for _, name in names]),
     }
     seen = seen_positions()
-    async with connection.pipeline():
-        await connection.execute(f"SELECT {SET_PLANS}")
-        locked = await connection.execute(LOCK_DESTINATIONS, parameters, binary=True)
-        read = await connection.execute(READ_SETTLED, parameters, binary=True)
-        clock = await connection.execute(READ_CLOCK, binary=True)
-        active = await connection.execute(signing_keys.FIND_ACTIVE, {"tenant": tenant}, binary=True)
-        unfinished = await connection.execute(broadcast_queue.HAS_UNFINISHED, {"tenant": tenant})
-        newest = await connection.execute(READ_TIMELINE, binary=True)
-    settled = dict(await read.fetchall())
-    [(now_ms,)] = await clock.fetchall()
-    rows = await locked.fetchall()
-    timeline = await check_timeline(connection, await newest.fetchone(), seen)
+    results = await exchange(connection, [statement(**parameters) for statement in _LOCK_AND_READ])
+    _, rows, health, [(now_ms,)], keys, unfinished, [newest] = (result.rows for result in results)
+    settled = dict(health)
+    timeline = await check_timeline(connection, newest, seen)
     behind = [stream for _, _, stream, *_, last_timeline in rows if last_timeline < timeline]
     skipped = await skip_lost(connection, tenant, behind, timeline) if behind else {}
     destinations = {
@@ -169,9 +176,8 @@ async def lock_destinations(connection: Connection, tenant: str, names: Collecti
         for project, name, stream, mode, highest, max_pending, reason, _ in rows
         if reason != "deleted"
     }
-    key = await active.fetchone()
     by_stream = {stream: (project, name) for project, name, stream, *_ in rows}
-    return Locked(destinations, now_ms, SigningKey(*key) if key else None, unfinished.rowcount > 0, by_stream)
+    return Locked(destinations, now_ms, SigningKey(*keys[0]) if keys else None, bool(unfinished), by_stream)
 
 
 STATE: LiteralString = """

@@ -382,7 +382,8 @@ class SenderEndpoints:
     def _parse(self, caller: VerifiedIdentity, item: DeliveryContent, idempotency_key: str) -> DeliveryRequest:
         """Decode `data`, and charge the caller by its estimated number of JSON values. Raises Refused."""
         raw, max_bytes = bytes(item.data), self._outbox.max_payload_bytes
-        values = sum(raw.count(character, 0, DATA_EXPANSION * max_bytes) for character in b",[{")
+        counted = raw[: DATA_EXPANSION * max_bytes]
+        values = counted.count(b",") + counted.count(b"[") + counted.count(b"{")
         self._service.authenticator.charge_caller(caller, 1 + values // VALUES_PER_PERMIT)
         # Check the size first: a megabyte of small members takes more than a second to validate.
         if len(raw) > DATA_EXPANSION * max_bytes:
