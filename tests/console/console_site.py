@@ -158,6 +158,7 @@ class Tenant:
         self.deliveries = [self.enqueue(name) for name in [*["orders"] * 5, "ledger"]]
         for destination, sequence in ((self.orders, 1), (self.orders, 2), (self.orders, 3), (self.ledger, 1)):
             destination.end(sequence, "dead", "status_5xx", attempts=2)
+        self.sql("UPDATE attempts SET status = 502 WHERE tenant = %s AND attempt = 2")
         for sequence in (4, 5):
             self.orders.queued(sequence, "stage = 'retry', attempt = 1, code = 'tls_failed', due_at = now() + '1 day'")
         self.sql(

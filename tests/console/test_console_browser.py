@@ -182,14 +182,15 @@ def test_manage_subscriptions(page: Page, tenant: Tenant):
 def test_find_why_deliveries_failed_and_retry_one_destination(page: Page, tenant: Tenant):
     page.goto(tenant.base + "now")
     follow(page, page.locator("li", has_text="3 dead letters for orders").get_by_role("link", name="View"))
-    assert "Redrive 3 dead letters?" in open_form(page, "Retry all").inner_text()
+    expect(page.locator("tbody .tag")).to_have_text(["HTTP 502"] * 3)
+    assert "Redrive 3 dead letters?" in open_form(page, "Redrive all").inner_text()
     submit(page)
     expect(page.locator("main")).to_contain_text("No deliveries")
     assert tenant.sql("SELECT stream FROM settlements WHERE tenant = %s") == [tenant.ledger.stream]
     page.goto(f"{tenant.base}deliveries/{tenant.deliveries[-1]}")
-    expect(page.locator(".notice.bad")).to_contain_text("The receiver failed")
-    expect(page.locator(".timeline")).to_contain_text("Attempt 2 failed status_5xx")
-    for button in ("Retry", "Send now", "Cancel"):
+    expect(page.locator(".notice.bad")).to_contain_text("HTTP 502 Bad Gateway. A proxy got no", use_inner_text=True)
+    expect(page.locator(".timeline")).to_contain_text("Attempt 2 failed HTTP 502")
+    for button in ("Redrive", "Send now", "Cancel"):
         act(page, button)
     expect(page.locator(".top .badge")).to_have_text("Cancelled")
 
@@ -260,13 +261,13 @@ def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
     dead = "SELECT sequence FROM settlements WHERE tenant = %s ORDER BY sequence"
     postponed = "SELECT sequence FROM queue WHERE tenant = %s AND due_at > now() + '1 hour'"
     page.goto(tenant.base + "now")
-    page.locator("li", has_text="1 dead letter for ledger").get_by_role("link", name="Retry").click()
+    page.locator("li", has_text="1 dead letter for ledger").get_by_role("link", name="Redrive").click()
     submit(page)
     assert tenant.sql(dead) == [1, 2, 3]
     page.goto(tenant.base + "destinations/orders")
-    act(page, "Retry", "orders #2")
+    act(page, "Redrive", "orders #2")
     assert tenant.sql(dead) == [1, 3]
-    act(page, "Retry dead letters")
+    act(page, "Redrive dead letters")
     assert tenant.sql(dead) == []
     act(page, "Send now", "orders #4")
     assert tenant.sql(postponed) == [5]
@@ -280,7 +281,7 @@ def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
 
 def test_leave_a_form_and_copy_a_result(page: Page, tenant: Tenant):
     page.goto(tenant.base + "destinations/orders")
-    dialog = open_form(page, "Retry dead letters")
+    dialog = open_form(page, "Redrive dead letters")
     dialog.get_by_text("More options").click()
     expect(dialog.get_by_label("Code")).to_be_visible()
     dialog.get_by_role("link", name="Back").click()

@@ -9,10 +9,11 @@ import pytest
 from console_site import NOTE, ConsoleSite, Tenant
 
 from outgoing import insert_intent
-from postseal.console import audit, deliveries, events, visit
+from postseal.console import audit, deliveries, events, failures, visit
 from postseal.console.charts import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
+from postseal.rules.delivery import Code, EnqueueCode
 
 DELIVERY = r'class="name">(\w+ #\d+)'
 EVENT = r'href="[^"]+/events/pump/(\d+)"'
@@ -166,3 +167,7 @@ def test_counters_add_up_and_are_thinned_out(site: ConsoleSite, tenant: Tenant):
 
 def test_an_axis_ends_at_a_round_number():
     assert [axis_top(highest) for highest in (0, 3, 20, 21, 2301, 19_999)] == [2, 4, 20, 30, 3000, 20_000]
+
+
+def test_every_failure_code_is_explained():
+    assert failures.BY_CODE.keys() == {*Code, *EnqueueCode}

@@ -370,7 +370,7 @@ async def test_retry_after_pauses_all_workers_until_an_operator_resumes(access: 
 
 async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, database: Database):
     make_destination(access, queued=1, limit=3)
-    sender = answering(AttemptResult(Code.STATUS_5XX))
+    sender = answering(AttemptResult(Code.STATUS_5XX, status=502))
     for attempt in (1, 2):
         assert await run_batch(batch_worker(database, sender)) == Counts(claimed=1, retried=1)
         assert row_of(access, 1) == {
@@ -383,8 +383,8 @@ async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, dat
         make_all_due(access)
     assert await run_batch(batch_worker(database, sender)) == Counts(claimed=1, dead=1)
     assert stages(access) == {"dead": 1}
-    assert sql(access, "SELECT attempt, code FROM attempts ORDER BY attempt") == [
-        (n, Code.STATUS_5XX) for n in (1, 2, 3)
+    assert sql(access, "SELECT attempt, code, status FROM attempts ORDER BY attempt") == [
+        (n, Code.STATUS_5XX, 502) for n in (1, 2, 3)
     ]
 
 

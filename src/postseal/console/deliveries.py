@@ -56,6 +56,7 @@ class DeliveryRow(Struct):
     cursor: str
     matches: bool | None
     place: int
+    status: int | None
 
 
 # The last scanned row is returned even if it does not match, to say where the next page begins. Nested loops keep the
@@ -72,7 +73,12 @@ SELECT * FROM (
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
            AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
            AND (%(search)s::text IS NULL OR v.idempotency_key = %(search)s) AS matches,
-           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place
+           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place,
+           CASE WHEN coalesce(s.code, q.code) LIKE 'status%%' THEN (
+               SELECT CASE WHEN a.code = coalesce(s.code, q.code) THEN a.status END FROM attempts a
+               WHERE a.tenant = %(tenant)s AND a.stream = w.stream AND a.sequence = w.sequence
+               ORDER BY a.attempt DESC LIMIT 1
+           ) END AS status
     FROM ({scan} LIMIT %(max_scanned)s) AS w (stream, sequence, at)
     CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
     CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE {same_delivery}) AS v

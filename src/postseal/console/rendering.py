@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from postseal.console.failures import explain, status_line
 from postseal.console.visit import HIDDEN, NONE, Page, Visit
-from postseal.delivery.destinations import ADVICE
 from postseal.errors import Reason, Refusal
 from postseal.http.responses import NO_STORE, Header, Response, from_content, problem
 from postseal.registry.operation import from_milliseconds
@@ -78,9 +78,22 @@ def _environment() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    filters = (number, compact, duration, relative, utc, label, sentence, meaning, plain, json_tokens)
+    filters = (
+        number,
+        compact,
+        duration,
+        relative,
+        utc,
+        label,
+        sentence,
+        meaning,
+        plain,
+        json_tokens,
+        explain,
+        status_line,
+    )
     environment.filters.update({each.__name__: each for each in filters})
-    environment.globals.update(static=static_files(), ADVICE=ADVICE, HIDDEN=HIDDEN, NONE=NONE)
+    environment.globals.update(static=static_files(), HIDDEN=HIDDEN, NONE=NONE)
     return environment
 
 

@@ -224,11 +224,12 @@ class Why(Result):
 
 
 class FailedAttempt(Result):
-    """An attempt that failed."""
+    """An attempt that failed. `status` is the receiver's HTTP status, or null if there was none."""
 
     attempt: int
     ended_at_ms: int
     code: str
+    status: int | None
 
 
 class Delivery(Result):
@@ -302,7 +303,7 @@ LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
     .replace("{state}", _STATE)
 )
 LAST_ATTEMPTS: LiteralString = """
-SELECT attempt, ended_at, code FROM attempts
+SELECT attempt, ended_at, code, status FROM attempts
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND sequence = %(sequence)s
 ORDER BY attempt DESC LIMIT %(limit)s
 """
@@ -407,7 +408,7 @@ def _view(delivery: Document) -> View:
     if "why" in record:
         record["why"] = record["why"]["sentence"]
     attempts = delivery["attempts"]
-    return [record, "", Table(attempts, ("attempt", "endedAtMs", "code"))] if attempts else record
+    return [record, "", Table(attempts, ("attempt", "endedAtMs", "code", "status"))] if attempts else record
 
 
 @operation(

@@ -290,6 +290,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """The wait before a retried or released delivery is due again."""
     pause_s: float = 0.0
     """Pauses the destination for all workers."""
+    status: int | None = None
+    """The HTTP status of a failure."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -317,8 +319,8 @@ WITH presented AS MATERIALIZED (
     SELECT a.*
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
-                %(pause_ms)s::bigint[])
-         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms)
+                %(pause_ms)s::bigint[], %(status)s::bigint[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status)
 ), owned AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
     FROM presented a
@@ -350,8 +352,9 @@ WITH presented AS MATERIALIZED (
            m.attempt, m.attempt_limit
     FROM owned m WHERE m.verdict IN ('delivered', 'dead')
 ), tried AS (
-    INSERT INTO attempts (tenant, stream, sequence, attempt, code)
-    SELECT m.tenant, m.stream, m.sequence, m.attempt, m.code FROM owned m WHERE m.verdict IN ('retry', 'dead')
+    INSERT INTO attempts (tenant, stream, sequence, attempt, code, status)
+    SELECT m.tenant, m.stream, m.sequence, m.attempt, m.code, nullif(m.status, 0)
+    FROM owned m WHERE m.verdict IN ('retry', 'dead')
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
            {ongoing_since} AS ongoing_since,
@@ -403,6 +406,7 @@ async def settle(
         "code": arrays.texts([each.code for each in settlements]),
         "delay_ms": arrays.int8s([round(each.delay_s * 1000) for each in settlements]),
         "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
+        "status": arrays.int8s([each.status or 0 for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

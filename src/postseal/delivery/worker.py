@@ -426,7 +426,9 @@ class Worker:
             backoff=self._config.backoff,
             random=self._chance(),
         )
-        return Settlement(*fence, decision.verdict, decision.code, decision.delay_s, push.pause_s)
+        return Settlement(
+            *fence, decision.verdict, decision.code, decision.delay_s, push.pause_s, push.attempted.status
+        )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
         """Count committed results, and report dead letters and the destinations whose state changed."""

@@ -791,6 +791,7 @@ CREATE TABLE attempts (
     attempt  integer NOT NULL,
     ended_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     code     text NOT NULL,
+    status   smallint,  -- of the HTTP response, if there was one
     PRIMARY KEY (tenant, stream, sequence, attempt)
 );
 GRANT SELECT ON attempts TO {prefix}_admin;
