@@ -21,6 +21,9 @@ persistence:
 # Settings by their names in docs/settings.md. Example: {trusted_proxies: [10.0.0.0/8]}
 settings: {}
 
+# Further variables. Example: [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector:4318"}]
+extraEnv: []
+
 resources:
   requests: {cpu: 500m, memory: 1536Mi}
 

@@ -22,8 +22,8 @@ _DISCARDED = "discarding closed connection"
 """The pool's warning about connections that we closed. Broken connections are logged as `database_failed`."""
 
 
-class _ThrottlePsycopg(logging.Filter):
-    """Passes each psycopg message once per interval. During an outage, psycopg logs every connection attempt."""
+class _ThrottleLibraries(logging.Filter):
+    """Passes each message of psycopg and OpenTelemetry once per interval. During an outage, they log every attempt."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class _ThrottlePsycopg(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log the record."""
-        if record.name.partition(".")[0] != "psycopg":
+        if record.name.partition(".")[0] not in ("psycopg", "opentelemetry"):
             return True
         kind, now_s = str(record.msg), time.monotonic()
         if kind.startswith(_DISCARDED) or now_s - self._last_s.get(kind, -REPEAT_INTERVAL_S) < REPEAT_INTERVAL_S:
@@ -58,7 +58,7 @@ def configure(level: str) -> None:
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
-    handler.addFilter(_ThrottlePsycopg())
+    handler.addFilter(_ThrottleLibraries())
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)

@@ -21,4 +21,7 @@ env:
     {{- /* Without toJson, Helm prints large numbers with an exponent. */}}
     value: {{ kindIs "float64" $value | ternary (toJson $value) (join "," $value) | quote }}
   {{- end }}
+  {{- with .Values.extraEnv }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end }}

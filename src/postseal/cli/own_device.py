@@ -22,6 +22,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from postseal import tracing
 from postseal.cli import ON_DEVICE
 from postseal.cli.output import age, echo, fail, one_line_errors, print_json, print_table, record, say
 from postseal.device import Command, Device, Event, Reject, Sent, Status
@@ -176,6 +177,7 @@ def _send(args: Namespace) -> None:
             _print_sent(args, sent)
 
 
+@tracing.enabled("postseal-device")
 def _sync(args: Namespace) -> None:
     with Device(args.home) as device:
         if args.follow:
@@ -199,6 +201,7 @@ def _sync(args: Namespace) -> None:
         sys.exit(1)
 
 
+@tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
     handler = _program_handler(args.exec) if args.exec else partial(_print_received, args)
     with Device(args.home) as device:

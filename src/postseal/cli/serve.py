@@ -16,7 +16,7 @@ import structlog
 import uvloop
 from typer import BadParameter, Option, Typer, progressbar
 
-from postseal import logs
+from postseal import logs, tracing
 from postseal.cli.command import Session, command
 from postseal.cli.output import echo, fail, print_json, print_table, record
 from postseal.database.access import Access
@@ -132,7 +132,7 @@ def worker(
         worker = delivery.worker
         _log.info("worker_stopped", batches=worker.batches, **asdict(worker.totals))
 
-    with session.access() as access:
+    with session.access() as access, tracing.enabled():
         access.check()
         if once:
             try:

@@ -20,7 +20,7 @@ import msgspec
 import structlog
 import uvloop
 
-from postseal import logs, metrics
+from postseal import logs, metrics, tracing
 from postseal.console.app import Console
 from postseal.database.access import Access, open_access
 from postseal.delivery.sweep import running_sweep
@@ -69,6 +69,7 @@ async def run(
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         shutdown = stack.enter_context(shutdown_on_signal(shutdown_timeout_s(settings), force_on_repeat=not is_child))
+        stack.enter_context(tracing.enabled())
 
         def on_pipe_closed() -> None:
             loop.remove_reader(sys.stdin.fileno())

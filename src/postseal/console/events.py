@@ -125,7 +125,7 @@ async def _read(visit: Visit, query: EventQuery, limit: int) -> EventPage:
 
 def _decode(place: tuple[Any, ...], stored: tuple[Any, ...]) -> Event:
     cursor, device, _, sequence, _ = place
-    event_id, identity, accepted_at_ms, keyid, payload, signature = stored
+    event_id, identity, accepted_at_ms, keyid, payload, signature, _ = stored
     event = Event(cursor, device, sequence, event_id, identity.hex(), accepted_at_ms, keyid)
     if payload is not None:
         decoded = msgspec.json.decode(payload)

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextvars import copy_context
 from http import HTTPStatus
 from typing import Final, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
@@ -122,5 +123,5 @@ def run_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
         except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
             future.set_exception(error)
 
-    threading.Thread(target=run, name="postseal", daemon=True).start()
+    threading.Thread(target=copy_context().run, args=[run], name="postseal", daemon=True).start()
     return asyncio.wrap_future(future)

@@ -20,6 +20,7 @@ import structlog
 from msgspec import Struct, field
 from psycopg.errors import LockNotAvailable
 
+from postseal import tracing
 from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery import broadcast_queue
@@ -105,6 +106,7 @@ class DeliveryRequest(Struct, frozen=True, kw_only=True):
     is_command: bool = False
     """Whether the destination must be a device."""
     delivery: UUID = field(default_factory=new_id)
+    traceparent: str | None = field(default_factory=tracing.current_traceparent)
 
     def __repr__(self) -> str:
         return f"DeliveryRequest({self.delivery})"  # keeps the data out of logs
@@ -336,6 +338,7 @@ class Outbox:
                 expires_at_ms=expires_at_ms,
                 project=project,
                 account=account,
+                traceparent=tracing.current_traceparent(),
             )
             await insert_deliveries(connection, tenant, [row])
             return _result(row, name, ids.idempotency_key)
@@ -477,6 +480,7 @@ class _Batch:
             attempt_limit=request.attempt_limit or self.outbox.attempt_limit,
             expires_at_ms=expires_at_ms,
             replace_key=request.replace_key,
+            traceparent=request.traceparent,
             correlation_id=event.event_id,
             project=project,
             account=account,

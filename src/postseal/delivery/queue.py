@@ -28,6 +28,7 @@ from uuid import UUID, uuid4
 from msgspec import Struct
 from psycopg.rows import TupleRow
 
+from postseal import tracing
 from postseal.database import arrays
 from postseal.database.exchange import Statement
 from postseal.database.transaction import SET_PLANS, Connection, in_one_exchange
@@ -78,9 +79,16 @@ class Lease(Struct, frozen=True, gc=False):
     lease_ends: datetime
     is_ordered: bool = False
     """Whether the destination's next delivery waits for this one."""
+    traceparent: str | None = None
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
+
+    def describe_span(self) -> None:
+        """Name this attempt in the current span."""
+        if tracing.is_enabled():
+            tracing.describe(tenant=self.tenant, project=self.project, destination=self.destination)
+            tracing.describe(delivery=str(self.delivery), attempt=self.attempt)
 
     @property
     def destination_path(self) -> str:
@@ -185,7 +193,7 @@ WITH limits AS MATERIALIZED (
            sum(octet_length(b.payload)) OVER (ROWS UNBOUNDED PRECEDING) - octet_length(b.payload) AS bytes_before
     FROM picked p
     LEFT JOIN LATERAL (
-        SELECT b.delivery, b.keyid, b.payload, b.signature FROM payloads b
+        SELECT b.delivery, b.keyid, b.payload, b.signature, b.traceparent FROM payloads b
         WHERE b.tenant = p.tenant AND b.stream = p.stream AND b.sequence BETWEEN p.sequence AND p.sequence
         ORDER BY b.sequence LIMIT 1
     ) AS b ON true
@@ -215,11 +223,11 @@ WITH limits AS MATERIALIZED (
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
-       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered
+       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered, c.traceparent
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """
@@ -272,7 +280,11 @@ async def claim(
         "token": arrays.uuid(token.bytes),
     }
     rows = await _execute(connection, CLAIM[mode], parameters, commit_for=tenant if commit else None)
-    leases = [Lease(tenant, *row[3:-1], token=token, lease_ends=row[1], is_ordered=row[-1]) for row in rows if row[1]]
+    leases = [
+        Lease(tenant, *row[3:-2], token=token, lease_ends=row[1], is_ordered=row[-2], traceparent=row[-1])
+        for row in rows
+        if row[1]
+    ]
     dead = Counter(row[0] for row in rows if row[0] is not None)
     return Claimed(leases, len(rows) - len(leases), dead, {row[3]: row[2] for row in rows if row[2] is not None})
 

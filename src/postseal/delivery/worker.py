@@ -21,6 +21,7 @@ import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from postseal import tracing
 from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import read_fingerprint, read_targets
@@ -387,7 +388,11 @@ class Worker:
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
         )
         try:
-            return self._outage.classify(await self._sender.send(request), url)
+            with tracing.span("push", "CLIENT", [lease.traceparent]):
+                lease.describe_span()
+                result = await self._sender.send(request)
+                tracing.describe({"http.response.status_code": result.status}, error=result.code)
+            return self._outage.classify(result, url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
             _log.error("sender_failed", error=type(error).__name__, at=where(error))
             return AttemptResult(Code.SENDER_FAILED)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 from weakref import WeakSet
 
+from postseal import tracing
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.home import Condition, Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
@@ -133,7 +134,9 @@ class Device:
     def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
         """Send the events, report what is left, and retry rejected events if an operator has asked for that."""
         try:
-            result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)
+            with tracing.span("sync", "CLIENT"):
+                result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)
+                tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except DeviceError as error:
             # A small report may get through where the events did not. During an outage it would only add a wait.
             is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"

@@ -24,6 +24,7 @@ from urllib.request import getproxies, proxy_bypass
 
 import msgspec
 
+from postseal import tracing
 from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
 from postseal.wire.envelope import MAX_INTEGER
@@ -203,6 +204,8 @@ class HttpClient:
 
     def request(self, method: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float) -> Response:
         """Send a request with the session's credential, if it has one."""
+        if traceparent := tracing.current_traceparent():
+            headers["traceparent"] = traceparent
         refused: list[str] = []
         for _ in range(3):  # The current credential, the previous one, and a recovered one.
             url, credential = self._session.endpoint()

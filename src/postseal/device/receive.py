@@ -19,6 +19,7 @@ from uuid import UUID
 
 import msgspec
 
+from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Response
@@ -81,6 +82,7 @@ class _Delivery(msgspec.Struct, frozen=True):
     token: str
     envelope: msgspec.Raw
     ordered: bool = False
+    traceparent: str | None = None
 
 
 class _Claim(msgspec.Struct, frozen=True, rename="camel"):
@@ -247,8 +249,10 @@ class Receiver:
                 verdict = "release"
                 released += 1
             else:
-                with self._handling(claim.lease_s):
+                with self._handling(claim.lease_s), tracing.span("handle", "CONSUMER", [delivery.traceparent]):
                     verdict = self._handle(delivery, handler, report)
+                    error = None if verdict in ("delivered", "release") else verdict
+                    tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
             lease = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
             settlements.append({**lease, "verdict": verdict})
         report.deferred += released

@@ -130,7 +130,8 @@ ORDER BY last_position
 # An expired payload is hidden even before the sweep deletes it, unless the tenant has a legal hold. `octet_length` does
 # not fetch a large payload, so the rows beyond `max_bytes` cost only their index probes.
 READ_EVENTS: LiteralString = """
-SELECT event_id::text, event_identity, floor(extract(epoch FROM accepted_at) * 1000)::bigint, keyid, payload, signature
+SELECT event_id::text, event_identity, floor(extract(epoch FROM accepted_at) * 1000)::bigint, keyid, payload, signature,
+       traceparent
 FROM (
     SELECT *, sum(octet_length(payload)) OVER earlier AS earlier_bytes
     FROM unnest(%(streams)s::bigint[], %(sequences)s::bigint[]) WITH ORDINALITY AS w (stream, sequence, number)
@@ -140,7 +141,7 @@ FROM (
         ORDER BY i.sequence LIMIT 1
     ) AS i ON true
     LEFT JOIN LATERAL (
-        SELECT payload, signature, expires_at FROM payloads p
+        SELECT payload, signature, traceparent, expires_at FROM payloads p
         WHERE p.tenant = %(tenant)s::text AND p.stream = w.stream AND p.sequence = w.sequence LIMIT 1
     ) AS p ON coalesce(now() < expires_at, true) OR EXISTS (SELECT FROM holds WHERE tenant = %(tenant)s::text)
     WINDOW earlier AS (ORDER BY number ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
@@ -179,6 +180,8 @@ class FeedReader:
         self._with_envelopes = with_envelopes
         self.permits = 0.0
         """The cost of applying the selection, in permits of the rate limit."""
+        self.traceparents: dict[int, str] = {}
+        """The commit spans of the traced events that were read, by position."""
 
     async def read(self, after: int, check: str = "", limit: int = DEFAULT_LIMIT) -> FeedPage:
         """Return up to `limit` items that follow `after`. With a selection, a page before the head can be empty."""
@@ -251,7 +254,8 @@ class FeedReader:
             )
         )
         items = [item for _, item in wanted[: len(rows)]]
-        for item, (event_id, identity, accepted_at_ms, keyid, payload, signature) in zip(items, rows, strict=True):
+        for item, row in zip(items, rows, strict=True):
+            event_id, identity, accepted_at_ms, keyid, payload, signature, traceparent = row
             if item.type == "closed":
                 continue
             item.event_id, item.event_identity, item.accepted_at_ms = event_id, identity.hex(), accepted_at_ms
@@ -264,6 +268,8 @@ class FeedReader:
                 _DATA.decode(decoded.data).kind,
                 decoded.data,
             )
+            if traceparent:
+                self.traceparents[item.position] = traceparent
             if self._with_envelopes:
                 item.envelope = Raw(wrap(payload, keyid, signature))
             if self._selection.kind:

@@ -19,6 +19,7 @@ import msgspec
 import structlog
 from msgspec import Struct, structs
 
+from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.worker import Targets
@@ -138,7 +139,7 @@ class Pusher:
                 # A `trimmed` item stands for the positions before its own, so it can end after the batch.
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
                 reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
-                result = await self._send(lease, items) if items else AttemptResult()
+                result = await self._send(lease, items, reader.traceparents) if items else AttemptResult()
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, error=type(error).__name__, at=where(error))
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
@@ -146,7 +147,7 @@ class Pusher:
         await self._database.transact(record, tenant=tenant)
         return True
 
-    async def _send(self, lease: WebhookLease, items: list[FeedItem]) -> AttemptResult:
+    async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
         feed, name = FeedKey(lease.tenant, lease.project), lease.subscription
         target = (await self._targets.get(feed.tenant, [lease.stream])).get(lease.stream)
         if target is None or target.fault:
@@ -158,9 +159,11 @@ class Pusher:
             media_type = "application/json"
         # A receiver may drop a repeated id, so a batch that has changed its size must get another id.
         webhook_id = uuid5(lease.batch, f"{items[0].position}-{items[-1].position}")
-        result = await self._sender.send(
-            PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
-        )
+        request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
+        with tracing.span("webhook", "CLIENT", [commits.get(item.position) for item in items]):
+            tracing.describe(**feed._asdict(), subscription=name, events=len(items), attempt=request.attempt)
+            result = await self._sender.send(request)
+            tracing.describe({"http.response.status_code": result.status}, error=result.code)
         self.totals["delivered" if result.delivered else "failed"] += 1
         return result
 

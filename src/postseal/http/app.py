@@ -7,7 +7,8 @@ import asyncio
 import math
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from http import HTTPStatus
 from typing import Literal
 
 import structlog
@@ -16,7 +17,7 @@ from prometheus_client.exposition import choose_encoder
 from starlette.datastructures import Headers
 from starlette.routing import compile_path
 
-from postseal import correlation
+from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
 from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
@@ -30,7 +31,7 @@ from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Respons
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
 from postseal.logs import where
-from postseal.registry.authentication import RateLimited
+from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
 
 DISCONNECT_PERMITS = 50
@@ -70,10 +71,32 @@ class App:
             for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
                 paths.setdefault(route.path, {})[method] = route.handle
         self._exact = {path.encode(): handlers for path, handlers in paths.items() if "{" not in path}
-        self._patterns = [(compile_path(path)[0], handlers) for path, handlers in paths.items() if "{" in path]
+        self._patterns = [(path, compile_path(path)[0], handlers) for path, handlers in paths.items() if "{" in path]
 
     async def respond(self, request: Request) -> Response:
         """Run the request's handler. Submitted envelopes are committed even if the call is cancelled."""
+        return await (self._respond_traced(request) if tracing.is_enabled() else self._respond(request))
+
+    async def _respond_traced(self, request: Request) -> Response:
+        """Open the span only after authentication, so that an anonymous client cannot write to the traces."""
+        started_ns, scope = time.time_ns(), request.scope
+
+        def open_span(caller: VerifiedIdentity) -> None:
+            method, route = scope["method"], request.route or scope["raw_path"].decode()
+            parent = Headers(scope=scope).get("traceparent")
+            stack.enter_context(tracing.span(f"{method} {route}", "SERVER", [parent], started_ns=started_ns))
+            http = {"http.request.method": method, "http.route": route}
+            tracing.describe(http, tenant=caller.tenant, device=caller.device)
+
+        with ExitStack() as stack:
+            request.on_authenticated = open_span
+            stack.callback(setattr, request, "on_authenticated", None)  # A reference cycle would keep the body.
+            response = await self._respond(request)
+            error = str(response.status) if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else None
+            tracing.describe({"http.response.status_code": response.status}, error=error)
+        return response
+
+    async def _respond(self, request: Request) -> Response:
         try:
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
@@ -119,6 +142,7 @@ class App:
         # Break any reference cycle that would keep the request body in memory.
         error.__traceback__ = error.__context__ = None
         refusal = Refusal(refused.reason, correlation_id, refused.detail)
+        tracing.describe(reason=refused.reason, correlation_id=correlation.text(correlation_id))
         caller = request.caller or self._authenticator.peek(request.credential)
         if isinstance(error, RateLimited) and error.audited:
             self.refusals.note(refusal, caller, request.peer)
@@ -129,9 +153,9 @@ class App:
     def _match(self, request: Request) -> dict[str, Handler]:
         """Set the request's path parameters and return the path's handlers by method."""
         if b"%" not in request.scope["raw_path"]:
-            for pattern, handlers in self._patterns:
+            for route, pattern, handlers in self._patterns:
                 if found := pattern.match(request.scope["path"]):
-                    request.path = found.groupdict()
+                    request.route, request.path = route, found.groupdict()
                     return handlers
         raise Refused(Reason.NOT_FOUND)
 

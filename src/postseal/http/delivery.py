@@ -11,6 +11,7 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
+from postseal import tracing
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
 from postseal.delivery import broadcasts, commands, deliveries
@@ -470,6 +471,7 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
     event_identity: str
     envelope: RawEnvelope
     ordered: Annotated[bool, Meta(description="The project's next delivery waits until this one is settled.")]
+    traceparent: Annotated[str, Meta(description="The W3C trace context of this attempt.")] | UnsetType = UNSET
 
 
 class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
@@ -569,6 +571,9 @@ class PullEndpoints:
 
 
 def _describe_lease(lease: Lease) -> ClaimedDelivery:
+    with tracing.span("pull", "PRODUCER", [lease.traceparent, tracing.current_traceparent()]):
+        lease.describe_span()
+        traceparent = tracing.current_traceparent()
     return ClaimedDelivery(
         str(lease.delivery),
         lease.project,
@@ -580,4 +585,5 @@ def _describe_lease(lease: Lease) -> ClaimedDelivery:
         lease.event_identity.hex(),
         msgspec.Raw(wrap(lease.payload, lease.keyid, lease.signature)),
         lease.is_ordered,
+        traceparent or UNSET,
     )

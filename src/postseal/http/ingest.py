@@ -70,18 +70,18 @@ class EnvelopeEndpoints:
         """Authenticate the caller and read the body. A Refusal is returned once its audit event is committed."""
         self._inbox.require_room()
         try:
-            request.caller = await self._authenticator.identify(request.peer, request.credential)
+            caller = request.set_caller(await self._authenticator.identify(request.peer, request.credential))
         except Refused:
             await request.read_body(media_type, max_bytes)  # The protocol gives body errors precedence.
             raise
         try:
             body = await request.read_body(media_type, max_bytes)
         except BodyRefused as refused:
-            return await self._inbox.refuse(Inbound(request.caller, refused.received), refused.reason, refused.detail)
+            return await self._inbox.refuse(Inbound(caller, refused.received), refused.reason, refused.detail)
         # The credential may have been revoked while the body was arriving.
         if request.deadline is not None and not self._authenticator.peek(request.credential):
-            request.caller = await self._authenticator.identify(request.peer, request.credential)
-        return Inbound(request.caller, body)
+            request.caller = caller = await self._authenticator.identify(request.peer, request.credential)
+        return Inbound(caller, body)
 
     def _respond(self, request: Request, verdict: Verdict) -> Response:
         if isinstance(verdict, Refusal):

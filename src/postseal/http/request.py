@@ -3,7 +3,7 @@
 import asyncio
 import ipaddress
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from starlette.types import Message, Receive, Scope
 
@@ -107,7 +107,9 @@ class Request:
     ) -> None:
         self.scope = scope
         self.path: dict[str, str] = {}
+        self.route = ""  # The template of a path that has parameters.
         self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
+        self.on_authenticated: Callable[[VerifiedIdentity], None] | None = None
         self._receive = receive
         self.deadline = deadline
         self._budget = budget
@@ -131,6 +133,13 @@ class Request:
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
         self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
+
+    def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
+        """Record the result of the request's first authentication, and return it."""
+        self.caller = caller
+        if self.on_authenticated:
+            self.on_authenticated(caller)
+        return caller
 
     async def read_body(self, media_type: str, max_bytes: int) -> bytes:
         """Read the whole body, which counts against the caller's memory budget until `release`.

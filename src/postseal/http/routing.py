@@ -176,7 +176,7 @@ class Router:
         signed_path: str | None,
     ) -> ApiRequest[Q, Any]:
         headers = Headers(scope=request.scope)
-        request.caller = caller = await self.authenticator.identify(request.peer, request.credential)
+        caller = request.set_caller(await self.authenticator.identify(request.peer, request.credential))
         matching = [body for body in bodies if body.content.media_type == request.media_type]
         body = next(iter(matching or bodies), None)  # Without a match, read_body refuses the media type.
         expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)

@@ -17,6 +17,7 @@ import structlog
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
+from postseal import tracing
 from postseal.database.pool import PERSISTENT_ERRORS, Failures
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
@@ -58,6 +59,8 @@ SKIP_LOCKED_FOR_S = 10.0
 KEY_USE_INTERVAL_S = 60.0
 """A key's use is recorded this often per stream, or when retention grows. `rules.keys.MAX_USE_LAG` allows for it."""
 KEY_USE_CACHE_ENTRIES = 50_000
+TRACED_EVENTS = 100
+"""A span names at most this many events."""
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.commit")
 
@@ -106,6 +109,19 @@ class Committer:
         Submitted entries are committed even if the caller is cancelled. Envelopes of a locked stream are submitted
         again while the caller waits.
         """
+        if not tracing.current_traceparent():
+            return await self._commit(entries)
+        with tracing.span("commit"):
+            own = tracing.current_traceparent()
+            traced = [replace(each, traceparent=own) if isinstance(each, Arrival) else each for each in entries]
+            verdicts = await self._commit(traced)
+            results = {str(each.outcome if isinstance(each, Receipt) else each.reason) for each in verdicts}
+            identities = [each.event_identity.hex() for each in verdicts if isinstance(each, Receipt)]
+            tracing.describe(events=len(entries), results=sorted(results), event_identities=identities[:TRACED_EVENTS])
+            tracing.describe(error=Reason.UNAVAILABLE if Reason.UNAVAILABLE in results else None)
+            return verdicts
+
+    async def _commit(self, entries: Sequence[Entry]) -> list[Verdict]:
         verdicts: list[Verdict | None] = [None] * len(entries)
         with suppress(Unavailable):
             verdicts = await self._submit(entries)

@@ -46,6 +46,7 @@ class Arrival(Struct, frozen=True, gc=False):
     payload: bytes
     signature: bytes
     correlation_id: bytes
+    traceparent: str | None = None
     undecodable: ClassVar[bool] = False
     occurrences: ClassVar[int] = 1
     action: ClassVar[str] = ENVELOPE
@@ -300,12 +301,12 @@ WITH retained AS (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(event_id)s::uuid[],
                 %(idempotency_hash)s::uuid[], %(event_identity)s::bytea[], %(keyid)s::text[]) AS n
 ), stored AS (
-    INSERT INTO payloads (tenant, stream, sequence, payload, signature, expires_at)
-    SELECT n.tenant, n.stream, n.sequence, n.payload, n.signature,
+    INSERT INTO payloads (tenant, stream, sequence, payload, signature, traceparent, expires_at)
+    SELECT n.tenant, n.stream, n.sequence, n.payload, n.signature, n.traceparent,
            clock_timestamp() + make_interval(secs => n.retention_s)
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[],
-                %(signature)s::bytea[], %(retention_s)s::bigint[])
-         AS n (tenant, stream, sequence, payload, signature, retention_s)
+                %(signature)s::bytea[], %(traceparent)s::text[], %(retention_s)s::bigint[])
+         AS n (tenant, stream, sequence, payload, signature, traceparent, retention_s)
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, device, outcome, reason, event_identity, undecodable,
                               occurrences, correlation_id, action)
@@ -352,6 +353,7 @@ async def commit_group(connection: Connection, witness: CommitWitness, group: Gr
         keyid=arrays.texts([row.keyid for row in retained]),
         payload=arrays.byteas([row.payload for row in retained]),
         signature=arrays.byteas([row.signature for row in retained]),
+        traceparent=arrays.texts([row.traceparent for row in retained]),
         retention_s=arrays.int8s([group.streams[row.stream].retention_s for row in retained]),
         a_tenant=arrays.texts([row.caller.tenant for row in audits]),
         a_project=arrays.texts([row.project for row in audits]),

@@ -418,6 +418,8 @@ CREATE TABLE payloads (
     -- Set for deliveries only, so that a claim finds the whole envelope in this row.
     delivery   uuid,
     keyid      text COLLATE "C",
+    -- The span that stored the row, if it was sampled. Deliveries and webhooks continue its trace.
+    traceparent text,
     PRIMARY KEY (tenant, stream, sequence)
 );
 -- A payload stays in its row if it fits a page after compression, which avoids writes to the TOAST table and its index.

@@ -24,6 +24,7 @@ import structlog
 from msgspec import Struct
 from structlog.typing import FilteringBoundLogger
 
+from postseal import tracing
 from postseal.delivery.push import addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
@@ -164,6 +165,8 @@ class HttpSender:
     ) -> AttemptResult:
         signature = sign(request.secrets, request.delivery, request.body, self._now())
         fields = {"Content-Type": request.media_type} | signature
+        if traceparent := tracing.current_traceparent():
+            fields["traceparent"] = traceparent
         headers = _HEADERS + "".join([f"{name}: {value}\r\n" for name, value in fields.items()])
         is_relayed = self._pool.proxy is not None and not connection.origin.tls
         if is_relayed:

@@ -1,0 +1,161 @@
+"""OpenTelemetry traces. Outside `enabled`, this module records nothing and does not import OpenTelemetry.
+
+A span's context travels as a W3C `traceparent`: in a header between processes, and beside the payload while an event
+or a delivery waits. Attributes hold verified names, ids and codes, and never a secret, URL, payload or error message.
+"""
+
+# ruff: noqa: PLC0415 - OpenTelemetry is optional
+
+import logging
+import os
+import re
+import secrets
+import threading
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Final, Literal
+
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.trace import SpanContext
+
+FLUSH_S: Final = 1.0
+"""How long a process that exits waits for the collector."""
+MAX_LINKS: Final = 128
+
+Kind = Literal["INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"]
+Attribute = str | int | Sequence[str] | None
+
+_SAMPLED_TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-[0-9a-f][13579bdf]")
+_NO_SPAN: Final = nullcontext()
+_providers: Final[list["TracerProvider"]] = []  # One for each open `enabled` block. The last one is in use.
+
+
+@contextmanager
+def enabled(service_name: str = "postseal", *, provider: "TracerProvider | None" = None) -> Generator[None]:
+    """Record spans in all threads during the block, with the application's `provider` or as the OTEL_ variables say.
+
+    Without a provider or an OTLP endpoint, tracing stays off. An unusable configuration causes only a warning.
+    """
+    with ExitStack() as stack:
+        if provider is None and (provider := _provider_from_environment(service_name)):
+            stack.callback(_flush, provider)
+        if provider:
+            _providers.append(provider)
+            stack.callback(_providers.remove, provider)
+        yield
+
+
+def _provider_from_environment(service_name: str) -> "TracerProvider | None":
+    is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
+    if is_disabled or not _otlp_variable("ENDPOINT") or "otlp" not in (os.getenv("OTEL_TRACES_EXPORTER") or "otlp"):
+        return None
+    if _otlp_variable("PROTOCOL") not in ("", "http/protobuf"):
+        _warn("the protocol is not supported. Set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf.")
+        return None
+    try:
+        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+        from opentelemetry.sdk.trace import TracerProvider, export, sampling
+
+        resource = Resource.create({"service.name": service_name, "process.pid": os.getpid()})
+        provider = TracerProvider(resource=resource.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
+        provider.sampler = sampling.ParentBased(provider.sampler)  # A trace is sampled once, where it enters.
+        provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))
+    except ImportError:
+        _warn("OpenTelemetry is missing. Install the extra `postseal[otel]`.")
+        return None
+    except Exception as error:  # noqa: BLE001 - the message is left out, because it may quote the collector's token
+        _warn(f"OpenTelemetry failed to start ({type(error).__name__}). Check the OTEL_ variables.")
+        return None
+    return provider
+
+
+def _warn(problem: str) -> None:
+    logging.getLogger("postseal.tracing").warning("Tracing is off: %s", problem)
+
+
+def _otlp_variable(name: str) -> str:
+    return os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
+
+
+def _flush(provider: "TracerProvider") -> None:
+    """The SDK would wait up to 30 seconds for a collector that does not respond."""
+    thread = threading.Thread(target=provider.shutdown, name="postseal", daemon=True)
+    thread.start()
+    thread.join(FLUSH_S)
+
+
+def is_enabled() -> bool:
+    """Whether spans are recorded."""
+    return bool(_providers)
+
+
+def span(
+    name: str, kind: Kind = "INTERNAL", parents: Sequence[str | None] = (), *, started_ns: int | None = None
+) -> AbstractContextManager[None]:
+    """Run the block in a span, by default as a child of the current span.
+
+    `parents` are traceparents, of which only valid and sampled ones count. The first is the parent, and the others
+    become links. If none of them counts, the span starts a trace. The parent of a SERVER span is not trusted.
+    """
+    return _recording(_providers[-1], name, kind, parents, started_ns) if _providers else _NO_SPAN
+
+
+@contextmanager
+def _recording(
+    provider: "TracerProvider", name: str, kind: Kind, parents: Sequence[str | None], started_ns: int | None
+) -> Generator[None]:
+    from opentelemetry import trace
+    from opentelemetry.context import Context
+
+    tracer, context = provider.get_tracer("postseal"), Context() if parents else None
+    if valid := [parent for text in dict.fromkeys(parents) if (parent := _parse(text))]:
+        # A caller chooses its flags and its trace id, and samplers decide by these. The sampler gets a random id.
+        if (
+            kind != "SERVER"
+            or provider.sampler.should_sample(context, secrets.randbits(128), name).decision.is_sampled()
+        ):
+            context = trace.set_span_in_context(trace.NonRecordingSpan(valid[0]), context)
+        else:
+            tracer = trace.NoOpTracer()
+    links = [trace.Link(each) for each in valid[1 : 1 + MAX_LINKS]]
+    started = tracer.start_span(name, context, trace.SpanKind[kind], links=links, start_time=started_ns)
+    with trace.use_span(started, end_on_exit=True, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        except Exception as error:
+            describe(error=type(error).__name__)
+            raise
+
+
+def _parse(traceparent: str | None) -> "SpanContext | None":
+    from opentelemetry.trace import SpanContext, TraceFlags
+
+    if found := _SAMPLED_TRACEPARENT.fullmatch(traceparent or ""):
+        flags = TraceFlags(TraceFlags.SAMPLED)
+        return SpanContext(int(found[1], 16), int(found[2], 16), is_remote=True, trace_flags=flags)
+    return None
+
+
+def describe(standard: Mapping[str, Attribute] | None = None, *, error: str | None = None, **own: Attribute) -> None:
+    """Add attributes to the current span. `own` names get the prefix `postseal.`. An `error` code marks a failure."""
+    if not _providers:
+        return
+    from opentelemetry import trace
+
+    current = trace.get_current_span()
+    attributes = {**(standard or {}), "error.type": error} | {f"postseal.{name}": own[name] for name in own}
+    current.set_attributes({name: value for name, value in attributes.items() if value is not None})
+    if error:
+        current.set_status(trace.StatusCode.ERROR)
+
+
+def current_traceparent() -> str | None:
+    """Return the context of the current span, or None unless that span is sampled."""
+    if not _providers:
+        return None
+    from opentelemetry import trace
+
+    context = trace.get_current_span().get_span_context()
+    return f"00-{context.trace_id:032x}-{context.span_id:016x}-01" if context.trace_flags.sampled else None
