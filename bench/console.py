@@ -87,7 +87,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1, help="the fraction of the full size")
     devices = max(100, round(DEVICES * parser.parse_args().scale))
-    with rig.workplace() as folder, rig.database(folder / "console") as access:
+    with rig.workspace() as folder, rig.database(folder / "console") as access:
         started_s = time.monotonic()
         fill(access, devices)
         results = {"devices": devices, "events": 100 * devices, "deliveries": 10 * devices}

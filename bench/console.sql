@@ -45,7 +45,7 @@ WITH numbered AS (
     FROM numbered WHERE NOT is_pending
 )
 INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash, event_identity,
-                        keyid, sealed_at)
+                        keyid, signed_at)
 SELECT 'bench', stream, sequence, id, id, id::text, sha256(''), sha256(''), repeat('0', 43), at FROM numbered;
 
 WITH created AS (

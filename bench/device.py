@@ -1,14 +1,10 @@
-"""`make bench-device`: how fast a device keeps events, and how fast they go up once it is in the net again.
+"""`make bench-device`: how fast a device stores events, and uploads them after an outage.
 
-On one site, `postseal serve --processes 2`, with devices that enrolled over HTTP:
+* `send`: the latency of durable sends and the peak memory, before and after queueing `--queued` events
+* `sync`: uploading `--offline` events over one connection, and the share of that time spent waiting for the service
+* `month`: uploading `--month` events, which far exceed the service's window and burst
 
-(a) `send`: one event after another, each on the disk when it returns; before and after `--queued` events wait
-(b) `sync`: `--offline` events that were kept while the service was away, over one connection; how much of that time
-    the device waits for the service, and so is not what bounds it
-(c) `month`: `--month` events at once, far more than the service's window, its burst and one batch
-(d) the most memory that the device's process ever had, before and after (a) with `--queued` events
-
-Prints everything and writes `bench/results/device.json`.
+The service runs two processes. Writes `bench/results/device.json`.
 """
 
 import argparse
@@ -19,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.rig import Site, peak_rss_mib, publish, site, workplace
+from bench.rig import Site, peak_rss_mib, publish, site, workspace
 from postseal.database.pool import Database, Part
 from postseal.device import Device, Event
 from postseal.device.enrolment import enrol
@@ -35,8 +31,8 @@ from postseal.settings import Settings
 KIND = "task-status"
 DATA = {"attempt": 1, "progress": 100, "status": "succeeded", "taskId": "019368a0-0000-7000-8000-000000000001"}
 SENDS = 2_000
-AT_ONCE = 1_000
-MOST = 10_000_000
+FILL_BATCH = 1_000
+MAX_PENDING = 10_000_000
 
 
 def main() -> None:
@@ -46,7 +42,7 @@ def main() -> None:
     parser.add_argument("--month", type=int, default=100_000, help="events of a device that was long away")
     parser.add_argument("--queued", type=int, default=1_000_000, help="events that wait while one more is sent")
     options = parser.parse_args()
-    with workplace() as folder, site(folder, "home", {}) as measured_site:
+    with workspace() as folder, site(folder, "home", {}) as measured_site:
         figures = {
             "send": sending(measured_site, folder / "sending", options.queued),
             "sync": syncing(measured_site, folder / "syncing", options.offline),
@@ -57,11 +53,11 @@ def main() -> None:
 
 
 def sending(measured_site: Site, home: Path, queued: int) -> dict[str, Any]:
-    """(a) and (d)."""
+    """Measure send latency and peak memory."""
     with enrolled(measured_site, home) as device:
         quiet = sends_ms(device)
         before_mib = peak_rss_mib(os.getpid())
-        keep(device, queued)
+        fill_outbox(device, queued)
         full = sends_ms(device)
         return {
             "p50_ms": percentile(quiet, 0.5),
@@ -75,9 +71,9 @@ def sending(measured_site: Site, home: Path, queued: int) -> dict[str, Any]:
 
 
 def syncing(measured_site: Site, home: Path, events: int) -> dict[str, Any]:
-    """(b) and (c). RuntimeError unless the service took all of it."""
+    """Measure an upload. Raises RuntimeError unless the service acknowledged every event."""
     with enrolled(measured_site, home) as device:
-        keep(device, events)
+        fill_outbox(device, events)
         waited_s = 0.0
         send = HttpClient.send
 
@@ -114,17 +110,17 @@ def enrolled(measured_site: Site, folder: Path) -> Device:
 
     home, url = Home(folder), f"http://127.0.0.1:{measured_site.server.port}"
     enrol(home, url=url, tenant="bench", device=name, code=asyncio.run(invite()))
-    return Device(folder, max_pending=MOST)
+    return Device(folder, max_pending=MAX_PENDING)
 
 
-def keep(device: Device, events: int) -> None:
-    """Let so many events wait."""
-    for first in range(0, events, AT_ONCE):
-        device.send_all([Event(KIND, DATA)] * min(AT_ONCE, events - first))
+def fill_outbox(device: Device, events: int) -> None:
+    """Fill the outbox with pending events."""
+    for first in range(0, events, FILL_BATCH):
+        device.send_all([Event(KIND, DATA)] * min(FILL_BATCH, events - first))
 
 
 def sends_ms(device: Device) -> list[float]:
-    """How long each of SENDS took, in order of length."""
+    """Return the sorted durations of SENDS sends, in milliseconds."""
     taken: list[float] = []
     for _ in range(SENDS):
         began = time.perf_counter()
@@ -134,7 +130,7 @@ def sends_ms(device: Device) -> list[float]:
 
 
 def percentile(ordered: list[float], share: float) -> float:
-    """Of values in their order."""
+    """Return a percentile of sorted values."""
     return round(ordered[int(share * (len(ordered) - 1))], 2)
 
 

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import psycopg
 
-from bench.rig import BATCH, BATCH_CONNECTIONS, Site, publish, site, workplace
+from bench.rig import BATCH, BATCH_CONNECTIONS, Site, publish, site, workspace
 from postseal.registry.signing_keys import write_key
 from postseal.wire import ed25519
 from postseal.wire.identity import generate_credential
@@ -36,11 +36,11 @@ VALUES (%s, %s, 'bench', 'bench', 'sender', '{main}', now() + interval '1 day')
 """
 
 
-def set_up(place: Site) -> dict[str, str]:
+def set_up(target: Site) -> dict[str, str]:
     """Create the devices' destinations and a signing key. Returns the headers of a sender."""
     seed, token = ed25519.generate(), generate_credential()
-    keyid = write_key(place.home / "signing", "bench", seed).stem
-    with psycopg.connect(place.access.owner) as owner:
+    keyid = write_key(target.home / "signing", "bench", seed).stem
+    with psycopg.connect(target.access.owner) as owner:
         owner.execute("SET search_path = postseal")
         owner.execute(SET_UP, [DEVICES, keyid, ed25519.public_key(seed), token.credential_id, token.secret_hash])
     return {"Host": "localhost", "Authorization": f"Bearer {token.reveal()}", "Content-Type": "application/json"}
@@ -58,25 +58,25 @@ def frame(headers: dict[str, str], devices: list[int]) -> bytes:
     return struct.pack("=I", len(request)) + request
 
 
-def enqueue(place: Site, headers: dict[str, str], callers: list[list[int]], requests: int) -> dict[str, float]:
+def enqueue(target: Site, headers: dict[str, str], callers: list[list[int]], requests: int) -> dict[str, float]:
     """Let each caller send to its devices for SECONDS, or until it has sent `requests` requests."""
-    file = place.home.with_suffix(".requests")
+    file = target.home.with_suffix(".requests")
     with file.open("wb") as out:
         for devices in callers:
             out.writelines([struct.pack("=Q", requests), *(frame(headers, devices) for _ in range(requests))])
-    before = place.cpu_seconds()
-    command = [str(place.load), "127.0.0.1", str(place.server.port), str(SECONDS), "0", str(file)]
+    before = target.cpu_seconds()
+    command = [str(target.load), "127.0.0.1", str(target.server.port), str(SECONDS), "0", str(file)]
     answer = json.loads(subprocess.check_output(command))
     if answer["lines_refused"] + answer["http_4xx"] + answer["http_5xx"]:
         raise RuntimeError(f"deliveries were refused: {answer}")
     count = answer["http_2xx"] * len(callers[0])
-    cpu = {f"{part}_cpu_us": round((used - before[part]) * 1e6 / count) for part, used in place.cpu_seconds().items()}
+    cpu = {f"{part}_cpu_us": round((used - before[part]) * 1e6 / count) for part, used in target.cpu_seconds().items()}
     return {"rate": round(count / answer["seconds"]), "p50_ms": answer["p50_ms"], **cpu}
 
 
-def broadcast(place: Site, headers: dict[str, str]) -> dict[str, float]:
+def broadcast(target: Site, headers: dict[str, str]) -> dict[str, float]:
     """Send to a list of all devices. Returns the seconds until the response, and until all commands are signed."""
-    connection = HTTPConnection("127.0.0.1", place.server.port)
+    connection = HTTPConnection("127.0.0.1", target.server.port)
 
     def call(method: str, path: str, body: str | None = None) -> Any:
         connection.request(method, f"{PATH}/broadcasts{path}", body, headers | {"Idempotency-Key": "broadcast"})
@@ -95,14 +95,14 @@ def broadcast(place: Site, headers: dict[str, str]) -> dict[str, float]:
 def main() -> None:
     """Print and publish the figures."""
     firsts = range(0, BATCH_CONNECTIONS * BATCH, BATCH)
-    with workplace() as folder, site(folder, "enqueue", {}) as place:
-        headers = set_up(place)
+    with workspace() as folder, site(folder, "enqueue", {}) as target:
+        headers = set_up(target)
         results = {
             "command": "make bench-enqueue",
-            "broadcast": broadcast(place, headers),
-            "single": enqueue(place, headers, [[caller] for caller in range(CALLERS)], 400),
-            "batch": enqueue(place, headers, [[first] * BATCH for first in firsts], 60),
-            "batch_to_100_devices": enqueue(place, headers, [[*range(first, first + BATCH)] for first in firsts], 60),
+            "broadcast": broadcast(target, headers),
+            "single": enqueue(target, headers, [[caller] for caller in range(CALLERS)], 400),
+            "batch": enqueue(target, headers, [[first] * BATCH for first in firsts], 60),
+            "batch_to_100_devices": enqueue(target, headers, [[*range(first, first + BATCH)] for first in firsts], 60),
         }
     publish("enqueue", results)
 

@@ -30,9 +30,9 @@ from bench.rig import (
     database,
     enrolled,
     publish,
-    sealed,
     serving,
-    workplace,
+    sign_envelope,
+    workspace,
 )
 from postseal.feed.events import FeedPage
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -103,7 +103,9 @@ class Reader:
         headers = {"Authorization": f"Bearer {probe.credential}", "Content-Type": ENVELOPE_MEDIA_TYPE}
         with closing(HTTPConnection("127.0.0.1", self._site.server.port)) as connection:
             while not stop.wait(PROBE_EVERY_S):
-                connection.request("POST", "/v1/envelopes", sealed(probe, probe.sequence + 1, TASK_STATUS), headers)
+                connection.request(
+                    "POST", "/v1/envelopes", sign_envelope(probe, probe.sequence + 1, TASK_STATUS), headers
+                )
                 assert b'"accepted"' in connection.getresponse().read()
                 probe.sequence += 1
                 acknowledged_s[probe.sequence] = time.monotonic()
@@ -133,7 +135,7 @@ def main() -> None:
     parser.add_argument("--processes", type=int, nargs="+", default=[1, 2, 4])
     options = parser.parse_args()
     results: dict[int, dict[str, dict[str, float]]] = {}
-    with workplace() as folder, database(folder / "home") as access:
+    with workspace() as folder, database(folder / "home") as access:
         probe, *fleet = enrolled(access, ["probe", *(f"device-{n}" for n in range(options.devices))])
         devices, position, read_rate = cycle(fleet), 0, 0
         for processes in options.processes:

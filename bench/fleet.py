@@ -12,7 +12,7 @@ from typing import LiteralString
 
 import psycopg
 
-from bench.rig import database, publish, workplace
+from bench.rig import database, publish, workspace
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.delivery.enqueue import outbox_of
@@ -76,7 +76,7 @@ async def measure(access: Access) -> dict[str, int]:
 def main() -> None:
     """Fill a database, measure, and write `bench/results/fleet.json`."""
     with (
-        workplace() as folder,
+        workspace() as folder,
         database(folder / "fleet") as access,
         psycopg.connect(access.owner, autocommit=True, options="-c search_path=postseal") as owner,
     ):

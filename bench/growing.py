@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from bench.rig import BATCH, BATCH_CONNECTIONS, bytes_per_event, database, enrolled, in_order, publish, site, workplace
+from bench.rig import BATCH, BATCH_CONNECTIONS, bytes_per_event, database, enrolled, in_order, publish, site, workspace
 from postseal.database.access import Access
 from postseal.recovery.archive import archive
 from postseal.recovery.cells import number_cell, open_cell
@@ -60,5 +60,5 @@ async def move(here: Access, there: Access) -> dict[str, float]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=int, default=20_000, help="events in each round")
-    with workplace() as place:
-        publish("growing", run(place, parser.parse_args().events))
+    with workspace() as folder:
+        publish("growing", run(folder, parser.parse_args().events))

@@ -1,15 +1,14 @@
-"""`make bench`: how fast envelopes come in over HTTP, beside the bare SQL on the same machine in the same run.
+"""`make bench`: ingest over HTTP, compared with plain SQL in the same run.
 
-(a) pgbench of `ingest.sql`, one transaction an envelope, the same tables and indexes
-(b) `postseal serve --processes 2`, limits on, real signatures, full audit, driven by `load.c` with envelopes signed
-    beforehand: batches of 100, and single requests on 64 connections
-(c) the same batches, their payloads of the same size and of a kind that the deployment adds by a JSON Schema
+(a) pgbench runs `ingest.sql` on the same tables, with one transaction per envelope.
+(b) `load.c` sends pre-signed envelopes to two server processes, in batches of 100 and singly on 64 connections. Rate
+  limits, signature checks and auditing are on.
+(c) The same batches use a custom kind with payloads of the same size.
 
-The measurements alternate after a warm-up: a-b-c-a-b, each round; the figures are medians over the rounds, the ratios
-of medians. `batch_ratio` and `single_ratio` are (b) over (a), `kind_ratio` is (c) over the batches of (b). Then, at
-half of the top rate each, how long an acknowledgement takes. Prints everything and writes `bench/results/ingest.json`.
+After a warm-up, each round runs a-b-c-a-b. Figures are medians over the rounds. `batch_ratio` and `single_ratio` are
+b/a, and `kind_ratio` is c/b. Latency is measured at half the peak rate. Writes `bench/results/ingest.json`.
 
-With `--payload-bytes 4096`, compares (b) with payloads of that size and of a tenant's kind, and writes `payloads.json`.
+`--payload-bytes 4096` compares (b) with larger payloads of a tenant's kind, and writes `payloads.json`.
 """
 
 import argparse
@@ -38,7 +37,7 @@ from bench.rig import (
     median,
     publish,
     site,
-    workplace,
+    workspace,
 )
 from postseal.database.access import Access
 from postseal.database.embedded import find_binaries
@@ -46,12 +45,12 @@ from postseal.ingest.receive import MAX_BATCH_BYTES
 
 PGBENCH_STREAMS = 64
 CONNECTIONS = 64
-# The most that a round is expected to send a second; signing more beforehand only costs time.
-MOST_BATCHED_A_SECOND = 14_000
-MOST_SINGLE_A_SECOND = 7_000
+# The highest expected rate determines how many envelopes are signed in advance.
+MAX_BATCHED_PER_S = 14_000
+MAX_SINGLE_PER_S = 7_000
 
 KIND = "bench.state"
-"""As long as `task-status`, so that the payloads are of the same size."""
+"""The name has the length of `task-status`, so that the payloads have the same size."""
 SCHEMA: dict[str, Any] = {
     "type": "object",
     "additionalProperties": False,
@@ -77,7 +76,7 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, default=5, help="seconds before the first measurement")
     parser.add_argument("--payload-bytes", type=int, help="compare small payloads with this size, 500 to 60000")
     options = parser.parse_args()
-    with workplace() as folder:
+    with workspace() as folder:
         timing = options.seconds, options.rounds, options.warm_up
         if options.payload_bytes:
             publish("payloads", compare_sizes(folder, options.payload_bytes, *timing))
@@ -158,14 +157,14 @@ def run(folder: Path, seconds: float, rounds: int, warm_up: float) -> dict[str, 
 
 
 class Bench:
-    """The measurements, each in envelopes a second, on one site."""
+    """The measurements, each in envelopes per second, on one site."""
 
     def __init__(self, measured_site: Site, devices: list[Device]) -> None:
         self._site = measured_site
         self._devices = devices
 
     def pgbench(self, seconds: float) -> dict[str, float]:
-        """(a): transactions a second of the bare SQL, prepared, 16 clients, 2 threads."""
+        """Measure plain SQL in transactions per second, with prepared statements, 16 clients and 2 threads."""
         program = find_binaries(None).bin / "pgbench"
         command = [str(program), "-n", "-M", "prepared", "-c", "16", "-j", "2", "-T", str(max(1, round(seconds)))]
         command += ["-D", f"devices={PGBENCH_STREAMS}", "-f", str(HERE / "ingest.sql"), self._site.access.owner]
@@ -177,14 +176,14 @@ class Bench:
     def batches(
         self, seconds: float, *, rate: float = 0, kind: str = TASK_STATUS, lines: int = BATCH
     ) -> dict[str, float]:
-        """(b), (c): in batches of 100, one batch at a time on each of 16 connections."""
-        most = rate * lines if rate else MOST_BATCHED_A_SECOND
+        """Measure batches of 100 on 16 connections."""
+        most = rate * lines if rate else MAX_BATCHED_PER_S
         shares = in_order(self._devices[:BATCH_CONNECTIONS], most * seconds, lines, kind)
         return self._site.drive(shares, lines, seconds, rate=rate)
 
     def singles(self, seconds: float, *, rate: float = 0, kind: str = TASK_STATUS) -> dict[str, float]:
-        """(b): one a request, on 64 connections."""
-        shares = in_order(self._devices, (rate or MOST_SINGLE_A_SECOND) * seconds, 1, kind)
+        """Measure single envelopes on 64 connections."""
+        shares = in_order(self._devices, (rate or MAX_SINGLE_PER_S) * seconds, 1, kind)
         return self._site.drive(shares, 1, seconds, rate=rate)
 
 

@@ -1,4 +1,4 @@
--- One envelope a transaction, bare: what `postseal serve` does for a group, without HTTP, signatures or our Python.
+-- The SQL of a group commit, with one envelope per transaction and without HTTP, signatures or Python.
 -- Each of 64 streams gets its next sequence under its lock.
 \set device random(1, :devices)
 BEGIN;

@@ -1,22 +1,17 @@
-"""`make bench-large`: whether ingest slows down with holes, where all goes into one stream, or with what is retained.
+"""`make bench-large`: whether gaps, a single busy stream or a large database slow ingest down.
 
-Three pairs, each a-b-a-b after a warm-up; the figures are medians over the rounds, a ratio is the one of medians, b
-over a:
+* `no_gaps` and `gaps`: 16 streams in order, or with 512 gaps each. Envelopes alternately fill the lowest gap and open a
+  new one at the end of the window.
+* `many` and `one`: 16 streams, or a single stream. The connections share one request list and stay within the window.
+* `small` and `large`: 10,000 stored identities, or ten million (`--identities`). The small database is refilled before
+  each measurement.
 
-1. `no_holes`: 16 streams, in order. `holes`: 16 streams whose window is full of alternate holes, 512 of them, and
-   stays so: of each two envelopes one fills the lowest hole, and one lies at the window's upper end
-2. `many`: 16 streams. `one`: all connections send for one device into one stream. On both sides the requests go out as
-   one list, and none goes so far ahead of an unanswered one that it could lie beyond the window
-3. `small`: 16 streams that hold ten thousand identities in all, in a database that holds no more when a measurement
-   begins: it is emptied and filled anew before each. `large`: 16 streams that hold ten million (`--identities`)
+Each pair alternates after a warm-up, and its ratio is the second median over the first. All runs use 16 connections and
+batches of 100, or of 32 in the second pair. `large` has its own database and server. The rate limit is raised so that
+one device can send the whole load.
 
-Everything goes over 16 connections, in batches of 100, but of 32 in pair 2. There are two sites, each with its database
-and `postseal serve --processes 2`, of which one is driven at a time: `large` is measured on the one, all else on the
-other. One device alone may send more than the sync limit lets it by default, so both servers have a higher limit.
-
-What is filled in lies one half in one stream, the other half spread over the other 15. It has identities and audit
-events for all, and payloads for the newest tenth of each stream, as if retention had removed the others. Prints
-everything and writes `bench/results/large.json`.
+One stream has half of the stored identities. Every identity has an audit event, and the newest tenth have payloads.
+Writes `bench/results/large.json`.
 """
 
 import argparse
@@ -40,34 +35,33 @@ from bench.rig import (
     publish,
     requests_each,
     site,
-    workplace,
+    workspace,
 )
 from postseal.database.access import Access
 from postseal.rules.stream import bitmap_to_bytes
 from postseal.settings import Settings
 
-# The most that is expected to come in a second; signing more beforehand only costs time.
-MOST_A_SECOND = 15_000
+# The highest expected rate determines how many envelopes are signed in advance.
+MAX_PER_S = 15_000
 SMALL_IDENTITIES = 10_000
 IDENTITIES = 10_000_000
 FILL_ROWS = 100_000
 FIRST_FILLED_MS = 1_600_000_000_000
-"""The time that the first filled in event id bears: before all that a device will send."""
+"""The timestamp of the first generated event id. It precedes every event that the devices send."""
 PAYLOADS_KEPT = 0.1
 WINDOW = Settings().window
-ALTERNATE_HOLES = sum(1 << place for place in range(1, WINDOW, 2))
-"""`streams.above` where every other sequence of the window is retained; the first one above the cursor never is."""
+ALTERNATE_GAPS = sum(1 << bit for bit in range(1, WINDOW, 2))
+"""The bitmap `streams.above` with every second sequence missing, starting just above the cursor."""
 SERVER_SETTINGS = {"sync_permits_per_s": 1_000_000, "sync_burst": 1_000_000}
 LISTED_BATCH = 32
 LISTED_AHEAD = WINDOW // LISTED_BATCH
-"""Requests: what the last of so many carries is within the window while the first of them is not committed."""
+"""The number of requests that fit into the window together."""
 
 Measurement = Callable[[float], dict[str, float]]
-"""Measures for so many seconds, and gives what `Site.drive` gives."""
+"""Takes a duration in seconds, and returns the result of `Site.drive`."""
 
-# As a device's, an event id is of version 7, here with a millisecond for each sequence, and the hash of an idempotency
-# key is one that an index takes at any place. Random numbers would do as well as hashes, and six a row took PostgreSQL
-# half of the time.
+# Event ids are UUIDv7 with one millisecond per sequence, and key hashes are spread over their index, as in real
+# data. Hashes replace random numbers, which took half of PostgreSQL's time.
 FILL: LiteralString = """
 WITH retained AS (
     INSERT INTO identities (tenant, stream, sequence, event_id, idempotency_hash, event_identity, keyid, accepted_at)
@@ -111,7 +105,7 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, default=5, help="seconds of each before its pair's first round")
     parser.add_argument("--identities", type=int, default=IDENTITIES, help="how many the large database holds")
     options = parser.parse_args()
-    with workplace() as folder:
+    with workspace() as folder:
         results = run(folder, options.seconds, options.rounds, options.warm_up, options.identities)
     publish("large", results)
 
@@ -131,7 +125,7 @@ def run(folder: Path, seconds: float, rounds: int, warm_up: float, identities: i
 
     with site(folder, "small", SERVER_SETTINGS) as small, site(folder, "large", SERVER_SETTINGS) as large:
         bench = Bench(small, large)
-        holes = alternate({"no_holes": bench.no_holes, "holes": bench.holes})
+        gaps = alternate({"no_gaps": bench.no_gaps, "gaps": bench.gaps})
         streams = alternate({"many": bench.many, "one": bench.one})
         bench.fill_large(identities)
         sizes = alternate({"small": bench.small, "large": bench.large})
@@ -140,14 +134,14 @@ def run(folder: Path, seconds: float, rounds: int, warm_up: float, identities: i
         "cpus": os.cpu_count(),
         "identities": identities,
         **figures(sizes),
-        **figures(holes),
+        **figures(gaps),
         **figures(streams),
-        "rounds": sizes | holes | streams,
+        "rounds": sizes | gaps | streams,
     }
 
 
 def figures(measured: Mapping[str, Sequence[Mapping[str, float]]]) -> dict[str, float]:
-    """Of a pair: envelopes a second, the CPU of one in microseconds, and the ratio, named after the second of them."""
+    """Return a pair's rates, its CPU microseconds per envelope, and the ratio of its rates."""
     found: dict[str, float] = {}
     for name, rounds in measured.items():
         found[f"{name}_rate"] = round(median(rounds, "rate"))
@@ -159,7 +153,7 @@ def figures(measured: Mapping[str, Sequence[Mapping[str, float]]]) -> dict[str, 
 
 
 class Bench:
-    """The measurements, each in envelopes a second; all but `large` on the site `small`."""
+    """The measurements, in envelopes per second. Only `large` uses the large site."""
 
     def __init__(self, small: Site, large: Site) -> None:
         self._small_site = small
@@ -169,45 +163,45 @@ class Bench:
         )
         (self._hot,) = enrolled(small.access, ["hot"])
         self._large = sixteen(large.access, "large")
-        make_holes(small.access, self._holed)
+        make_gaps(small.access, self._holed)
 
     def fill_large(self, identities: int) -> None:
-        """Let the streams of `large` hold so many identities in all."""
+        """Fill the large site with identities."""
         fill(self._large_site.access, self._large, identities)
-        settle(self._large_site.access)
+        finish_maintenance(self._large_site.access)
 
-    def no_holes(self, seconds: float) -> dict[str, float]:
+    def no_gaps(self, seconds: float) -> dict[str, float]:
         """16 streams, in order."""
         return batches(self._small_site, self._smooth, seconds)
 
-    def holes(self, seconds: float) -> dict[str, float]:
-        """16 streams full of holes, which are still there in the end."""
-        each = requests_each(self._holed, MOST_A_SECOND * seconds, BATCH) * BATCH
-        shares = [Share(device, among_holes(device.sequence, each)) for device in self._holed]
+    def gaps(self, seconds: float) -> dict[str, float]:
+        """16 streams that keep their gaps throughout."""
+        each = requests_each(self._holed, MAX_PER_S * seconds, BATCH) * BATCH
+        shares = [Share(device, among_gaps(device.sequence, each)) for device in self._holed]
         result = self._small_site.drive(shares, BATCH, seconds)
-        require_holes(self._small_site.access, self._holed)
+        require_gaps(self._small_site.access, self._holed)
         return result
 
     def many(self, seconds: float) -> dict[str, float]:
         """16 streams, from one list."""
-        shares = in_order(self._many, MOST_A_SECOND * seconds, LISTED_BATCH)
+        shares = in_order(self._many, MAX_PER_S * seconds, LISTED_BATCH)
         return self._small_site.drive(shares, LISTED_BATCH, seconds, ahead=LISTED_AHEAD)
 
     def one(self, seconds: float) -> dict[str, float]:
         """One stream, from one list."""
-        (whole,) = in_order([self._hot], MOST_A_SECOND * seconds, LISTED_BATCH)
-        shares = dealt(whole, BATCH_CONNECTIONS, LISTED_BATCH)
+        (whole,) = in_order([self._hot], MAX_PER_S * seconds, LISTED_BATCH)
+        shares = split_share(whole, BATCH_CONNECTIONS, LISTED_BATCH)
         return self._small_site.drive(shares, LISTED_BATCH, seconds, ahead=LISTED_AHEAD)
 
     def small(self, seconds: float) -> dict[str, float]:
         """16 streams with ten thousand identities in all, alone in their database."""
         empty(self._small_site.access)
         fill(self._small_site.access, self._small, SMALL_IDENTITIES)
-        settle(self._small_site.access)
+        finish_maintenance(self._small_site.access)
         return batches(self._small_site, self._small, seconds)
 
     def large(self, seconds: float) -> dict[str, float]:
-        """16 streams with all that `fill_large` filled in."""
+        """16 streams in the large database."""
         return batches(self._large_site, self._large, seconds)
 
 
@@ -218,11 +212,11 @@ def sixteen(access: Access, name: str) -> list[Device]:
 
 def batches(measured_site: Site, devices: Sequence[Device], seconds: float) -> dict[str, float]:
     """In batches of 100, one at a time on each device's connection."""
-    return measured_site.drive(in_order(devices, MOST_A_SECOND * seconds, BATCH), BATCH, seconds)
+    return measured_site.drive(in_order(devices, MAX_PER_S * seconds, BATCH), BATCH, seconds)
 
 
-def dealt(whole: Share, parts: int, lines: int) -> list[Share]:
-    """The requests of one share dealt to several: whoever takes one of each in turn has the share's order again."""
+def split_share(whole: Share, parts: int, lines: int) -> list[Share]:
+    """Split a share's requests round robin into several shares."""
     first, last = whole.sequences[0], whole.sequences[-1]
     requests = range(first, last + 1 - (last + 1 - first) % (parts * lines), lines)
     return [
@@ -231,10 +225,10 @@ def dealt(whole: Share, parts: int, lines: int) -> list[Share]:
     ]
 
 
-def among_holes(contiguous: int, count: int) -> list[int]:
-    """An even number of sequences that leave a window of alternate holes as it is, two places further on each time.
+def among_gaps(contiguous: int, count: int) -> list[int]:
+    """Return sequences that keep the number of gaps constant.
 
-    The first of two fills the hole above the cursor, which moves by two; the second is then the window's last.
+    The first of each pair fills the lowest gap, which advances the cursor by two. The second is the window's last.
     """
     return [
         sequence
@@ -243,8 +237,8 @@ def among_holes(contiguous: int, count: int) -> list[int]:
     ]
 
 
-def make_holes(access: Access, devices: Sequence[Device]) -> None:
-    """Retain every other sequence of the window, and nothing else, in streams that are empty."""
+def make_gaps(access: Access, devices: Sequence[Device]) -> None:
+    """Store every second sequence of the window in empty streams."""
     with psycopg.connect(access.owner) as owner:
         owner.execute("SET LOCAL search_path = postseal")
         for device in devices:
@@ -257,22 +251,22 @@ def make_holes(access: Access, devices: Sequence[Device]) -> None:
                 "first_ms": FIRST_FILLED_MS,
             }
             owner.execute(FILL, names)
-            cursor = {"contiguous": 0, "highest": WINDOW, "above": bitmap_to_bytes(ALTERNATE_HOLES)}
+            cursor = {"contiguous": 0, "highest": WINDOW, "above": bitmap_to_bytes(ALTERNATE_GAPS)}
             owner.execute(MOVE, names | cursor)
 
 
-def require_holes(access: Access, devices: Sequence[Device]) -> None:
-    """Raise RuntimeError unless all streams have a window of alternate holes."""
+def require_gaps(access: Access, devices: Sequence[Device]) -> None:
+    """Raise RuntimeError unless all streams have a window of alternate gaps."""
     with psycopg.connect(access.owner) as owner:
         owner.execute("SET LOCAL search_path = postseal")
-        wanted = {"devices": [device.name for device in devices], "above": bitmap_to_bytes(ALTERNATE_HOLES)}
+        wanted = {"devices": [device.name for device in devices], "above": bitmap_to_bytes(ALTERNATE_GAPS)}
         row = owner.execute(WITH_BITMAP, wanted).fetchone()
     if row != (len(devices),):
-        raise RuntimeError("the holes were not there all the time")
+        raise RuntimeError("the gaps closed during the measurement")
 
 
 def fill(access: Access, devices: Sequence[Device], identities: int) -> None:
-    """Let streams that retain nothing hold so many identities in all, without a hole, and tell how far it is."""
+    """Fill empty streams with consecutive identities, and print the progress."""
     done = 0
     with psycopg.connect(access.owner, autocommit=True) as owner:
         owner.execute("SET search_path = postseal")
@@ -296,19 +290,19 @@ def fill_range(owner: psycopg.Connection, device: Device, sequences: range, expi
 
 
 def spread(identities: int, streams: int) -> list[int]:
-    """How many each stream holds: the first one half of them, the others as good as the same."""
+    """Give half of the identities to the first stream, and divide the rest evenly."""
     others, rest = streams - 1, identities - identities // 2
     return [identities // 2] + [rest // others + (number < rest % others) for number in range(others)]
 
 
 def empty(access: Access) -> None:
-    """Retain nothing. No stream but those that are filled next can be used after it."""
+    """Delete all events. A stream must be refilled before it is used again."""
     with psycopg.connect(access.owner) as owner:
         owner.execute("TRUNCATE postseal.identities, postseal.payloads, postseal.audit_events")
 
 
-def settle(access: Access) -> None:
-    """Do now what would otherwise be done beside the measurement."""
+def finish_maintenance(access: Access) -> None:
+    """Finish database maintenance, so that it does not run during a measurement."""
     with psycopg.connect(access.owner, autocommit=True) as owner:
         owner.execute("VACUUM (ANALYZE)")
         owner.execute("CHECKPOINT")

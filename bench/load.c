@@ -1,15 +1,15 @@
-/* A load generator that is too cheap to be measured itself: it sends requests that were made and signed beforehand.
+/* A load generator with negligible overhead, which sends pre-signed requests.
  *
  *   load HOST PORT SECONDS RATE FILE [CONNECTIONS AHEAD]
  *
- * FILE holds one block a connection: a 64-bit count, then that many requests, each a 32-bit length and its bytes
+ * FILE holds one block per connection: a 64-bit count, then that many requests, each a 32-bit length and its bytes
  * (native byte order). Each connection sends its requests in order, one at a time. RATE is requests a second over all
  * connections; 0 sends the next as soon as the last is answered. With a rate, latency counts from when a request was
  * due and not from when it was sent, so that a stall is not hidden by the requests that it held up.
  *
- * With CONNECTIONS and AHEAD, and RATE 0, FILE holds one block, which so many connections share: whichever is free sends
- * the next request, but none that is AHEAD or more places beyond the oldest one without an answer. So the requests can
- * be parts of one stream, and the service never meets a sequence that is beyond its window.
+ * With CONNECTIONS and AHEAD, and RATE 0, FILE holds one block, which all connections share. An idle connection sends
+ * the next request, unless it is AHEAD or more requests beyond the oldest unanswered one. This keeps the sequences of
+ * a single stream within the service's window.
  *
  * Prints one JSON object: seconds, requests, status (counts by HTTP status class), acknowledged and refused (counts of
  * "status":2xx and others in batch answers), latency percentiles in milliseconds.
@@ -40,8 +40,8 @@ typedef struct {
 typedef struct {
     int socket;
     List *list;
-    uint64_t place;       /* of the request under way in its list */
-    const char *sending;  /* what is left of the request under way */
+    uint64_t place;       /* the list index of the request in flight */
+    const char *sending;  /* the unsent part of the request */
     size_t unsent;
     double due;           /* when this request was due, or sent */
     int busy;
@@ -96,7 +96,7 @@ static int start(Connection *c, double due) {
     return 1;
 }
 
-/* All that are free and may; with a shared list, one answer can let several go on. */
+/* Starts every idle connection that may send. With a shared list, one response can unblock several. */
 static int start_free(double at) {
     int started = 0;
     for (int i = 0; i < count; i++) if (!connections[i].busy) started += start(&connections[i], at);

@@ -1,7 +1,6 @@
-"""postseal's outbound half as a benchmark drives it: tenants with push destinations, in a fresh database.
+"""Drives postseal's deliveries for benchmarks, with push destinations in a fresh database.
 
-What is measured is what a deployment runs, with the default settings: its outbox signs (real signatures, full audit),
-its worker claims, sends and settles, its sender pushes. All of it runs in one process, under uvloop like the service.
+The outbox, worker and sender run in one process under uvloop, with default settings, signatures and auditing.
 """
 
 import asyncio
@@ -38,27 +37,27 @@ from postseal.wire import ed25519
 
 PROJECT = "main"
 TENANTS = [f"bench-{number}" for number in range(4)]
-"""As many as the worker runs batches at once."""
+"""Equals the worker's number of concurrent batches."""
 DESTINATIONS = [f"destination-{number:02}" for number in range(16)]
-"""Of each tenant. Few enough that each has a backlog, enough that a claim of 100 gets its permits."""
+"""Per tenant. Each destination has a backlog, and together they have enough permits for a claim of 100."""
 BATCH = 100
 CALLERS = 10
-"""Of the outbox at once, so that as much is under way as in a batch of 1,000."""
+"""Concurrent callers, which together have 1,000 deliveries in flight."""
 KEY_CHARACTERS = 95
-"""Of an idempotency key: it fills the payload up to 600 bytes, with a sequence of five digits."""
-CLAIMED_A_DESTINATION = 10
+"""This key length pads the payload to 600 bytes when the sequence has five digits."""
+CLAIMED_PER_DESTINATION = 10
 CONNECTIONS = 4 * Settings().destination_concurrency
-"""To the receiver: as many as the sender opens to one host, and so the bare client."""
+"""The sender's connection limit per host, also used for the plain HTTP client."""
 DEADLINE_S = 1_800
 POLL_S = 0.01
 FILL_ROWS = 50_000
 HOOK = "http://127.0.0.1:{}/hook"
 
-# Ids that lie beside each other in an index, as those of real deliveries do.
+# The ids are adjacent in their index, like real delivery ids.
 INSERT: LiteralString = """
 WITH enqueued AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
-                            event_identity, keyid, sealed_at)
+                            event_identity, keyid, signed_at)
     SELECT d.tenant, d.stream, d.highest + n, i.id, i.id, i.id::text, sha256(uuid_send(i.id)), sha256(uuid_send(i.id)),
            k.keyid, clock_timestamp()
     FROM destinations d JOIN signing_keys k USING (tenant) CROSS JOIN generate_series(1, %(count)s) AS n
@@ -101,7 +100,7 @@ class Receiver:
 
 @contextmanager
 def receiving(folder: Path) -> Generator[Receiver]:
-    """The receiver, which answers each request at once, on a free port; its program is made in `folder`."""
+    """Compile the receiver in `folder`, and run it on a free port."""
     program = str(folder / "receive")
     subprocess.run(["gcc", "-O2", "-o", program, str(HERE / "receive.c")], check=True)
     with subprocess.Popen([program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -120,8 +119,8 @@ def fresh(access: Access, name: str) -> Generator[Access]:
             owner.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
-class ReturnsAtOnce:
-    """A sender to which every delivery goes well, and that keeps the last body."""
+class NullSender:
+    """A sender that always succeeds, and keeps the last body."""
 
     body = b""
 
@@ -132,7 +131,7 @@ class ReturnsAtOnce:
 
 
 class Outbound:
-    """Tenants, keys and destinations in the fresh database `access`; what is secret of them lies in `folder`."""
+    """Tenants, keys and destinations in a fresh database. Private keys are in `folder`."""
 
     def __init__(self, access: Access, folder: Path, receiver: Receiver) -> None:
         access.migrate()
@@ -141,7 +140,7 @@ class Outbound:
         self._settings = Settings(data_dir=str(folder), allowed_cidrs=("127.0.0.0/8",), allow_http=True)
         self._numbers = itertools.count()
         self.body = b""
-        """Of the last request, as it would be sent."""
+        """The body of the last request."""
         with self.owner() as owner:
             for tenant in TENANTS:
                 self._add_tenant(owner, tenant)
@@ -176,7 +175,7 @@ class Outbound:
                 [tenant, row[0], secret],
             )
 
-    # Each of these gives the seconds that it took.
+    # Each measurement returns its duration in seconds.
 
     async def enqueue_single(self, jobs: int) -> float:
         """One delivery per call, signed and committed before the next: one caller."""
@@ -220,14 +219,14 @@ class Outbound:
         )
 
     async def claim_settle(self, jobs: int) -> float:
-        """By the worker, with a sender that returns at once, until all are settled."""
-        sender = ReturnsAtOnce()
+        """Time the worker until all deliveries are settled, without sending them."""
+        sender = NullSender()
         took = await self._deliver(sender, jobs)
         self.body = sender.body
         return took
 
     async def http(self, jobs: int) -> float:
-        """By the worker with the real sender, to the receiver, until all are settled."""
+        """Time the worker until all deliveries are pushed and settled."""
         return await self._deliver(None, jobs)
 
     async def _deliver(self, sender: Sender | None, jobs: int) -> float:
@@ -236,7 +235,7 @@ class Outbound:
         began = time.perf_counter()
         async with running_worker(self._settings, self._access, sender=sender) as running, asyncio.timeout(DEADLINE_S):
             collect_rarely()  # as `postseal worker` does
-            while running.worker.totals.delivered < jobs:  # noqa: ASYNC110 - the worker tells nobody
+            while running.worker.totals.delivered < jobs:  # noqa: ASYNC110 - the worker has no completion event
                 await asyncio.sleep(POLL_S)
             took = time.perf_counter() - began
         with self.owner() as owner:
@@ -252,7 +251,7 @@ class Outbound:
         return row[0], row[1]
 
     async def http_client(self, jobs: int) -> float:
-        """The bare client: the same body to the same receiver over as many connections, nothing else."""
+        """Time the HTTP client alone, with the same body, receiver and number of connections."""
         todo = iter(range(jobs))
         secrets = [Secret(Scheme.V1, bytes(32))]
         request = PushRequest(uuid.uuid4(), "bench", PROJECT, "receiver", self._receiver.url, self.body, secrets, 1)
@@ -276,10 +275,10 @@ class Outbound:
         assert row is not None
         return float(row[0])
 
-    # What follows is about one tenant with ten destinations, of which each claim takes ten deliveries each.
+    # The claim measurements use one tenant with ten destinations. A claim takes ten deliveries from each.
 
     def fill(self, pending: int, *, far: int, dead: int) -> None:
-        """Let `pending` deliveries wait, of which `far` are retries due in a month, and `dead` be dead letters."""
+        """Insert `pending` deliveries, of which `far` are due in a month, and `dead` dead letters."""
         with self.owner() as owner:
             owner.execute("SET synchronous_commit = off")
             for count, stage, due_in in ((dead, "dead", "0"), (far, "retry", "30 days"), (pending - far, "fresh", "0")):
@@ -297,9 +296,9 @@ class Outbound:
         owner.execute(INSERT, names)
 
     async def claims(self, count: int, *, held: bool) -> list[float]:
-        """So many claims of 100, in milliseconds each until it is committed; each is settled, and 100 come for it.
+        """Time claims of 100 in milliseconds. Each batch is settled and replaced before the next claim.
 
-        With `held` a transaction that began before the first of them stays open until the last.
+        With `held`, another transaction stays open throughout.
         """
         with self.owner() as owner, self.owner() as holder:
             owner.execute("VACUUM (ANALYZE)")
@@ -314,14 +313,14 @@ class Outbound:
                 claiming = _Claiming(database, [row[0] for row in rows])
                 taken: list[float] = []
                 for _ in range(count):
-                    self._insert(owner, CLAIMED_A_DESTINATION, "fresh", "0")
+                    self._insert(owner, CLAIMED_PER_DESTINATION, "fresh", "0")
                     taken.append(await claiming.claim_and_settle())
             if held:
                 holder.execute("ROLLBACK")
         return taken
 
 
-BUSY = DESTINATIONS[:CLAIMED_A_DESTINATION]
+BUSY = DESTINATIONS[:CLAIMED_PER_DESTINATION]
 
 
 class _Claiming:
@@ -332,8 +331,8 @@ class _Claiming:
         self._streams = streams
 
     async def claim_and_settle(self) -> float:
-        """How many milliseconds the claim of 100 took. RuntimeError if it brought less."""
-        tenant, share = TENANTS[0], CLAIMED_A_DESTINATION
+        """Return the duration of a claim in milliseconds. Raises RuntimeError if it got fewer than 100."""
+        tenant, share = TENANTS[0], CLAIMED_PER_DESTINATION
         wanted = [ClaimLimit(stream, share, share) for stream in self._streams]
 
         async def lease(connection: Connection) -> Claimed:

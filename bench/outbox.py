@@ -1,29 +1,23 @@
-"""`make bench-outbox`: how fast deliveries are enqueued, claimed and settled, beside other queues on the same server.
+"""`make bench-outbox`: postseal's deliveries, compared with other queues on the same PostgreSQL server.
 
-One embedded PostgreSQL server, one run, the same payload of 600 bytes. Each contender has a fresh database in each
-round; contenders alternate, and the figures are medians over the rounds, in jobs a second:
+The queues alternate, each with a fresh database, 600-byte payloads, and the same socket and durability. `bench/peers/`
+drives the other queues as their authors do. Rates are medians over the rounds, in jobs per second:
 
-* `enqueue_single`: one a transaction, one after the other, over one connection (a tenth of the jobs)
-* `enqueue_batch`: 1,000 a transaction, one after the other, over one connection. postseal takes 100 a transaction at
-  most: 10 callers at once have as many under way. It signs each, and audits it
-* `claim_settle`: one worker process with a handler that returns at once, which takes 100 at a time where it can, from
-  the first claim until all are settled for certain. postseal delivers to 64 destinations of 4 tenants;
-  graphile-worker takes 500 at a time, as its authors have it
+* `enqueue_single`: one job per transaction on one connection, with a tenth of the jobs
+* `enqueue_batch`: 1,000 jobs per transaction on one connection. postseal uses 10 callers with 100 each, and signs and
+  audits every job
+* `claim_settle`: one worker process with an empty handler, claiming 100 jobs at a time where possible. graphile-worker
+  claims 500. postseal has 64 destinations in 4 tenants
+* `http_rate`: postseal's worker pushing to a local receiver
+* `http_client_rate`: postseal's HTTP client alone, with the same bodies and connections
 
-The others are driven as their authors do it (`bench/peers/`); all connect over the same socket, with the same
-durability. Of postseal also, in deliveries and requests a second:
+Claim times are the median milliseconds for 100 deliveries, from the second half of each round:
 
-* `http_rate`: the worker with its real sender, to a receiver on this machine that answers at once
-* `http_client_rate`: the HTTP client alone with the same bodies, over as many connections, to the same receiver
+* `claim_ms_empty`: with no backlog
+* `claim_ms_million`: with a million pending deliveries, a tenth of them due in a month, and 100,000 dead letters
+* `claim_ms_held`: the same, while another transaction stays open
 
-and the time of one claim of 100 until it is committed, in milliseconds. Between two claims the first batch is
-settled and as much comes in; medians over the rounds of the median of each one's last half:
-
-* `claim_ms_empty`: nothing else is pending
-* `claim_ms_million`: a million is pending, a tenth of it due in a month, and a tenth as many are dead letters
-* `claim_ms_held`: the same, while another connection keeps a transaction open all the time
-
-Prints everything and writes `bench/results/outbox.json`.
+Writes `bench/results/outbox.json`.
 """
 
 import argparse
@@ -42,14 +36,14 @@ from psycopg.conninfo import conninfo_to_dict
 
 from bench.outbound import Outbound, Receiver, fresh, receiving
 from bench.peers import PEERS, Installed, Peer
-from bench.rig import database, median, publish, workplace
+from bench.rig import database, median, publish, workspace
 from postseal.database.access import Access
 
 PAYLOAD_BYTES = 600
 BATCH = 1_000
-"""Jobs come in whole ones."""
+"""The number of jobs is a multiple of this."""
 FAR = DEAD = 0.1
-"""Of what is pending."""
+"""The share of pending deliveries that is due in a month."""
 
 Round = dict[str, float]
 
@@ -64,7 +58,7 @@ def main() -> None:
     parser.add_argument("--peers", type=Path, default=Path("/var/tmp/postseal-bench-peers"), help="their folder")  # noqa: S108 - kept for the next run
     options = parser.parse_args()
     installed = Installed(options.peers.resolve())
-    with workplace() as folder, database(folder / "home") as access, receiving(folder) as receiver:
+    with workspace() as folder, database(folder / "home") as access, receiving(folder) as receiver:
         bench = Bench(access, folder, receiver, installed)
         results = bench.run(options.jobs, options.rounds)
         claims = bench.claims(options.pending, options.claims, options.rounds)
@@ -105,18 +99,18 @@ class Bench:
         self._installed = installed
 
     def server_version(self) -> str:
-        """Of PostgreSQL."""
+        """Return PostgreSQL's version."""
         with psycopg.connect(self._access.owner) as owner:
             return str(owner.info.parameter_status("server_version"))
 
     def run(self, jobs: int, rounds: int) -> dict[str, list[Round]]:
-        """Every contender in turn, so many rounds, by name."""
+        """Measure each queue in every round, and return the results by name."""
         measured: dict[str, list[Round]] = {name: [] for name in ("postseal", *(peer.name for peer in PEERS))}
         for number in range(rounds):
             print(f"round {number + 1} of {rounds}", file=sys.stderr)
-            measured["postseal"].append(self._ours(whole(jobs), number))
+            measured["postseal"].append(self._ours(round_to_batches(jobs), number))
             for peer in PEERS:
-                measured[peer.name].append(self._peer(peer, whole(jobs * peer.part)))
+                measured[peer.name].append(self._peer(peer, round_to_batches(jobs * peer.part)))
         return measured
 
     def _ours(self, jobs: int, number: int) -> Round:
@@ -187,13 +181,13 @@ class Bench:
         return measured
 
     def _checkpoint(self) -> None:
-        """Let none pay for what was written before it."""
+        """Flush earlier writes, so that they do not slow the next measurement."""
         with psycopg.connect(self._access.owner, autocommit=True) as owner:
             owner.execute("CHECKPOINT")
 
 
-def whole(jobs: float) -> int:
-    """The same in whole batches, at least one."""
+def round_to_batches(jobs: float) -> int:
+    """Round to whole batches, at least one."""
     return max(1, int(jobs) // BATCH) * BATCH
 
 
@@ -203,13 +197,13 @@ async def once(action: Callable[[int], Awaitable[float]], count: int) -> float:
 
 
 def report(name: str, found: Round) -> Round:
-    """Tell what a round found, and give it."""
+    """Print and return a round's results."""
     print(name, {key: round(value, 2) for key, value in found.items()}, file=sys.stderr)
     return found
 
 
 def libpq_environment(access: Access) -> dict[str, str]:
-    """How the peers find a database; its password stays in the file."""
+    """Return libpq's environment variables for a database. The password stays in its file."""
     parts = conninfo_to_dict(access.owner)
     names = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "dbname": "PGDATABASE", "passfile": "PGPASSFILE"}
     return {variable: str(parts[name]) for name, variable in names.items()}

@@ -1,8 +1,7 @@
-"""`make bench-parts`: where one envelope's time goes, part by part, each alone on one core.
+"""`make bench-parts`: the cost of each step of ingest, on one core.
 
-Each step of `receive()` is timed over the same signed envelopes, the best of several runs, in microseconds an envelope.
-Then groups of several sizes are committed on a fresh embedded database: the CPU of this process, and
-the time until the commit is certain, by envelope.
+Each step of `receive()` runs on the same envelopes. The best run counts, in microseconds per envelope. Group commits of
+several sizes are then timed on a fresh database.
 """
 
 import hashlib
@@ -14,7 +13,7 @@ from typing import TypeVar
 
 import uvloop
 
-from bench.rig import TASK_STATUS, Device, database, enrolled, publish, sealed, workplace
+from bench.rig import TASK_STATUS, Device, database, enrolled, publish, sign_envelope, workspace
 from postseal.correlation import new_correlation_id
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Part, connect
@@ -42,7 +41,7 @@ T = TypeVar("T")
 
 def main() -> None:
     """Measure and print one JSON document."""
-    with workplace() as folder, database(folder / "home") as access:
+    with workspace() as folder, database(folder / "home") as access:
         (device,) = enrolled(access, ["device"])
         figures = {"us_an_envelope": steps(device), "groups": uvloop.run(groups(access, device))}
     publish("parts", {"command": "python -m bench.parts", "cpus": os.cpu_count(), **figures})
@@ -50,7 +49,7 @@ def main() -> None:
 
 def steps(device: Device) -> dict[str, float]:
     """Microseconds of each pure step on one envelope."""
-    bodies = [sealed(device, number, TASK_STATUS) for number in range(1, ENVELOPES + 1)]
+    bodies = [sign_envelope(device, number, TASK_STATUS) for number in range(1, ENVELOPES + 1)]
     public_key = ed25519.public_key(device.seed)
     opened = [unwrap(body) for body in bodies]
     receipts: list[Verdict] = [
@@ -68,7 +67,7 @@ def steps(device: Device) -> dict[str, float]:
 
 
 def check_claims(payload: bytes) -> None:
-    """Steps 2a to 2d, and 4 of a kind of ours."""
+    """Run the protocol's steps 2 and 4 for a built-in kind."""
     claims = read_claims(payload)
     claims.route()
     claims.identities()
@@ -94,7 +93,7 @@ def each_us(work: Callable[[T], object], items: Iterable[T]) -> float:
 
 
 async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
-    """For each size of a group: CPU of this process and time until the commit is certain, by envelope."""
+    """Return the CPU time and commit time per envelope, for each group size."""
 
     async def connect_ingest() -> Connection:
         return await connect(access.of(Part.INGEST), prepare=True)
@@ -112,7 +111,7 @@ async def groups(access: Access, device: Device) -> dict[int, dict[str, float]]:
             ready: list[list[Arrival]] = []
             for _ in range(count):
                 ready.append(
-                    [arrival(device, sealed(device, sequence + n, TASK_STATUS), key) for n in range(1, size + 1)]
+                    [arrival(device, sign_envelope(device, sequence + n, TASK_STATUS), key) for n in range(1, size + 1)]
                 )
                 sequence += size
             await connection.commit(ready[0])
@@ -140,7 +139,7 @@ async def stream_of(access: Access, device: Device) -> StreamKey:
 
 
 def arrival(device: Device, body: bytes, key: StreamKey) -> Arrival:
-    """What checks 1 to 4 make of an envelope."""
+    """Return an envelope as it is after checks 1 to 4."""
     envelope = unwrap(body)
     names = read_claims(envelope.payload).identities()
     hashed = hashlib.sha256(names.idempotency_key.encode()).digest()[:16]

@@ -1,8 +1,8 @@
-/* A receiver that is too cheap to be measured itself: it answers every request with 204 as soon as its body is there.
+/* A receiver with negligible overhead, which responds 204 to every complete request.
  *
  *   receive
  *
- * Takes a free port of 127.0.0.1, prints it, and serves until its standard input is closed. It knows no chunked bodies.
+ * Takes a free port of 127.0.0.1, prints it, and serves until its standard input is closed. Chunked bodies are unsupported.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>

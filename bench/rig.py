@@ -1,7 +1,7 @@
-"""What the benchmarks share: a site, devices with keys of their own, and a load that was signed beforehand.
+"""Shared benchmark setup: a site, enrolled devices and a pre-signed load.
 
-A site is an embedded database of its own and `postseal serve --processes 2` on it, limits on, full audit. `Site.drive`
-signs a load, has `load.c` send it, and gives envelopes a second, latency, and the CPU that an envelope took.
+A site is an embedded database with `postseal serve --processes 2`, rate limits and auditing. `Site.drive` signs a load,
+sends it with `load.c`, and returns the rate, the latency and the CPU time per envelope.
 """
 
 import contextlib
@@ -46,7 +46,7 @@ STOP_DEADLINE_S = 30
 
 @dataclass
 class Device:
-    """A simulated device: its key, its credential, and where its stream is."""
+    """A simulated device with its key, credential and last sequence."""
 
     name: str
     seed: bytes
@@ -56,7 +56,7 @@ class Device:
 
 @dataclass(frozen=True)
 class Share:
-    """A part of a load, which one process signs: one device's envelopes, in the order in which they are sent."""
+    """One device's part of a load, in sending order. One process signs it."""
 
     device: Device
     sequences: Sequence[int]
@@ -92,13 +92,13 @@ class Site:
         connections: int = 0,
         during: contextlib.AbstractContextManager[None] | None = None,
     ) -> dict[str, float]:
-        """Send `shares`, `lines` envelopes a request, and measure; `rate` is in requests a second, 0 for the most.
+        """Measure sending `shares`, with `lines` envelopes per request and `rate` requests per second (0: no limit).
 
-        Each share has a connection of its own. With `ahead`, the requests of all shares, taken in turn, are one list
-        for as many connections, and none is sent that is `ahead` or more places beyond an unanswered one.
-        With `connections`, the shares are dealt out to that many. `during` is entered while the load runs.
+        By default, each share has its own connection. `connections` sets another number. With `ahead`, all connections
+        take requests from one list, and stay less than `ahead` requests beyond the oldest unanswered one. `during` is
+        entered while the load runs.
 
-        Raises RuntimeError if anything was refused. The devices then stand behind what was sent.
+        Advances the devices' sequences. Raises RuntimeError if an envelope was refused.
         """
         file = self.home.with_suffix(".requests")
         write_requests(file, shares, lines, as_one_list=ahead is not None, connections=connections)
@@ -124,21 +124,21 @@ class Site:
         return result | {f"{part}_cpu_us": round((after[part] - before[part]) * 1e6 / envelopes, 1) for part in before}
 
     def peak_rss_mib(self) -> list[float]:
-        """The most memory that each process of the server ever had resident."""
-        return [peak_rss_mib(pid) for pid in family(self.server.process.pid)]
+        """Return the peak resident memory of each server process."""
+        return [peak_rss_mib(pid) for pid in process_tree(self.server.process.pid)]
 
     def cpu_seconds(self) -> dict[str, float]:
         """CPU used so far by the server's processes and by PostgreSQL's."""
         postmaster = int((self.home / "data" / "postmaster.pid").read_text().splitlines()[0])
         return {
-            "server": sum(map(process_cpu_s, family(self.server.process.pid))),
-            "postgres": sum(map(process_cpu_s, family(postmaster))),
+            "server": sum(map(process_cpu_s, process_tree(self.server.process.pid))),
+            "postgres": sum(map(process_cpu_s, process_tree(postmaster))),
         }
 
 
 @contextmanager
-def workplace() -> Generator[Path]:
-    """A folder for sites, removed in the end, with the load generator in it."""
+def workspace() -> Generator[Path]:
+    """Create a temporary directory for sites, and compile the load generator there."""
     with tempfile.TemporaryDirectory(prefix="postseal-bench-", dir="/var/tmp") as name:
         folder = Path(name)
         folder.chmod(0o711)  # PostgreSQL may run as a user of its own
@@ -148,7 +148,7 @@ def workplace() -> Generator[Path]:
 
 @contextmanager
 def site(folder: Path, name: str, settings: Mapping[str, object]) -> Generator[Site]:
-    """A site in a workplace: a fresh database with one tenant, and the server with `settings`."""
+    """A site in a workspace: a fresh database with one tenant, and the server with `settings`."""
     home = folder / name
     with database(home) as access, serving(home, settings) as server:
         yield Site(home, access, server, folder / "load")
@@ -214,20 +214,22 @@ def enrolled(access: Access, names: Iterable[str]) -> list[Device]:
 
 
 def in_order(devices: Sequence[Device], envelopes: float, lines: int, kind: str = TASK_STATUS) -> list[Share]:
-    """At least so many envelopes, in whole requests, as many by each device: what follows in its stream."""
+    """Divide the envelopes evenly among the devices, rounded up to whole requests."""
     each = requests_each(devices, envelopes, lines) * lines
     return [Share(device, range(device.sequence + 1, device.sequence + 1 + each), kind) for device in devices]
 
 
 def requests_each(devices: Sequence[Device], envelopes: float, lines: int) -> int:
-    """How many requests each device signs so that all together have at least so many envelopes."""
+    """Return the number of requests per device, rounded up."""
     return round(envelopes / lines / len(devices)) + 2
 
 
 def write_requests(file: Path, shares: Sequence[Share], lines: int, *, as_one_list: bool, connections: int = 0) -> None:
-    """Sign and frame all that a measurement sends; load.c describes the form."""
+    """Sign a measurement's requests, and write them in the format of load.c."""
     with ProcessPoolExecutor() as pool, file.open("wb") as out:
-        lists: Iterable[Iterable[bytes]] = pool.map(framed, shares, repeat(lines), chunksize=1 + len(shares) // 64)
+        lists: Iterable[Iterable[bytes]] = pool.map(
+            frame_requests, shares, repeat(lines), chunksize=1 + len(shares) // 64
+        )
         if connections:
             signed = list(lists)
             lists = [chain.from_iterable(signed[first::connections]) for first in range(connections)]
@@ -237,12 +239,12 @@ def write_requests(file: Path, shares: Sequence[Share], lines: int, *, as_one_li
             out.write(struct.pack("=Q", len(requests)))
             for request in requests:
                 out.write(struct.pack("=I", len(request)) + request)
-        # Written back during the measurement, it would make the commits of the database wait.
+        # Flushing this file during the measurement would delay the database's commits.
         out.flush()
         os.fsync(out.fileno())
 
 
-def framed(share: Share, lines: int) -> list[bytes]:
+def frame_requests(share: Share, lines: int) -> list[bytes]:
     """A share's requests."""
     path = b"/v1/envelopes" if lines == 1 else b"/v1/envelopes/batch"
     media_type = ENVELOPE_MEDIA_TYPE.encode() if lines == 1 else b"application/x-ndjson"
@@ -253,12 +255,12 @@ def framed(share: Share, lines: int) -> list[bytes]:
     requests: list[bytes] = []
     for first in range(0, len(share.sequences), lines):
         sequences = share.sequences[first : first + lines]
-        body = b"\n".join(sealed(share.device, sequence, share.kind) for sequence in sequences)
+        body = b"\n".join(sign_envelope(share.device, sequence, share.kind) for sequence in sequences)
         requests.append(head % len(body) + body)
     return requests
 
 
-def sealed(device: Device, sequence: int, kind: str) -> bytes:
+def sign_envelope(device: Device, sequence: int, kind: str) -> bytes:
     """An envelope with the data of a task's status under the name `kind`, about 430 bytes of payload.
 
     The kind LOG_KIND, followed by a number, adds a log excerpt that brings the payload to about that many bytes.
@@ -321,18 +323,18 @@ def publish(name: str, results: Mapping[str, Any]) -> None:
     print(text)
 
 
-def family(pid: int) -> list[int]:
-    """A process and all below it."""
+def process_tree(pid: int) -> list[int]:
+    """Return a process and its descendants."""
     found = [pid]
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
             for child in children.read_text().split():
-                found += family(int(child))
+                found += process_tree(int(child))
     return found
 
 
 def process_cpu_s(pid: int) -> float:
-    """User and system time of a process, in seconds; none of one that has just ended."""
+    """Return a process's user and system time in seconds, or 0 if it has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -341,7 +343,7 @@ def process_cpu_s(pid: int) -> float:
 
 
 def peak_rss_mib(pid: int) -> float:
-    """The most memory that a process ever had resident."""
+    """Return a process's peak resident memory."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) / 1024

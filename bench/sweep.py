@@ -1,15 +1,12 @@
-"""`make bench-sweep`: how long acknowledgements take while a million expired payloads are deleted beside them.
+"""`make bench-sweep`: acknowledgement latency while a million expired payloads (`--expired`) are deleted.
 
-A pair on one site, `postseal serve --processes 2 --no-sweep`, with a million payloads in it that have expired
-(`--expired`), a-b-a-b after a warm-up that finds the top rate; medians over the rounds, `p99_ratio` of the medians, b
-over a:
+A warm-up finds the peak rate. Two measurements then alternate, and `p99_ratio` is the ratio of their medians:
 
-(a) `quiet`: batches of 100 by 16 devices, at half of the top rate
-(b) `sweeping`: the same, while `postseal sweep` runs all the time, which is checked
+* `quiet`: 16 devices send batches of 100 at half the peak rate
+* `sweeping`: the same while `postseal sweep` runs
 
-In the end `postseal sweep --once` deletes what is left, and nothing that expired is there any more. The load average
-before each measurement stands beside it, since what else runs on the machine shows in a p99 first. Prints everything
-and writes `bench/results/sweep.json`.
+Finally, `postseal sweep --once` must delete the remaining expired payloads. Each result includes the load average,
+because other work affects the p99. Writes `bench/results/sweep.json`.
 """
 
 import argparse
@@ -37,14 +34,14 @@ from bench.rig import (
     median,
     publish,
     site,
-    workplace,
+    workspace,
 )
 from postseal.database.access import Access
 from postseal.settings import Settings
 
 EXPIRED = 1_000_000
 FILL_ROWS = 100_000
-MOST_A_SECOND = 15_000
+MAX_PER_S = 15_000
 POSTSEAL = Path(sys.executable).with_name("postseal")
 
 FILL: LiteralString = """
@@ -72,7 +69,7 @@ def main() -> None:
     parser.add_argument("--warm-up", type=float, default=5, help="seconds in which the top rate is found")
     parser.add_argument("--expired", type=int, default=EXPIRED, help="how many payloads have expired")
     options = parser.parse_args()
-    with workplace() as folder, site(folder, "sweep", {"sweep": "false"}) as measured_site:
+    with workspace() as folder, site(folder, "sweep", {"sweep": "false"}) as measured_site:
         results = run(measured_site, options.seconds, options.rounds, options.warm_up, options.expired)
     publish("sweep", results)
 
@@ -82,15 +79,15 @@ def run(measured_site: Site, seconds: float, rounds: int, warm_up: float, expire
     access = measured_site.access
     devices = enrolled(access, [f"device-{number}" for number in range(BATCH_CONNECTIONS)])
     fill(access, enrolled(access, ["old"])[0], expired)
-    top = measured_site.drive(in_order(devices, MOST_A_SECOND * warm_up, BATCH), BATCH, warm_up)["rate"]
+    top = measured_site.drive(in_order(devices, MAX_PER_S * warm_up, BATCH), BATCH, warm_up)["rate"]
     quiet: list[dict[str, float]] = []
     sweeping: list[dict[str, float]] = []
     for number in range(rounds):
         print(f"round {number + 1} of {rounds}", file=sys.stderr)
-        quiet.append(half(measured_site, devices, top, seconds))
-        with swept_beside(measured_site.home):
+        quiet.append(measure_at_half_rate(measured_site, devices, top, seconds))
+        with running_sweep(measured_site.home):
             begun, before = time.monotonic(), count(access)
-            result = half(measured_site, devices, top, seconds)
+            result = measure_at_half_rate(measured_site, devices, top, seconds)
             left = count(access)
             result["swept_a_second"] = round((before - left) / (time.monotonic() - begun))
         if not left:
@@ -117,7 +114,9 @@ def run(measured_site: Site, seconds: float, rounds: int, warm_up: float, expire
     }
 
 
-def half(measured_site: Site, devices: Sequence[Device], top: float, seconds: float) -> dict[str, float]:
+def measure_at_half_rate(
+    measured_site: Site, devices: Sequence[Device], top: float, seconds: float
+) -> dict[str, float]:
     """Batches of 100 at half of the top rate."""
     load = os.getloadavg()[0]
     shares = in_order(devices, top / 2 * seconds, BATCH)
@@ -125,7 +124,7 @@ def half(measured_site: Site, devices: Sequence[Device], top: float, seconds: fl
 
 
 @contextmanager
-def swept_beside(home: Path) -> Generator[None]:
+def running_sweep(home: Path) -> Generator[None]:
     """A `postseal sweep` that runs until the block ends."""
     command = [POSTSEAL, "sweep", "--json", "--data-dir", str(home)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
@@ -140,7 +139,7 @@ def swept_beside(home: Path) -> Generator[None]:
 
 
 def fill(access: Access, device: Device, expired: int) -> None:
-    """Retain so many envelopes of a device whose payloads have expired, and tell how far it is."""
+    """Store envelopes with expired payloads, and print the progress."""
     with psycopg.connect(access.owner, autocommit=True) as owner:
         owner.execute("SET search_path = postseal")
         owner.execute("SET synchronous_commit = off")
@@ -153,7 +152,7 @@ def fill(access: Access, device: Device, expired: int) -> None:
 
 
 def count(access: Access) -> int:
-    """How many payloads have expired and are there."""
+    """Count the expired payloads that are not deleted yet."""
     with psycopg.connect(access.owner, options="-c search_path=postseal") as owner:
         row = owner.execute(COUNT).fetchone()
     assert row is not None

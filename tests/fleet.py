@@ -62,7 +62,7 @@ class Device:
         return signed(self.payload(sequence, **changes), seed or self.seed)
 
     def sign(self, path: str, body: bytes, *, seed: bytes | None = None) -> dict[str, str]:
-        """The header fields that sign a POST, with its first key or that of `seed`, with underscores for hyphens."""
+        """Return the signature headers of a POST, with underscores for hyphens. `seed` selects another key."""
         fields = identity.sign_request(seed or self.seed, method="POST", path=path, body=body)
         return {name.replace("-", "_"): value for name, value in fields.items()}
 
@@ -193,7 +193,7 @@ def _taken(access: Access) -> Owner | None:
 
 @contextmanager
 def locked_stream(access: Access, device: Device) -> Iterator[psycopg.Connection[Any]]:
-    """A connection in whose transaction the device's stream is locked, as a group commit locks it."""
+    """Lock the device's stream as a group commit does, and yield the connection."""
     with as_owner(access) as owner, owner.transaction():
         owner.execute("SELECT 1 FROM streams WHERE stream = %s FOR NO KEY UPDATE", [device.stream])
         yield owner

@@ -43,14 +43,14 @@ class Healthy:
     foreign: Device
     """Umbra's device-01: 1 to 3."""
     orders: Destination
-    """Acme's, by sequence: 1 delivered, 2 dead, 3 tried and waiting, 4 out, 5 and 6 under leases that have ended (6
+    """Acme's, by sequence: 1 delivered, 2 dead, 3 retrying, 4 in flight, 5 and 6 under leases that have ended (6
     without an attempt left), 7 dead and redriven, 8 cancelled, 9 expired, 10 never tried."""
     held: Destination
-    """One delivery, held."""
+    """One paused delivery."""
     pulled: Destination
     """One delivery, never tried."""
     foreign_orders: Destination
-    """Umbra's: 1 and 5 were never tried, those between were passed over."""
+    """Umbra's: 1 and 5 were never tried, and 2 to 4 were skipped."""
 
 
 async def populate(access: Access, folder: Path) -> Healthy:

@@ -20,7 +20,7 @@ FIRST_S = 30.0
 
 
 class Sender(threading.Thread):
-    """Sends until it is told to stop. `acknowledged` has the outcomes by sequence, `retried` why one was sent again."""
+    """Sends until stopped. `acknowledged` has the outcomes by sequence, and `retried` the reasons for retries."""
 
     def __init__(self, device: Device, ports: Sequence[int]) -> None:
         super().__init__()

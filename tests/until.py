@@ -7,11 +7,11 @@ from collections.abc import Callable
 from fleet import as_owner
 from postseal.database.access import Access
 
-PATIENCE_S = 40.0
+WAIT_LIMIT_S = 40.0
 PAUSE_S = 0.01
 
 
-def until(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
+def until(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT_S) -> None:
     """Wait until the condition is true."""
     give_up_s = time.monotonic() + within_s
     while not holds():
@@ -19,7 +19,7 @@ def until(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
         time.sleep(PAUSE_S)
 
 
-async def until_async(holds: Callable[[], bool], *, within_s: float = PATIENCE_S) -> None:
+async def until_async(holds: Callable[[], bool], *, within_s: float = WAIT_LIMIT_S) -> None:
     """Wait until the condition is true, without blocking the event loop."""
     async with asyncio.timeout(within_s):
         while not holds():

@@ -1,8 +1,7 @@
-"""Other queues on PostgreSQL, each driven by a program of its own in a process of its own.
+"""Other PostgreSQL queues, each with a driver that runs in its own process.
 
-They are installed into a folder beside the project's environment, in the exact versions of `requirements.txt` and
-`package-lock.json`, and stay there for the next run. Each program `drive_*` does one action on the database that the
-environment names (libpq's variables) with the payload BENCH_PAYLOAD, and prints how many seconds the action took.
+The versions in `requirements.txt` and `package-lock.json` are installed into a separate directory, which later runs
+reuse. A driver reads libpq's variables and BENCH_PAYLOAD, runs one action, and prints its duration in seconds.
 """
 
 import hashlib
@@ -24,18 +23,18 @@ ACTION_DEADLINE_S = 1_800
 
 @dataclass(frozen=True)
 class Peer:
-    """One of them: its name in its registry, its driver, and what tells how many of its jobs are not done."""
+    """A queue's package name, its driver, and the query that counts its unfinished jobs."""
 
     name: str
     driver: str
     pending: LiteralString
     part: float = 1.0
-    """How much it is given of the jobs that the others get."""
+    """The fraction of the usual number of jobs that this queue gets."""
 
 
 PEERS = (
     Peer("pgqueuer", "drive_pgqueuer.py", "SELECT count(*) FROM pgqueuer"),
-    # It settles one job a time, and would be at it for minutes. A shorter queue can only help it.
+    # This queue settles jobs singly and would take minutes. A shorter queue can only favour it.
     Peer("procrastinate", "drive_procrastinate.py", "SELECT count(*) FROM procrastinate_jobs", part=0.1),
     Peer("pg-boss", "drive_pg_boss.mjs", "SELECT count(*) FROM pgboss.job WHERE state < 'completed'"),
     Peer("graphile-worker", "drive_graphile_worker.mjs", "SELECT count(*) FROM graphile_worker._private_jobs"),
@@ -47,7 +46,7 @@ class Installed:
     """The peers in a folder, ready to be driven."""
 
     def __init__(self, folder: Path) -> None:
-        """Install what is pinned, unless it is there. Raises CalledProcessError."""
+        """Install the pinned versions if they are missing. Raises CalledProcessError."""
         self._folder = folder
         self._python = folder / "venv" / "bin" / "python"
         pins = hashlib.sha256(b"".join((HERE / name).read_bytes() for name in PINS)).hexdigest()
@@ -64,7 +63,7 @@ class Installed:
         self._folder.mkdir(parents=True)
         subprocess.run([sys.executable, "-m", "venv", str(self._python.parents[1])], check=True)
         pip = [str(self._python), "-m", "pip", "--disable-pip-version-check", "--quiet", "install"]
-        # The file names all that is needed; pip would look for newer releases of what one asks of another.
+        # The file pins every dependency, so pip must not resolve newer ones.
         subprocess.run([*pip, "--no-deps", "--require-hashes", "-r", str(HERE / "requirements.txt")], check=True)
         for name in ("package.json", "package-lock.json"):
             shutil.copy(HERE / name, self._folder)
@@ -72,7 +71,7 @@ class Installed:
         subprocess.run(npm, cwd=self._folder, stdout=subprocess.DEVNULL, check=True)
 
     def versions(self) -> dict[str, str]:
-        """Of each peer, and of the Node.js that runs some of them."""
+        """Return the versions of the peers and of Node.js."""
         (packages,) = self._folder.glob("venv/lib/*/site-packages")
         found = {each.name: each.version for each in distributions(path=[str(packages)])}
         for manifest in self._folder.glob("node_modules/*/package.json"):
@@ -82,7 +81,7 @@ class Installed:
         return {peer.name: found[peer.name] for peer in PEERS} | {"node": node["node"].strip().removeprefix("v")}
 
     def drive(self, peer: Peer, action: str, jobs: int, environment: Mapping[str, str]) -> float:
-        """Let the peer do `action` with so many jobs; gives its seconds. Raises RuntimeError with what it printed."""
+        """Run `action` and return its duration in seconds. Raises RuntimeError with the driver's output."""
         program = str(self._folder / peer.driver)
         command = [str(self._python) if program.endswith(".py") else self._node(), program, action, str(jobs)]
         done = subprocess.run(

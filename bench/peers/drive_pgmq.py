@@ -1,7 +1,7 @@
-"""pgmq, its SQL installed without the extension, by its functions: send, send_batch, read 100, delete 100; asyncpg.
+"""Drives pgmq's SQL functions with asyncpg, reading and deleting 100 jobs at a time.
 
-`drive_pgmq.py install|single|batch|claim JOBS` prints the seconds that the jobs took. Its authors' client for Python
-brings the SQL; the calls go without it, since it takes longer.
+`drive_pgmq.py install|single|batch|claim JOBS` prints the duration in seconds. pgmq's Python client supplies the SQL,
+but is not used for the calls because it is slower.
 """
 
 import os
@@ -21,14 +21,14 @@ BATCH = 1_000
 
 
 def install() -> None:
-    """Its functions, and one queue."""
+    """Install the functions and create a queue."""
     with psycopg.connect() as connection:
         install_pgmq_from_sql(conn=connection)
         connection.execute("SELECT pgmq.create(%s)", [QUEUE])
 
 
 async def run(action: str, jobs: int) -> float:
-    """Do what is asked for; gives the seconds."""
+    """Run the action and return its duration in seconds."""
     connection = await asyncpg.connect()
     began = time.perf_counter()
     match action:

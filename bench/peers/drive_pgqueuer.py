@@ -26,14 +26,14 @@ BATCH = 1_000
 
 
 def install() -> None:
-    """Its schema, and the settings for autovacuum that its documents recommend."""
+    """Install the schema and the recommended autovacuum settings."""
     program = str(Path(sys.executable).with_name("pgq"))
     for command in ("install", "autovac"):
         subprocess.run([program, command], check=True, stdout=subprocess.DEVNULL)
 
 
 async def single(jobs: int) -> float:
-    """One a transaction."""
+    """Enqueue one job per transaction."""
     queries = Queries(AsyncpgDriver(await asyncpg.connect()))
     began = time.perf_counter()
     for _ in range(jobs):
@@ -42,7 +42,7 @@ async def single(jobs: int) -> float:
 
 
 async def batch(jobs: int) -> float:
-    """A thousand a transaction."""
+    """Enqueue 1,000 jobs per transaction."""
     queries = Queries(AsyncpgDriver(await asyncpg.connect()))
     began = time.perf_counter()
     for _ in range(jobs // BATCH):
@@ -51,7 +51,7 @@ async def batch(jobs: int) -> float:
 
 
 async def claim() -> float:
-    """Until the queue is empty and its buffers are written."""
+    """Consume until the queue is empty and its buffers are flushed."""
     consumers = [PgQueuer(AsyncpgDriver(await asyncpg.connect())) for _ in range(CONSUMERS)]
     for consumer in consumers:
 
@@ -66,7 +66,7 @@ async def claim() -> float:
 
 
 def main() -> None:
-    """Do what the arguments say."""
+    """Run the action named in the arguments."""
     action, jobs = sys.argv[1], int(sys.argv[2])
     if action == "install":
         install()

@@ -1,7 +1,7 @@
-"""procrastinate as its documents drive it: psycopg, and one worker that runs 20 jobs at once and deletes what is done.
+"""Drives procrastinate as documented: one worker runs 20 jobs concurrently and deletes finished jobs.
 
-`drive_procrastinate.py install|single|batch|claim JOBS` prints the seconds that the jobs took. The worker fetches one a
-time: it knows no batches.
+`drive_procrastinate.py install|single|batch|claim JOBS` prints the duration in seconds. The worker cannot fetch
+batches.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ async def returns_at_once(**_: object) -> None:
 
 
 async def run(action: str, jobs: int) -> float:
-    """Do what is asked for; gives the seconds."""
+    """Run the action and return its duration in seconds."""
     async with app.open_async():
         began = time.perf_counter()
         match action:

@@ -257,10 +257,10 @@ _PATTERN: Final = re.compile(r"Expected `str` matching regex '\^(.*)\\\\Z'")
 
 def broken_rule(error: Exception, outer: str = "the body") -> str:
     """Describe which member of `outer` failed msgspec's validation and why, without repeating its value."""
-    rule, _, place = str(error).partition(" - at `$")
+    rule, _, location = str(error).partition(" - at `$")
     if rule.startswith(("Invalid enum value", "Object contains unknown field")):
         rule = "has an unknown member or value"
-    return f"{place.strip('`.') or outer}: {plain_rule(rule)}"
+    return f"{location.strip('`.') or outer}: {plain_rule(rule)}"
 
 
 def plain_rule(message: str) -> str:

@@ -195,8 +195,8 @@ def load_settings(
     except msgspec.ValidationError as error:
         if unknown := _UNKNOWN.search(str(error)):
             raise StartupError(f"unknown setting {unknown[1]!r}: correct or remove it") from None
-        place = str(error).rpartition(" - at `$.")[2].rstrip("`")
-        raise StartupError(f"setting {place or '?'} is not valid: {plain_rule(str(error))}") from None
+        location = str(error).rpartition(" - at `$.")[2].rstrip("`")
+        raise StartupError(f"setting {location or '?'} is not valid: {plain_rule(str(error))}") from None
     if settings.batch_timeout_s <= settings.send_timeout_s:
         # Otherwise every push to a slow receiver would be cancelled and repeated until it is dead-lettered.
         raise StartupError("setting batch_timeout_s is not valid: it must be more than send_timeout_s")

@@ -1,4 +1,4 @@
-"""The files that `make dist` built, and the means to run programs against them."""
+"""The files that `make dist` built, and helpers that run programs against them."""
 
 import re
 import subprocess
@@ -12,7 +12,7 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 DIST, BUILD = ROOT / "dist", ROOT / "build"
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-PATIENCE_S = 300
+WAIT_LIMIT_S = 300
 
 
 def run(*command: str | Path, **options: Any) -> str:
@@ -29,7 +29,7 @@ def succeeds(*command: str | Path) -> bool:
 
 def wait_for(condition: Callable[[], object]) -> None:
     """Poll once a second, because each check starts a program."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + WAIT_LIMIT_S
     while not condition():
         assert time.monotonic() < deadline_s
         time.sleep(1)

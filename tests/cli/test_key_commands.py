@@ -58,7 +58,7 @@ def test_register_adds_a_device_key_and_rotate_replaces_it(commands: Cli, access
         new_id: "active",
     }
     assert rows[device.keyid]["acceptUntilMs"] == rotated["acceptUntilMs"]
-    assert (rows[device.keyid]["obstacles"], rows[new_id]["obstacles"]) == (
+    assert (rows[device.keyid]["blockers"], rows[new_id]["blockers"]) == (
         ["payload", "retiring", "window"],
         ["active"],
     )
@@ -67,7 +67,7 @@ def test_register_adds_a_device_key_and_rotate_replaces_it(commands: Cli, access
         90 * DAY_MS, abs=600_000
     )
     header, *_ = commands("key", "list", "acme").text.splitlines()
-    assert header.split()[:7] == ["keyid", "device", "state", "age", "lastAcceptedAt", "removable", "obstacles"]
+    assert header.split()[:7] == ["keyid", "device", "state", "age", "lastAcceptedAt", "removable", "blockers"]
 
 
 def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, access: Access, device: Device) -> None:
@@ -76,11 +76,11 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     assert text.startswith(f"key {device.keyid} cannot be removed yet:\n  it is active")
     assert commands("key", "revoke", "acme", device.keyid).text == f"key {device.keyid} is revoked\n"
     found = commands(*dry, "--json").document
-    assert [(blocker["kind"], blocker["place"]) for blocker in found["obstacles"]] == [
+    assert [(blocker["kind"], blocker["place"]) for blocker in found["blockers"]] == [
         ("window", None),
         ("payload", "apollo"),
     ]
-    assert found["freeAtMs"] == max(blocker["untilMs"] for blocker in found["obstacles"])
+    assert found["freeAtMs"] == max(blocker["untilMs"] for blocker in found["blockers"])
     assert "cannot be removed until 2" in commands(*dry).text
     why = commands("key", "remove", "acme", device.keyid).why
     assert "cannot be removed yet: its last envelope is too recent until 2" in why
@@ -93,7 +93,7 @@ def test_dry_run_lists_blockers_and_removal_leaves_a_tombstone(commands: Cli, ac
     removed = commands("key", "remove", "acme", device.keyid, "--json").document
     assert removed == {"tenant": "acme", "keyid": device.keyid}
     [row] = commands("key", "list", "acme", "--json").document["items"]
-    assert (row["state"], row["obstacles"], row["freeAtMs"]) == ("removed", [], None)
+    assert (row["state"], row["blockers"], row["freeAtMs"]) == ("removed", [], None)
     assert commands("key", "remove", "acme", device.keyid).why == "postseal: the key is removed already\n"
 
 
@@ -118,7 +118,7 @@ def test_key_commands_manage_tenant_signing_keys(commands: Cli, access: Access, 
     ]
     assert commands("key", "list", "acme", "--json").document["items"] == []
     header, *_ = commands("key", "list", "acme", "--signing").text.splitlines()
-    assert header.split() == ["keyid", "state", "age", "removable", "obstacles", "registeredAt"]
+    assert header.split() == ["keyid", "state", "age", "removable", "blockers", "registeredAt"]
     assert "PRIVATE" not in json.dumps(rotated)
 
 

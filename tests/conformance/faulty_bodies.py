@@ -106,7 +106,7 @@ def two_signatures(device: Device) -> bytes:
 
 @dataclass(frozen=True)
 class Fault:
-    """One reason, what is wrong, and a body with this fault alone."""
+    """A body with exactly one fault, its description and the expected reason."""
 
     reason: str
     what: str
@@ -135,7 +135,7 @@ OUTER_FORM = [
     Fault("envelope_malformed", "empty payload", raw(b"")),
     Fault("body_too_large", "65,537 bytes of payload", raw(b'{"a":"' + b"a" * 65_529 + b'"}')),
 ]
-"""The outer form breaks in a point of section 2: audit names the body."""
+"""The outer JSON violates section 2, so the audit event identifies the body."""
 
 BEFORE_THE_ROUTE = [
     Fault("envelope_malformed", "payload is a list", raw(b"[]")),

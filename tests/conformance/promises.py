@@ -70,7 +70,7 @@ def assert_acknowledged(answer: Answer, outcome: str, payload: bytes, sequence: 
 
 
 def assert_refused(answer: Answer, reason: str, cursor: dict[str, int] | None = None) -> None:
-    """A problem with this reason, its headers, and a cursor if and only if a stream was looked at."""
+    """Assert a problem's reason and headers. It has a cursor only if the stream was checked."""
     assert answer.headers["content-type"] == PROBLEM
     assert answer.status == REFUSED[reason][0], answer
     assert_problem(answer.body, reason, cursor)
@@ -118,7 +118,7 @@ def audited(device: Device, word: str, project: str | None, identity: str | None
 
 
 def audited_undecodable(device: Device, reason: str, body: bytes) -> Any:
-    """The audit event of a refusal that looked at no event."""
+    """The audit event for a body that was not decoded."""
     return audited(device, reason, None, undecodable_identity(body), undecodable=True)
 
 

@@ -22,11 +22,11 @@ class World:
     consumer: Caller
     operator: Caller
     stranger: Device
-    """A device of another tenant, whose names are those of a device here."""
+    """A device of another tenant, with the same names as one of this tenant's devices."""
     outsider: Caller
     """A consumer of the other tenant."""
     ledger: dict[str, dict[str, Any] | None] = field(default_factory=dict)
-    """By the correlation id of an answer, the audit event that it ought to have; None if it ought to have none."""
+    """The expected audit event by correlation id, or None if no event is expected."""
 
     def expect_audit(self, answer: dict[str, Any], event: dict[str, Any] | None) -> None:
         """Record the audit event expected for a response."""

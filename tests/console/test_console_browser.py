@@ -16,7 +16,7 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 from fleet import issue
 from outgoing import decision, insert_intent
-from until import PATIENCE_S
+from until import WAIT_LIMIT_S
 
 AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
 RUN_AXE = """async () => (await axe.run({resultTypes: ['violations'], preload: false}))
@@ -29,11 +29,11 @@ def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
     """One signed-in tab, and its errors. Playwright's event loop must end before other modules run theirs."""
     chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium")  # The shell needs less CPU time.
     assert chromium, "These tests need Chromium: apt-get install chromium"
-    expect.set_options(timeout=PATIENCE_S * 1000)
+    expect.set_options(timeout=WAIT_LIMIT_S * 1000)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
         page, errors = browser.new_page(base_url=site.url, viewport=DESKTOP), list[str]()
-        page.set_default_timeout(PATIENCE_S * 1000)
+        page.set_default_timeout(WAIT_LIMIT_S * 1000)
         page.add_init_script("localStorage.paused = 'yes'")
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))

@@ -115,7 +115,7 @@ class Load:
 
 
 def missing(access: Access, acknowledged: dict[Device, frozenset[int]]) -> int:
-    """How many of `acknowledged` are not in the database with their payload and behind their stream's cursor."""
+    """Count acknowledged envelopes that are missing, lack their payload or lie above the cursor."""
     count = 0
     for device, sequences in acknowledged.items():
         found = stored(access, device)
@@ -149,7 +149,7 @@ def kill_postmaster(home: Path, how: signal.Signals = signal.SIGKILL) -> None:
 
 @contextmanager
 def small_disk(folder: Path, mib: int) -> Generator[Path]:
-    """A disk of `mib` MiB, on which no server is left at the end."""
+    """Mount a disk of `mib` MiB, and stop its servers afterwards."""
     with mounted(folder, mib):
         try:
             yield folder

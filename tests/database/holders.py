@@ -43,7 +43,7 @@ def own_folder() -> Generator[Path]:
 
 
 def stop_servers_in(folder: Path) -> None:
-    """Stop what a failed test left running in the homes of `folder`."""
+    """Stop the servers that a failed test left running under `folder`."""
     for lock in folder.glob("*/lock/server"):
         home = Home(lock.parents[1])
         if server_lives(home):
@@ -64,7 +64,7 @@ def query(server: EmbeddedServer, statement: str, **changes: str) -> list[tuple[
 
 @contextmanager
 def process_on(home: Path, prelude: str = "") -> Generator[subprocess.Popen[str]]:
-    """Run another process that holds the home until its input ends; it is killed at the latest at the end."""
+    """Run a process that uses the home until its stdin closes. Kill it when the block ends."""
     with subprocess.Popen(
         [sys.executable, "-c", prelude + HOLDER, home],
         stdin=subprocess.PIPE,

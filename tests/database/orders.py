@@ -22,7 +22,7 @@ from postseal.rules.delivery import Code, Verdict
 
 T = TypeVar("T")
 Work = Callable[[Connection], Awaitable[T]]
-URL = "https://receiver.example/mail"
+URL = "https://receiver.example/hook"
 TABLES = (
     "attempts",
     "settlements",
@@ -57,7 +57,7 @@ async def transact_in_loop(access: Access, work: Work[T], part: Part = Part.DELI
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Recipient:
     """A test destination, with helpers for its deliveries."""
 
     access: Access
@@ -66,11 +66,11 @@ class Place:
     name: str
     stream: int
 
-    def seal(self, count: int = 1, **changes: Any) -> list[UUID]:
+    def publish(self, count: int = 1, **changes: Any) -> list[UUID]:
         """Publish deliveries and return their ids."""
 
         async def work(connection: Connection) -> list[UUID]:
-            return await seal(connection, self, count, **changes)
+            return await publish(connection, self, count, **changes)
 
         return transact(self.access, work)
 
@@ -98,7 +98,7 @@ class Place:
 
     def kill(self, count: int = 1, *, code: Code = Code.STATUS_5XX, **changes: Any) -> list[UUID]:
         """Create dead letters and return their ids."""
-        deliveries = self.seal(count, **changes)
+        deliveries = self.publish(count, **changes)
         leases = self.claim(fresh=count).leases
         assert not self.settle(*(settled(lease, Verdict.DEAD, code) for lease in leases))
         return deliveries
@@ -154,7 +154,7 @@ class Place:
             owner.execute(statement.encode(), {"tenant": self.tenant, "stream": self.stream})
 
 
-def place(
+def new_recipient(
     access: Access,
     name: str = "orders",
     *,
@@ -162,31 +162,31 @@ def place(
     project: str = "apollo",
     mode: destinations.Mode = "push",
     max_pending: int = 1000,
-) -> Place:
+) -> Recipient:
     """Make a destination, and its tenant and project where they are missing."""
     stream = new_destination(
         access, name, tenant=tenant, project=project, mode=mode, url=URL, max_pending=max_pending
     ).stream
-    return Place(access, tenant, project, name, stream)
+    return Recipient(access, tenant, project, name, stream)
 
 
-async def seal(connection: Connection, place: Place, count: int, **changes: Any) -> list[UUID]:
+async def publish(connection: Connection, recipient: Recipient, count: int, **changes: Any) -> list[UUID]:
     """Publish deliveries in the caller's transaction and return their ids."""
-    locked = await lock_destinations(connection, place.tenant, [(place.project, place.name)])
-    destination = locked.destinations[place.project, place.name]
+    locked = await lock_destinations(connection, recipient.tenant, [(recipient.project, recipient.name)])
+    destination = locked.destinations[recipient.project, recipient.name]
     rows = [
-        sealed_row(place, destination.highest + number, mode=destination.mode, **changes)
+        delivery_row(recipient, destination.highest + number, mode=destination.mode, **changes)
         for number in range(1, count + 1)
     ]
-    await insert_deliveries(connection, place.tenant, rows)
+    await insert_deliveries(connection, recipient.tenant, rows)
     return [row.delivery for row in rows]
 
 
-def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
+def delivery_row(recipient: Recipient, sequence: int, **changes: Any) -> DeliveryRow:
     """Build a delivery with new identifiers. `changes` overrides fields."""
     delivery = uuid4()
     members: dict[str, Any] = {
-        "stream": place.stream,
+        "stream": recipient.stream,
         "sequence": sequence,
         "delivery": delivery,
         "event_id": uuid4(),
@@ -199,7 +199,7 @@ def sealed_row(place: Place, sequence: int, **changes: Any) -> DeliveryRow:
         "mode": "push",
         "attempt_limit": 3,
         "expires_at_ms": None,
-        "project": place.project,
+        "project": recipient.project,
         "account": "billing",
         "correlation_id": uuid4(),
     }
@@ -216,7 +216,7 @@ def delivered(leases: Sequence[Lease]) -> list[Settlement]:
     return [settled(lease, Verdict.DELIVERED) for lease in leases]
 
 
-def require_whole(access: Access) -> None:
+def assert_consistent(access: Access) -> None:
     """Assert that each delivery is either queued or settled, and that the pending counts are correct."""
     with as_owner(access) as owner:
         astray = owner.execute(
@@ -242,7 +242,7 @@ def empty(access: Access) -> None:
             owner.execute(f"DELETE FROM {table}".encode())  # noqa: S608
 
 
-def moment(access: Access, offset_s: float = 0) -> Any:
+def database_time(access: Access, offset_s: float = 0) -> Any:
     """Return the database time plus an offset in seconds."""
     with as_owner(access) as owner:
         row = owner.execute("SELECT clock_timestamp() + make_interval(secs => %s)", [offset_s]).fetchone()

@@ -30,7 +30,7 @@ OF_ANOTHER_SERVER = {
 
 
 @pytest.fixture(scope="module")
-def place() -> Iterator[Path]:
+def folder() -> Iterator[Path]:
     """One folder, with the home of an embedded database in it."""
     with own_folder() as folder:
         put_made_home(folder / "home")
@@ -38,14 +38,14 @@ def place() -> Iterator[Path]:
 
 
 @pytest.fixture
-def settings(place: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
+def settings(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """Settings for an embedded database in the user's home directory."""
-    monkeypatch.setenv("HOME", str(place))
+    monkeypatch.setenv("HOME", str(folder))
     return load_settings({"POSTSEAL_DATA_DIR": "~/home", "POSTSEAL_MIN_FREE_DISK_MB": "0"})
 
 
-def test_tilde_is_expanded_in_the_data_directory(settings: Settings, place: Path):
-    home = place / "home"
+def test_tilde_is_expanded_in_the_data_directory(settings: Settings, folder: Path):
+    home = folder / "home"
     with open_access(settings, log=LOG) as access:
         access.check()
         assert access.passfile == home / "roles.pgpass"

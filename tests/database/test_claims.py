@@ -6,7 +6,17 @@ from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
-from orders import Place, empty, moment, place, require_whole, sealed_row, settled, transact, transact_in_loop
+from orders import (
+    Recipient,
+    assert_consistent,
+    database_time,
+    delivery_row,
+    empty,
+    new_recipient,
+    settled,
+    transact,
+    transact_in_loop,
+)
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -39,15 +49,15 @@ def sequences(claimed: Claimed) -> list[int]:
 
 
 def test_a_lease_carries_the_envelope(access: Access):
-    orders = place(access)
-    row = sealed_row(orders, 1)
+    orders = new_recipient(access)
+    row = delivery_row(orders, 1)
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
         await insert_deliveries(connection, "acme", [row])
 
     transact(access, work)
-    now = moment(access)
+    now = database_time(access)
     lease = orders.lease(lease_s=60)
     assert lease == Lease(
         "acme",
@@ -73,8 +83,8 @@ def test_a_lease_carries_the_envelope(access: Access):
 
 
 def test_leased_and_future_deliveries_are_not_claimed(access: Access):
-    orders = place(access)
-    orders.seal(3)
+    orders = new_recipient(access)
+    orders.publish(3)
     assert sequences(orders.claim(fresh=2)) == [1, 2]
     orders.as_owner("UPDATE queue SET due_at = clock_timestamp() + interval '1 minute' WHERE stage = 'fresh'")
     claimed = orders.claim()
@@ -82,9 +92,9 @@ def test_leased_and_future_deliveries_are_not_claimed(access: Access):
 
 
 def test_at_most_a_hundred_are_claimed_in_all(access: Access):
-    first, second = place(access, "first"), place(access, "second")
-    first.seal(70)
-    second.seal(70)
+    first, second = new_recipient(access, "first"), new_recipient(access, "second")
+    first.publish(70)
+    second.publish(70)
     claimed = claim_from(access, ClaimLimit(first.stream, 100, 100), ClaimLimit(second.stream, 100, 100))
     assert len(claimed.leases) == 100
     assert sorted(lease.sequence for lease in claimed.leases if lease.stream == first.stream) == list(range(1, 71))
@@ -92,19 +102,19 @@ def test_at_most_a_hundred_are_claimed_in_all(access: Access):
 
 
 def test_first_attempts_and_retries_have_separate_limits(access: Access):
-    orders = place(access)
-    orders.seal(5)
+    orders = new_recipient(access)
+    orders.publish(5)
     leases = orders.claim().leases
     orders.settle(*(settled(lease, Verdict.RETRY, Code.STATUS_5XX) for lease in leases))
-    orders.seal(5)
+    orders.publish(5)
     assert sequences(orders.claim(fresh=2, retries=0)) == [6, 7]
     assert sequences(orders.claim(fresh=0, retries=2)) == [1, 2]
     assert sequences(orders.claim(fresh=1, retries=1)) == [3, 8]
 
 
 def test_expired_leases_come_first_within_the_retry_limit(access: Access):
-    orders = place(access)
-    orders.seal(6)
+    orders = new_recipient(access)
+    orders.publish(6)
     leases = orders.claim(fresh=3).leases
     orders.settle(*(settled(lease, Verdict.RETRY, Code.STATUS_5XX) for lease in leases))
     orders.claim(fresh=2, retries=0)
@@ -113,22 +123,22 @@ def test_expired_leases_come_first_within_the_retry_limit(access: Access):
 
 
 def test_a_tenant_cannot_claim_another_tenants_stream(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     assert claim_from(access, ClaimLimit(orders.stream, 10, 10), tenant="other").leases == []
 
 
 def test_push_and_pull_claims_are_separate(access: Access):
-    orders, device = place(access), place(access, "device-01", mode="pull")
-    orders.seal()
-    device.seal()
+    orders, device = new_recipient(access), new_recipient(access, "device-01", mode="pull")
+    orders.publish()
+    device.publish()
     assert orders.claim(mode="pull").leases == device.claim(mode="push").leases == []
     assert len(orders.claim(mode="push").leases) == len(device.claim(mode="pull").leases) == 1
 
 
 def test_a_disabled_destination_is_skipped_until_it_is_enabled(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     orders.disable()
     assert orders.rows("mode", "queue") == [("push",)]
     assert orders.claim().leases == []
@@ -137,8 +147,8 @@ def test_a_disabled_destination_is_skipped_until_it_is_enabled(access: Access):
 
 
 def test_an_expired_lease_is_reclaimed_and_recorded(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     first = orders.lease()
     orders.end_leases()
     second = orders.lease()
@@ -149,18 +159,18 @@ def test_an_expired_lease_is_reclaimed_and_recorded(access: Access):
 
 
 def test_a_worker_that_dies_costs_no_attempt(access: Access):
-    orders = place(access)
-    orders.seal(attempt_limit=1)
+    orders = new_recipient(access)
+    orders.publish(attempt_limit=1)
     for attempt in range(1, 5):
         lease = orders.lease()
         assert (lease.attempt, lease.attempt_limit, lease.schedule_attempt) == (attempt, attempt, attempt - 1)
         orders.end_leases()
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_devices_last_expired_lease_makes_a_dead_letter(access: Access):
-    orders = place(access, mode="pull")
-    orders.seal(2, attempt_limit=1)
+    orders = new_recipient(access, mode="pull")
+    orders.publish(2, attempt_limit=1)
     orders.claim(mode="pull")
     orders.end_leases()
     claimed = orders.claim(mode="pull")
@@ -170,16 +180,16 @@ def test_a_devices_last_expired_lease_makes_a_dead_letter(access: Access):
         (2, "dead", "attempts_exhausted", "apollo", 1, 1),
     ]
     assert orders.rows("sequence, attempt, code", "attempts") == [(1, 1, "lease_expired"), (2, 1, "lease_expired")]
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_claim_settles_expired_deliveries_in_every_stage(access: Access):
-    orders = place(access)
-    orders.seal(3, attempt_limit=2)
+    orders = new_recipient(access)
+    orders.publish(3, attempt_limit=2)
     [_, retried, _] = orders.claim(fresh=3).leases
     orders.settle(settled(retried, Verdict.RETRY, Code.STATUS_5XX))
     orders.end_leases()
-    orders.seal(1)
+    orders.publish(1)
     orders.expire()
     claimed = orders.claim()
     assert (claimed.leases, claimed.ended) == ([], 4)
@@ -189,12 +199,12 @@ def test_a_claim_settles_expired_deliveries_in_every_stage(access: Access):
         (3, "expired", None, 1),
         (4, "expired", None, 0),
     ]
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_expiry_takes_precedence_over_exhausted_attempts(access: Access):
-    orders = place(access)
-    orders.seal(1, attempt_limit=1)
+    orders = new_recipient(access)
+    orders.publish(1, attempt_limit=1)
     orders.claim()
     orders.end_leases()
     orders.expire()
@@ -203,16 +213,16 @@ def test_expiry_takes_precedence_over_exhausted_attempts(access: Access):
 
 
 def test_a_retry_is_due_no_later_than_its_expiry(access: Access):
-    orders = place(access)
-    expires_at = moment(access, 100)
-    orders.seal(1, expires_at_ms=int(expires_at.timestamp() * 1000))
+    orders = new_recipient(access)
+    expires_at = database_time(access, 100)
+    orders.publish(1, expires_at_ms=int(expires_at.timestamp() * 1000))
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
     assert orders.rows("due_at = expires_at", "queue") == [(True,)]
 
 
 def test_concurrent_claims_get_different_deliveries(access: Access):
-    orders = place(access)
-    orders.seal(4)
+    orders = new_recipient(access)
+    orders.publish(4)
 
     async def outer(connection: Connection) -> list[Lease]:
         async def inner(connection: Connection) -> Claimed:
@@ -225,7 +235,7 @@ def test_concurrent_claims_get_different_deliveries(access: Access):
     assert sorted(lease.sequence for lease in transact(access, outer)) == [1, 2, 3, 4]
 
 
-def exchange(access: Access, orders: Place) -> Claimed:
+def exchange(access: Access, orders: Recipient) -> Claimed:
 
     async def main() -> Claimed:
         async def work(connection: Connection) -> Claimed:
@@ -240,8 +250,8 @@ def exchange(access: Access, orders: Place) -> Claimed:
 
 
 def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     with as_owner(access) as owner:
         owner.execute(
             "CREATE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE WARNING 'x'; RETURN NULL; END$$"
@@ -259,8 +269,8 @@ def test_a_claim_whose_commit_is_uncertain_gives_nothing(access: Access):
 
 @pytest.mark.parametrize("mode", ["push", "pull"])
 def test_enabling_a_destination_shortens_the_wait_of_its_retries(access: Access, mode: Mode):
-    orders = place(access, mode=mode)
-    orders.seal()
+    orders = new_recipient(access, mode=mode)
+    orders.publish()
     orders.settle(settled(orders.lease(mode=mode), Verdict.RETRY, Code.STATUS_5XX, delay_s=3600))
     orders.disable()
     orders.enable()
@@ -268,8 +278,8 @@ def test_enabling_a_destination_shortens_the_wait_of_its_retries(access: Access,
 
 
 def test_a_lease_can_be_settled_after_its_destination_is_disabled(access: Access):
-    orders = place(access)
-    orders.seal(2)
+    orders = new_recipient(access)
+    orders.publish(2)
     first, second = orders.claim().leases
     orders.disable()
     assert orders.settle(settled(first, Verdict.DELIVERED), settled(second, Verdict.RETRY, Code.GONE)) == set()
@@ -277,9 +287,9 @@ def test_a_lease_can_be_settled_after_its_destination_is_disabled(access: Access
 
 
 def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
-    orders, paused, others = place(access), place(access, "paused"), place(access, "others")
+    orders, paused, others = new_recipient(access), new_recipient(access, "paused"), new_recipient(access, "others")
     for each in (orders, paused, others):
-        each.seal()
+        each.publish()
         each.as_owner("UPDATE queue SET due_at = now() - interval '1 hour' WHERE stream = %(stream)s")
     orders.disable()
     paused.as_owner("UPDATE destination_health SET paused_until = now() + interval '1 hour' WHERE stream = %(stream)s")
@@ -298,42 +308,42 @@ def due(access: Access) -> list[Due]:
 
 def test_streams_with_something_due_are_found(access: Access):
     names = ["fresh", "retried", "ended", "both", "later", "out", "disabled", "empty"]
-    places = {name: place(access, name) for name in names}
-    device = place(access, "device-01", mode="pull")
-    device.seal()
+    recipients = {name: new_recipient(access, name) for name in names}
+    device = new_recipient(access, "device-01", mode="pull")
+    device.publish()
     for name in names[:-1]:
-        places[name].seal()
+        recipients[name].publish()
     for name in ("retried", "both"):
-        places[name].settle(settled(places[name].lease(), Verdict.RETRY, Code.STATUS_5XX))
-    places["both"].seal()
-    places["later"].settle(settled(places["later"].lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
+        recipients[name].settle(settled(recipients[name].lease(), Verdict.RETRY, Code.STATUS_5XX))
+    recipients["both"].publish()
+    recipients["later"].settle(settled(recipients["later"].lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
     for name in ("ended", "out"):
-        places[name].lease()
-    places["ended"].end_leases()
-    places["disabled"].disable()
+        recipients[name].lease()
+    recipients["ended"].end_leases()
+    recipients["disabled"].disable()
     assert due(access) == [
-        Due("acme", places["fresh"].stream, fresh_due=True, retries_due=False),
-        Due("acme", places["retried"].stream, fresh_due=False, retries_due=True),
-        Due("acme", places["ended"].stream, fresh_due=False, retries_due=True),
-        Due("acme", places["both"].stream, fresh_due=True, retries_due=True),
+        Due("acme", recipients["fresh"].stream, fresh_due=True, retries_due=False),
+        Due("acme", recipients["retried"].stream, fresh_due=False, retries_due=True),
+        Due("acme", recipients["ended"].stream, fresh_due=False, retries_due=True),
+        Due("acme", recipients["both"].stream, fresh_due=True, retries_due=True),
     ]
 
 
 def test_streams_are_found_within_bounds(access: Access):
-    places = [place(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(6)]
-    for each in places:
-        each.seal()
-    mine = sorted(each.stream for each in places if each.tenant == "tenant-0")
+    recipients = [new_recipient(access, f"destination-{n}", tenant=f"tenant-{n % 2}") for n in range(6)]
+    for each in recipients:
+        each.publish()
+    mine = sorted(each.stream for each in recipients if each.tenant == "tenant-0")
     bounds = ("tenant-0", mine[0]), ("tenant-0", LAST_STREAM)
     assert [each.stream for each in scan(access, *bounds)] == mine[1:]
-    for each in places[:4]:
+    for each in recipients[:4]:
         each.disable()
     assert [(each.fresh_due, each.retries_due) for each in scan(access, limit=1)] == [(False, False)]
 
 
 def test_repeated_recoveries_bring_a_retry_forward_only_once(access: Access) -> None:
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
 
     async def recover(connection: Connection) -> int:
         return await bring_forward(connection, orders.tenant, orders.stream, from_s=0, to_s=0, once=True)
@@ -345,8 +355,8 @@ def test_repeated_recoveries_bring_a_retry_forward_only_once(access: Access) -> 
 
 
 def test_a_device_that_keeps_crashing_gets_one_attempt_an_hour(access: Access) -> None:
-    sensor = place(access, mode="pull")
-    sensor.seal(attempt_limit=100)
+    sensor = new_recipient(access, mode="pull")
+    sensor.publish(attempt_limit=100)
     for _ in range(10):
         sensor.lease(mode="pull")
         sensor.end_leases()

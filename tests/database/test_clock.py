@@ -5,7 +5,7 @@ import math
 import time
 
 import pytest
-from orders import empty, place, settled, transact
+from orders import empty, new_recipient, settled, transact
 from structlog.testing import capture_logs
 
 from fleet import as_owner
@@ -41,8 +41,8 @@ def waits(access: Access, table: str = "queue") -> list[float]:
 def test_setting_the_clock_back_delays_nothing(shared_access: Access) -> None:
     """Due times and leases are adjusted once, however many processes check the clock."""
     empty(shared_access)
-    orders = place(shared_access)
-    orders.seal(3)
+    orders = new_recipient(shared_access)
+    orders.publish(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.RETRY, Code.STATUS_5XX, delay_s=5))
     orders.lease(fresh=1, retries=0)
     with as_owner(shared_access) as owner:
@@ -71,8 +71,8 @@ def test_setting_the_clock_back_delays_nothing(shared_access: Access) -> None:
 def test_a_large_backlog_is_adjusted_in_batches(shared_access: Access) -> None:
     """Each batch fits in the statement timeout, waits for no lock and blocks no other session."""
     empty(shared_access)
-    orders = place(shared_access, max_pending=10_000)
-    orders.seal(2)
+    orders = new_recipient(shared_access, max_pending=10_000)
+    orders.publish(2)
     with as_owner(shared_access) as owner:
         owner.execute(
             "INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit) "
@@ -98,7 +98,7 @@ def test_a_large_backlog_is_adjusted_in_batches(shared_access: Access) -> None:
 
 def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Access) -> None:
     empty(shared_access)
-    orders = place(shared_access)
+    orders = new_recipient(shared_access)
     set_back(shared_access)
     with as_owner(shared_access) as other, other.transaction():
         other.execute("SELECT FROM destination_health FOR UPDATE")
@@ -109,7 +109,7 @@ def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Acc
 
 def test_clock_skew_is_logged_once_with_its_size(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     empty(shared_access)
-    place(shared_access).seal()
+    new_recipient(shared_access).publish()
     failover._warn_of_skew.cache_clear()
     real = time.time
     monkeypatch.setattr(failover.time, "time", lambda: real() - 600)

@@ -5,7 +5,17 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from orders import Place, delivered, empty, moment, place, require_whole, run_operation, settled, transact
+from orders import (
+    Recipient,
+    assert_consistent,
+    database_time,
+    delivered,
+    empty,
+    new_recipient,
+    run_operation,
+    settled,
+    transact,
+)
 
 from postseal.database.access import Access
 from postseal.database.pool import Part
@@ -49,7 +59,7 @@ def redriven(access: Access, wanted: DeadFilter = ALL, *, project: str = "apollo
     return transact(access, work, Part.ADMIN)
 
 
-def redrive(orders: Place, delivery: UUID, *, project: str = "apollo", budget: int = 2) -> bool:
+def redrive(orders: Recipient, delivery: UUID, *, project: str = "apollo", budget: int = 2) -> bool:
     """Redrive one dead letter as an administrator."""
 
     async def work(connection: Connection) -> bool:
@@ -58,7 +68,7 @@ def redrive(orders: Place, delivery: UUID, *, project: str = "apollo", budget: i
     return transact(orders.access, work, Part.ADMIN)
 
 
-def age(orders: Place, **minutes_by_sequence: int) -> None:
+def age(orders: Recipient, **minutes_by_sequence: int) -> None:
     """Set the age of dead letters in minutes before NOON."""
     for sequence, minutes in minutes_by_sequence.items():
         orders.as_owner(
@@ -68,18 +78,18 @@ def age(orders: Place, **minutes_by_sequence: int) -> None:
 
 
 def test_only_dead_letters_of_the_project_are_listed(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     orders.kill()
-    orders.seal(2)
+    orders.publish(2)
     orders.settle(*delivered(orders.claim(fresh=1).leases))
-    place(access, tenant="other").kill()
-    place(access, project="gemini").kill(2)
+    new_recipient(access, tenant="other").kill()
+    new_recipient(access, project="gemini").kill(2)
     assert [letter.sequence for letter in listed(access)] == [1]
     assert len(listed(access, project="gemini")) == 2
 
 
 def test_paging_returns_each_dead_letter_once_oldest_first(access: Access):
-    orders, others = place(access), place(access, "others")
+    orders, others = new_recipient(access), new_recipient(access, "others")
     orders.kill(3)
     others.kill(3)
     age(orders, s1=30, s2=10, s3=10)
@@ -100,7 +110,7 @@ def test_paging_returns_each_dead_letter_once_oldest_first(access: Access):
 
 
 def test_pages_and_counts_are_bounded(access: Access, monkeypatch: pytest.MonkeyPatch):
-    orders = place(access)
+    orders = new_recipient(access)
     orders.kill(100)
     orders.kill(1)
     assert len(listed(access)) == 100
@@ -112,7 +122,7 @@ def test_pages_and_counts_are_bounded(access: Access, monkeypatch: pytest.Monkey
 
 
 def test_list_and_count_apply_the_same_filters(access: Access):
-    orders, others = place(access), place(access, "others")
+    orders, others = new_recipient(access), new_recipient(access, "others")
     for each, codes in ((orders, (Code.STATUS_5XX, Code.STATUS_4XX)), (others, (Code.STATUS_4XX, Code.STATUS_5XX))):
         for code in codes:
             each.kill(code=code)
@@ -134,23 +144,23 @@ def test_list_and_count_apply_the_same_filters(access: Access):
 
 
 def test_redrive_adds_attempts_and_keeps_the_history(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     [delivery] = orders.kill(attempt_limit=1)
     assert redrive(orders, delivery)
     assert listed(access) == []
-    require_whole(access)
+    assert_consistent(access)
     lease = orders.lease(fresh=0)
     assert (lease.delivery, lease.attempt, lease.attempt_limit, lease.schedule_attempt) == (delivery, 2, 3, 1)
     orders.settle(settled(lease, Verdict.DEAD, Code.STATUS_4XX))
     assert orders.rows("attempt, code", "attempts", "attempt") == [(1, "status_5xx"), (2, "status_4xx")]
     assert redrive(orders, delivery, budget=5)
     assert (orders.lease().attempt_limit) == 7
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_lease_from_before_the_redrive_is_fenced(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal(1)
+    orders = new_recipient(access)
+    [delivery] = orders.publish(1)
     old = orders.lease()
     orders.settle(settled(old, Verdict.DEAD, Code.STATUS_5XX))
     redrive(orders, delivery)
@@ -161,10 +171,10 @@ def test_a_lease_from_before_the_redrive_is_fenced(access: Access):
 
 
 def test_only_dead_letters_of_the_project_are_redriven(access: Access):
-    orders = place(access)
-    other = place(access, tenant="other")
+    orders = new_recipient(access)
+    other = new_recipient(access, tenant="other")
     [dead] = orders.kill()
-    [ended, alive] = orders.seal(2)
+    [ended, alive] = orders.publish(2)
     orders.settle(*delivered(orders.claim(fresh=1).leases))
     for delivery in (ended, alive, uuid4()):
         assert not redrive(orders, delivery)
@@ -172,14 +182,14 @@ def test_only_dead_letters_of_the_project_are_redriven(access: Access):
     assert not redrive(other, dead)
     assert redrive(orders, dead)
     assert not redrive(orders, dead)
-    require_whole(access)
+    assert_consistent(access)
 
 
 @pytest.mark.parametrize("mode", ["push", "pull"])
 def test_redrive_uses_the_mode_of_the_destination(access: Access, mode: Any):
-    enabled, disabled = place(access, "enabled", mode=mode), place(access, "disabled", mode=mode)
+    enabled, disabled = new_recipient(access, "enabled", mode=mode), new_recipient(access, "disabled", mode=mode)
     for each in (enabled, disabled):
-        each.seal()
+        each.publish()
         each.settle(settled(each.lease(mode=mode), Verdict.DEAD, Code.REJECTED))
     disabled.disable()
     assert redriven(access) == 2
@@ -187,8 +197,8 @@ def test_redrive_uses_the_mode_of_the_destination(access: Access, mode: Any):
 
 
 def test_redrive_keeps_the_expiry(access: Access):
-    orders = place(access)
-    [delivery] = orders.kill(expires_at_ms=int(moment(access, 3600).timestamp() * 1000))
+    orders = new_recipient(access)
+    [delivery] = orders.kill(expires_at_ms=int(database_time(access, 3600).timestamp() * 1000))
     orders.as_owner("UPDATE deliveries SET expires_at = clock_timestamp() - interval '1 second'")
     assert redrive(orders, delivery)
     assert orders.rows("due_at = expires_at", "queue") == [(True,)]
@@ -198,7 +208,7 @@ def test_redrive_keeps_the_expiry(access: Access):
 
 
 def test_bulk_redrive_runs_in_batches_oldest_first(access: Access):
-    orders, others = place(access), place(access, "others")
+    orders, others = new_recipient(access), new_recipient(access, "others")
     orders.kill(5)
     others.kill(3)
     age(orders, s1=1, s2=5, s3=4, s4=3, s5=2)
@@ -210,4 +220,4 @@ def test_bulk_redrive_runs_in_batches_oldest_first(access: Access):
     assert redriven(access, DeadFilter(code="dns_failed")) == 0
     assert redriven(access, project="gemini") == 0
     assert redriven(access) == 3
-    require_whole(access)
+    assert_consistent(access)

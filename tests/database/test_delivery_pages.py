@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from orders import Place as Destination
-from orders import empty, moment, place, settled, transact
+from orders import Recipient as Destination
+from orders import database_time, empty, new_recipient, settled, transact
 from test_plans_outbound import rows_read
 
 from postseal.database.access import Access
@@ -59,20 +59,20 @@ def names(deliveries: list[DeliveryItem]) -> list[tuple[str, int]]:
 
 def one_of_each(orders: Destination) -> list[State]:
     """A delivery in each state, in the order of their sequences."""
-    orders.seal()
+    orders.publish()
     orders.settle(settled(orders.lease(), Verdict.DELIVERED))
     orders.kill()
-    orders.seal(1, expires_at_ms=int(moment(orders.access, -1).timestamp() * 1000))
+    orders.publish(1, expires_at_ms=int(database_time(orders.access, -1).timestamp() * 1000))
     orders.claim()
-    orders.seal()
+    orders.publish()
     orders.lease()
-    orders.seal()
+    orders.publish()
     return [State.DELIVERED, State.DEAD, State.EXPIRED, State.DELIVERING, State.PENDING]
 
 
 def test_a_listed_delivery_has_its_state_and_due_time(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX, delay_s=60))
     [one] = found(access).items
     assert (one.delivery, one.destination, one.sequence) == (str(delivery), "orders", 1)
@@ -83,7 +83,7 @@ def test_a_listed_delivery_has_its_state_and_due_time(access: Access):
 
 
 def test_filter_by_state(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     states = one_of_each(orders)
     assert [each.state for each in found(access).items] == states
     for number, state in enumerate(states, start=1):
@@ -93,9 +93,9 @@ def test_filter_by_state(access: Access):
 
 def test_filter_by_idempotency_key_across_destinations(access: Access):
     for name in ("bills", "orders"):
-        destination = place(access, name)
-        destination.seal(2)
-        destination.seal(1, idempotency_key="order:0001")
+        destination = new_recipient(access, name)
+        destination.publish(2)
+        destination.publish(1, idempotency_key="order:0001")
     wanted = DeliveriesQuery(idempotency_key="order:0001")
     assert names(found(access, wanted).items) == [("bills", 3), ("orders", 3)]
     assert names(found(access, wanted, after="bills:3").items) == [("orders", 3)]
@@ -110,9 +110,9 @@ def test_paging_returns_each_delivery_once_despite_empty_destinations(
 ):
     monkeypatch.setattr("postseal.delivery.deliveries.MAX_SCANNED", max_scanned)
     for name, count in (("a", 0), ("b", 3), ("b.c", 0), ("b.d", 0), ("b.e", 0), ("c", 1), ("d", 0)):
-        destination = place(access, name)
+        destination = new_recipient(access, name)
         if count:
-            destination.seal(count)
+            destination.publish(count)
     for wanted, expected in (
         (ALL, [("b", 1), ("b", 2), ("b", 3), ("c", 1)]),
         (DeliveriesQuery(state="pending"), [("b", 1), ("b", 2), ("b", 3), ("c", 1)]),
@@ -130,7 +130,7 @@ def test_paging_returns_each_delivery_once_despite_empty_destinations(
 
 def test_other_tenants_and_projects_are_not_listed(access: Access):
     for tenant, project in (("acme", "apollo"), ("acme", "gemini"), ("other", "apollo")):
-        place(access, tenant=tenant, project=project).seal(1, idempotency_key="order:0001")
+        new_recipient(access, tenant=tenant, project=project).publish(1, idempotency_key="order:0001")
     mine = {
         (tenant, project): found(access, tenant=tenant, project=project).items
         for tenant, project in (("acme", "apollo"), ("acme", "gemini"), ("other", "apollo"))
@@ -147,7 +147,7 @@ def test_other_tenants_and_projects_are_not_listed(access: Access):
 
 
 def test_a_page_reads_a_bounded_number_of_rows(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     orders.as_owner(
         "INSERT INTO deliveries SELECT 'acme', %(stream)s, n, gen_random_uuid(), gen_random_uuid(), 'key:' || n, "
         "sha256(''), sha256(''), '', now() FROM generate_series(1, 20000) AS n"

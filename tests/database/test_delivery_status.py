@@ -6,7 +6,18 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from orders import Place, empty, moment, place, require_whole, run_operation, seal, settled, transact, transact_in_loop
+from orders import (
+    Recipient,
+    assert_consistent,
+    database_time,
+    empty,
+    new_recipient,
+    publish,
+    run_operation,
+    settled,
+    transact,
+    transact_in_loop,
+)
 
 from outgoing import insert_intent
 from postseal.database.access import Access
@@ -28,7 +39,7 @@ def access(shared_access: Access) -> Access:
 ROLES = [Part.DELIVERY, Part.ADMIN]
 
 
-def shown(orders: Place, delivery: UUID) -> DeliveryDetails:
+def shown(orders: Recipient, delivery: UUID) -> DeliveryDetails:
     """One delivery, the same for each role that may see it."""
 
     async def work(connection: Connection) -> DeliveryDetails | None:
@@ -40,7 +51,7 @@ def shown(orders: Place, delivery: UUID) -> DeliveryDetails:
     return found[0]
 
 
-def cancelled(orders: Place, delivery: UUID, *, project: str = "apollo", part: Part = Part.ADMIN) -> Cancelled:
+def cancelled(orders: Recipient, delivery: UUID, *, project: str = "apollo", part: Part = Part.ADMIN) -> Cancelled:
     """Try to cancel a delivery."""
 
     async def work(connection: Connection) -> Cancelled:
@@ -50,8 +61,8 @@ def cancelled(orders: Place, delivery: UUID, *, project: str = "apollo", part: P
 
 
 def test_a_delivery_is_in_flight_until_its_lease_ends(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
     lease = orders.lease()
     one = shown(orders, delivery)
     assert (one.state, one.lease_ends_ms, one.next_attempt_at_ms, one.attempt) == (
@@ -65,14 +76,14 @@ def test_a_delivery_is_in_flight_until_its_lease_ends(access: Access):
 
 
 def test_failed_attempts_and_destination_health_are_shown(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
     for code in (Code.DNS_FAILED, Code.TLS_FAILED):
         orders.settle(settled(orders.lease(), Verdict.RETRY, code))
     one = shown(orders, delivery)
     assert [(failed.attempt, failed.code) for failed in one.attempts] == [(1, "dns_failed"), (2, "tls_failed")]
     assert isinstance(one.attempts[0], FailedAttempt)
-    assert milliseconds(moment(access)) - one.attempts[0].ended_at_ms < 60_000
+    assert milliseconds(database_time(access)) - one.attempts[0].ended_at_ms < 60_000
     assert (one.code, one.destination_last_code) == ("tls_failed", "tls_failed")
     assert one.destination_failing_since_ms is not None
     orders.disable()
@@ -82,8 +93,8 @@ def test_failed_attempts_and_destination_health_are_shown(access: Access):
 
 
 def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
     for verdict, code, expected in (
         (Verdict.RETRY, Code.DNS_FAILED, "Attempt 1 failed (dns_failed); "),
         (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 could not start (secret_unusable) and does not count; "),
@@ -97,8 +108,8 @@ def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
 
 
 def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
-    orders = place(access)
-    tried, new = orders.seal(2)
+    orders = new_recipient(access)
+    tried, new = orders.publish(2)
 
     def sentences() -> list[str]:
         return [why.sentence for delivery in (tried, new) if (why := shown(orders, delivery).why)]
@@ -116,8 +127,8 @@ def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
 
 
 def test_only_the_last_hundred_attempts_are_shown(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal()
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
     orders.as_owner(
         "INSERT INTO attempts SELECT 'acme', %(stream)s, 1, n, now(), 'x' FROM generate_series(1, 120) AS n"
     )
@@ -126,12 +137,12 @@ def test_only_the_last_hundred_attempts_are_shown(access: Access):
 
 def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch: pytest.MonkeyPatch):
     """The relay commits between the two reads."""
-    orders, intent = place(access), insert_intent(access)
+    orders, intent = new_recipient(access), insert_intent(access)
     assert transact(access, lambda connection: find_delivery(connection, "other", intent)) is None
 
     async def sign(connection: Connection) -> None:
         if await take_intents(connection, "acme"):
-            await seal(connection, orders, 1, delivery=intent)
+            await publish(connection, orders, 1, delivery=intent)
             await drop_intents(connection, "acme", [intent])
 
     async def sign_then_decode(*arguments: Any) -> Any:
@@ -143,11 +154,11 @@ def test_an_intent_is_found_while_it_is_being_signed(access: Access, monkeypatch
 
 
 def test_intents_are_listed_oldest_first(access: Access):
-    place(access)
+    new_recipient(access)
     first, second = insert_intent(access), insert_intent(access, code="expired", due_at="infinity")
     insert_intent(access, project="gemini", code="expired")
 
-    place(access, tenant="other")
+    new_recipient(access, tenant="other")
     found = run_operation(access, list_intents, IntentQuery("apollo")).items
     assert [(each.delivery, each.code, each.due_at_ms is None) for each in found] == [
         (str(first), None, False),
@@ -160,8 +171,8 @@ def test_intents_are_listed_oldest_first(access: Access):
 
 @pytest.mark.parametrize("part", ROLES)
 def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, part: Part):
-    orders = place(access)
-    deliveries = orders.seal(3)
+    orders = new_recipient(access)
+    deliveries = orders.publish(3)
     ended = orders.claim(fresh=1).leases[0]
     orders.settle(settled(orders.claim(fresh=1).leases[0], Verdict.RETRY, Code.STATUS_5XX))
     orders.end_leases()
@@ -169,20 +180,20 @@ def test_a_cancelled_delivery_is_never_claimed_or_settled_again(access: Access, 
     assert orders.claim().leases == []
     assert orders.settle(settled(ended, Verdict.DELIVERED)) == {(orders.stream, 1)}
     assert [state for (state,) in orders.rows("state", "settlements")] == ["cancelled"] * 3
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_cancelling_an_expired_delivery_settles_it_as_expired(access: Access):
-    orders = place(access)
-    [delivery] = orders.seal(1, expires_at_ms=int(moment(access, -1).timestamp() * 1000))
+    orders = new_recipient(access)
+    [delivery] = orders.publish(1, expires_at_ms=int(database_time(access, -1).timestamp() * 1000))
     assert cancelled(orders, delivery) is Cancelled.EXPIRED
     assert orders.rows("state", "settlements") == [("expired",)]
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_other_tenants_and_projects_cannot_cancel(access: Access):
-    orders, other = place(access), place(access, tenant="other")
-    [delivery] = orders.seal()
+    orders, other = new_recipient(access), new_recipient(access, tenant="other")
+    [delivery] = orders.publish()
     intent = insert_intent(access)
     assert cancelled(orders, uuid4()) is Cancelled.NOT_QUEUED
     for each in (delivery, intent):
@@ -192,7 +203,7 @@ def test_other_tenants_and_projects_cannot_cancel(access: Access):
 
 
 def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     intent = insert_intent(access)
 
     async def work(connection: Connection) -> Cancelled:
@@ -200,7 +211,7 @@ def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
             [taken] = await take_intents(other, "acme", limit=1)
             waiting.set()
             await waits_behind(other)
-            await seal(other, orders, 1, delivery=taken.delivery)
+            await publish(other, orders, 1, delivery=taken.delivery)
             await drop_intents(other, "acme", [taken.delivery])
 
         waiting = asyncio.Event()
@@ -211,7 +222,7 @@ def test_cancel_waits_for_an_intent_that_is_being_signed(access: Access):
         return outcome
 
     assert transact(access, work) is Cancelled.CANCELLED
-    require_whole(access)
+    assert_consistent(access)
 
 
 async def waits_behind(connection: Connection) -> None:

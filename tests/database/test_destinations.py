@@ -3,7 +3,7 @@
 from uuid import UUID, uuid4
 
 import pytest
-from orders import URL, Place, empty, place, run_operation, settled, transact
+from orders import URL, Recipient, empty, new_recipient, run_operation, settled, transact
 from psycopg import errors
 
 from fleet import as_owner
@@ -30,21 +30,21 @@ def listed(access: Access, tenant: str | None, query: DestinationsQuery) -> Dest
     return run_operation(access, destinations.list_destinations, query, tenant)
 
 
-def found(orders: Place) -> Destination:
+def found(orders: Recipient) -> Destination:
     """Return a destination as it is listed."""
     return listed(orders.access, orders.tenant, DestinationsQuery(orders.project, orders.name)).items[0]
 
 
 def test_only_push_destinations_have_an_address(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     for statement in ("UPDATE destinations SET url = NULL", "UPDATE destinations SET mode = 'pull'"):
         with pytest.raises(errors.CheckViolation):
             orders.as_owner(statement)
 
 
 def test_a_destination_reports_its_backlog_and_health(access: Access):
-    orders = place(access)
-    orders.seal(3)
+    orders = new_recipient(access)
+    orders.publish(3)
     leases = orders.claim(lease_s=600).leases
     orders.settle(settled(leases[0], Verdict.DELIVERED))
     orders.settle(settled(leases[1], Verdict.RETRY, Code.TLS_FAILED, delay_s=60))
@@ -52,8 +52,8 @@ def test_a_destination_reports_its_backlog_and_health(access: Access):
     assert (destination.highest, destination.pending, destination.last_code) == (3, 2, "tls_failed")
     assert None not in (destination.failing_since_ms, destination.last_failure_at_ms, destination.last_success_at_ms)
     assert destination.next_due_at_ms == milliseconds(orders.rows("min(due_at)", "queue", "min(due_at)")[0][0])
-    device = place(access, "device-01", mode="pull")
-    device.seal()
+    device = new_recipient(access, "device-01", mode="pull")
+    device.publish()
     assert found(device).next_due_at_ms == milliseconds(device.rows("due_at", "queue")[0][0])
 
 
@@ -63,9 +63,9 @@ def test_a_destination_reports_its_backlog_and_health(access: Access):
 def test_destinations_are_listed_in_pages(access: Access, tenant: str | None, project: str | None, expected: str):
     """Pages continue across projects and tenants."""
     for name in "cab":
-        place(access, name)
-    place(access, "a", project="gemini")
-    place(access, "b", tenant="other")
+        new_recipient(access, name)
+    new_recipient(access, "a", project="gemini")
+    new_recipient(access, "b", tenant="other")
     names, after = "", ""
     while after is not None:
         page = listed(access, tenant, DestinationsQuery(project, after=after, limit=2))
@@ -75,11 +75,11 @@ def test_destinations_are_listed_in_pages(access: Access, tenant: str | None, pr
 
 def test_retiring_a_device_permanently_disables_its_pull_destinations(access: Access):
     """A destination that was already disabled keeps its timestamp. Other destinations are unaffected."""
-    mine = [place(access, "d1", project=project, mode="pull") for project in ("apollo", "gemini")]
+    mine = [new_recipient(access, "d1", project=project, mode="pull") for project in ("apollo", "gemini")]
     others = [
-        place(access, "d2", mode="pull"),
-        place(access, "d1", tenant="other", mode="pull"),
-        place(access, "d1", project="mercury"),
+        new_recipient(access, "d2", mode="pull"),
+        new_recipient(access, "d1", tenant="other", mode="pull"),
+        new_recipient(access, "d1", project="mercury"),
     ]
     mine[1].disable()
     before = found(mine[1]).disabled_at_ms
@@ -97,7 +97,7 @@ def test_retiring_a_device_permanently_disables_its_pull_destinations(access: Ac
     assert [found(each).disabled_reason for each in others] == [None, None, None]
 
 
-def add_secret(orders: Place, scheme: str, encrypted: bytes) -> UUID:
+def add_secret(orders: Recipient, scheme: str, encrypted: bytes) -> UUID:
     secret = uuid4()
 
     async def work(connection: Connection) -> None:
@@ -108,7 +108,7 @@ def add_secret(orders: Place, scheme: str, encrypted: bytes) -> UUID:
     return secret
 
 
-def targets(orders: Place, *streams: int) -> dict[int, TargetRow]:
+def targets(orders: Recipient, *streams: int) -> dict[int, TargetRow]:
     """Read the targets as a worker."""
 
     async def work(connection: Connection) -> dict[int, TargetRow]:
@@ -118,8 +118,8 @@ def targets(orders: Place, *streams: int) -> dict[int, TargetRow]:
 
 
 def test_a_target_lists_unexpired_secrets_newest_first(access: Access):
-    orders, device = place(access), place(access, "device-01", mode="pull")
-    foreign = place(access, tenant="other")
+    orders, device = new_recipient(access), new_recipient(access, "device-01", mode="pull")
+    foreign = new_recipient(access, tenant="other")
     add_secret(orders, "v1", b"first")
     add_secret(orders, "v1a", b"asymmetric")
     add_secret(orders, "v1", b"second")
@@ -142,7 +142,7 @@ def test_a_target_lists_unexpired_secrets_newest_first(access: Access):
 
 def test_an_administrator_never_reads_a_secret(access: Access):
     """Not even encrypted."""
-    orders = place(access)
+    orders = new_recipient(access)
     add_secret(orders, "v1", b"x")
 
     async def work(connection: Connection) -> None:

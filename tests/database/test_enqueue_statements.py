@@ -3,7 +3,7 @@
 from uuid import uuid4
 
 import pytest
-from orders import Place, empty, place, require_whole, seal, sealed_row, transact, transact_in_loop
+from orders import Recipient, assert_consistent, delivery_row, empty, new_recipient, publish, transact, transact_in_loop
 from psycopg import errors
 
 from fleet import as_owner
@@ -23,11 +23,11 @@ def access(shared_access: Access) -> Access:
 
 @pytest.mark.parametrize("sequences", [(2,), (1, 3), (0,), (1, 1)])
 def test_a_sequence_gap_rolls_back_the_transaction(access: Access, sequences: tuple[int, ...]):
-    orders = place(access)
+    orders = new_recipient(access)
 
     async def work(connection: Connection) -> None:
         await lock_destinations(connection, "acme", [("apollo", "orders")])
-        await insert_deliveries(connection, "acme", [sealed_row(orders, sequence) for sequence in sequences])
+        await insert_deliveries(connection, "acme", [delivery_row(orders, sequence) for sequence in sequences])
 
     with pytest.raises((Unavailable, errors.UniqueViolation)):
         transact(access, work)
@@ -37,14 +37,14 @@ def test_a_sequence_gap_rolls_back_the_transaction(access: Access, sequences: tu
 
 def test_the_repr_of_a_published_row_hides_its_content(access: Access):
     """The repr may be logged."""
-    orders = Place(access, "acme", "apollo", "orders", 1)
-    assert repr(sealed_row(orders, 1, event_identity=b"\1" * 32)) == f"DeliveryRow({'01' * 32})"
+    orders = Recipient(access, "acme", "apollo", "orders", 1)
+    assert repr(delivery_row(orders, 1, event_identity=b"\1" * 32)) == f"DeliveryRow({'01' * 32})"
 
 
 def test_lookups_are_scoped_to_the_tenant_and_the_stream(access: Access):
     """Only delivery ids are unique across a tenant's streams."""
-    orders, other, event = place(access), place(access, "other"), uuid4()
-    [delivery] = orders.seal(1, idempotency_key="key:0001", event_id=event)
+    orders, other, event = new_recipient(access), new_recipient(access, "other"), uuid4()
+    [delivery] = orders.publish(1, idempotency_key="key:0001", event_id=event)
 
     async def work(connection: Connection) -> None:
         for tenant, each, counts in (("acme", orders, (1, 1, 1)), ("acme", other, (0, 0, 1)), ("b", orders, (0, 0, 0))):
@@ -56,7 +56,7 @@ def test_lookups_are_scoped_to_the_tenant_and_the_stream(access: Access):
 
 def test_one_key_signs_and_retiring_keys_are_still_accepted(access: Access):
     """Locking destinations returns the current signing key, if the tenant has one."""
-    place(access)
+    new_recipient(access)
     with as_owner(access) as owner:
         for number, state in enumerate(["active", "retiring", "verify-only", "revoked", "removed"]):
             owner.execute(
@@ -82,8 +82,8 @@ def test_one_key_signs_and_retiring_keys_are_still_accepted(access: Access):
 
 def test_a_settlement_does_not_block_publishing(access: Access):
     """A settlement locks queue and health rows, which publishing does not lock."""
-    orders = place(access)
-    orders.seal(2)
+    orders = new_recipient(access)
+    orders.publish(2)
     [lease, _] = orders.claim().leases
 
     async def work(connection: Connection) -> None:
@@ -91,7 +91,7 @@ def test_a_settlement_does_not_block_publishing(access: Access):
             "SELECT FROM queue q, destination_health h WHERE q.stream = %s AND h.stream = q.stream FOR UPDATE",
             [lease.stream],
         )
-        await transact_in_loop(access, lambda other: seal(other, orders, 2))
+        await transact_in_loop(access, lambda other: publish(other, orders, 2))
 
     transact(access, work)
-    require_whole(access)
+    assert_consistent(access)

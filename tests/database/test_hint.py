@@ -21,20 +21,20 @@ def anyio_backend() -> str:
 
 async def test_hints_are_sent_only_while_there_is_a_listener(access: Access) -> None:
     """A listener first receives an empty hint, in case it missed any."""
-    heard = asyncio.Queue[str]()
+    received = asyncio.Queue[str]()
     async with Database(access.of(Part.INGEST), prepare=True, size=2) as database, asyncio.timeout(DEADLINE_S):
         assert not await send_hint(database, "1:1")
-        listening = asyncio.create_task(listen(database, heard.put_nowait))
-        assert await heard.get() == ""
+        listening = asyncio.create_task(listen(database, received.put_nowait))
+        assert await received.get() == ""
         longest = "1" * MAX_HINT_BYTES
         for hint in ("1:2", longest):
             assert await send_hint(database, hint)
-            assert await heard.get() == hint
+            assert await received.get() == hint
         listening.cancel()
         await asyncio.wait({listening})
         while await send_hint(database, "1:3"):  # until the server has seen the end of the session
             pass
-    assert heard.empty()
+    assert received.empty()
 
 
 async def test_listening_is_disabled_behind_a_transaction_pooler(access: Access) -> None:

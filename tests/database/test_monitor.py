@@ -31,16 +31,16 @@ HAS_ROOM = "embedded_database_disk_has_room"
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def folder() -> Iterator[Path]:
     with own_folder() as folder:
         yield folder
 
 
 @pytest.fixture
-def home(place: Path) -> Iterator[Path]:
-    put_made_home(place / "home")
-    yield place / "home"
-    assert not server_lives(Home(place / "home"))
+def home(folder: Path) -> Iterator[Path]:
+    put_made_home(folder / "home")
+    yield folder / "home"
+    assert not server_lives(Home(folder / "home"))
 
 
 @pytest.fixture(autouse=True)
@@ -103,15 +103,15 @@ async def test_a_failed_postmaster_loses_nothing(home: Path, how: signal.Signals
 
 
 @pytest.mark.anyio
-async def test_a_failing_fsync_loses_nothing(place: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
-    library, flag = build_sync_shim(place)
+async def test_a_failing_fsync_loses_nothing(folder: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
+    library, flag = build_sync_shim(folder)
     monkeypatch.setenv("LD_PRELOAD", str(library))
     await assert_nothing_is_lost(home, lambda _: flag.touch(), flag.unlink)
     assert "PANIC:  could not f" in Home(home).log_file.read_text()
 
 
 @pytest.mark.anyio
-async def test_a_full_disk_loses_nothing(place: Path):
+async def test_a_full_disk_loses_nothing(folder: Path):
     if in_own_namespace(f"{__file__}::test_a_full_disk_loses_nothing"):
         return
 
@@ -121,7 +121,7 @@ async def test_a_full_disk_loses_nothing(place: Path):
         with as_owner(access) as owner, pytest.raises(psycopg.OperationalError):
             owner.execute(f"DO $$ BEGIN FOR i IN 1..100 LOOP {switch}; END LOOP; END $$".encode())
 
-    with small_disk(place / "disk", 200) as mount:
+    with small_disk(folder / "disk", 200) as mount:
         put_made_home(mount / "home")
         await assert_nothing_is_lost(mount / "home", use_up_wal, (mount / "filler").unlink)
 
@@ -138,8 +138,8 @@ async def test_a_crashed_session_does_not_stop_the_service(home: Path):
         assert living_pid(Home(home)) == before
 
 
-def test_a_start_replaces_a_server_that_is_stuck_in_recovery(place: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
-    library, flag = build_sync_shim(place)
+def test_a_start_replaces_a_server_that_is_stuck_in_recovery(folder: Path, home: Path, monkeypatch: pytest.MonkeyPatch):
+    library, flag = build_sync_shim(folder)
     monkeypatch.setenv("LD_PRELOAD", str(library))
     stuck = start(home)
     flag.touch()
@@ -153,11 +153,11 @@ def test_a_start_replaces_a_server_that_is_stuck_in_recovery(place: Path, home: 
     assert [stuck.release(), server.release()] == [False, True]
 
 
-def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(place: Path):
+def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(folder: Path):
     if in_own_namespace(f"{__file__}::test_a_low_disk_has_room_again_at_a_quarter_above_the_limit"):
         return
     log = Log()
-    with small_disk(place / "disk", 60) as mount:
+    with small_disk(folder / "disk", 60) as mount:
         disk = Disk(open_home(mount / "home"), min_free_bytes=40 * MIB, log=log.logger)
         for leave_mib, has_room in [(41, True), (39, False), (41, False), (49, False), (51, True), (41, True)]:
             fill(mount, leave_mib=leave_mib)
@@ -166,19 +166,19 @@ def test_a_low_disk_has_room_again_at_a_quarter_above_the_limit(place: Path):
     assert log.events() == [LOW, HAS_ROOM]
 
 
-def test_a_disk_that_cannot_be_measured_has_no_room(place: Path):
+def test_a_disk_that_cannot_be_measured_has_no_room(folder: Path):
     with capture_logs() as lines:
-        assert not Disk(Home(place / "gone"), min_free_bytes=0, log=structlog.get_logger()).has_room
+        assert not Disk(Home(folder / "gone"), min_free_bytes=0, log=structlog.get_logger()).has_room
     why = "the disk of the database cannot be measured: No such file or directory"
     assert [(line["event"], line["why"]) for line in lines] == [(LOW, why)]
 
 
 @pytest.mark.anyio
-async def test_a_low_disk_rejects_envelopes_without_writing(place: Path):
+async def test_a_low_disk_rejects_envelopes_without_writing(folder: Path):
     if in_own_namespace(f"{__file__}::test_a_low_disk_rejects_envelopes_without_writing"):
         return
     log, count = Log(), "SELECT count(*) FROM audit_events"
-    with small_disk(place / "disk", 200) as mount:
+    with small_disk(folder / "disk", 200) as mount:
         put_made_home(mount / "home")
         async with loaded_service(mount / "home", log, min_free_disk_mb=32) as (load, access):
             fill(mount, leave_mib=24)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
-from orders import Place, empty, place, require_whole, seal, settled
+from orders import Recipient, assert_consistent, empty, new_recipient, publish, settled
 
 from postseal.database.access import Access
 from postseal.database.pool import Part, connect
@@ -35,9 +35,9 @@ def access(shared_access: Access) -> Access:
 class Crowd:
     """Concurrent actors that perform random operations on a few destinations."""
 
-    def __init__(self, access: Access, places: list[Place], chance: random.Random) -> None:
+    def __init__(self, access: Access, recipients: list[Recipient], chance: random.Random) -> None:
         self.access = access
-        self.places = places
+        self.recipients = recipients
         self.chance = chance
         self.leases: list[Lease] = []
 
@@ -52,20 +52,20 @@ class Crowd:
         finally:
             await connection.close()
 
-    async def seal(self, connection: Connection) -> None:
+    async def publish(self, connection: Connection) -> None:
         """Publish to all destinations in random order."""
 
         async def work(connection: Connection) -> None:
-            places = self.chance.sample(self.places, len(self.places))
-            await lock_destinations(connection, "acme", [(each.project, each.name) for each in places])
-            for each in places:
-                await seal(connection, each, self.chance.randint(1, 6), attempt_limit=2)
+            recipients = self.chance.sample(self.recipients, len(self.recipients))
+            await lock_destinations(connection, "acme", [(each.project, each.name) for each in recipients])
+            for each in recipients:
+                await publish(connection, each, self.chance.randint(1, 6), attempt_limit=2)
 
         await in_transaction(connection, work)
 
     async def claim(self, connection: Connection) -> None:
         """Claim from all destinations in random order, in a slow transaction or in one exchange."""
-        wanted = [ClaimLimit(each.stream, 5, 5) for each in self.chance.sample(self.places, len(self.places))]
+        wanted = [ClaimLimit(each.stream, 5, 5) for each in self.chance.sample(self.recipients, len(self.recipients))]
 
         async def slowly(connection: Connection) -> list[Lease]:
             claimed = await claim(connection, "acme", wanted, mode="push", lease_s=self.chance.choice((0, 60)))
@@ -114,7 +114,7 @@ class Crowd:
 
     async def administer(self, connection: Connection) -> None:
         """Switch a destination off and on, redrive, cancel."""
-        each = self.chance.choice(self.places)
+        each = self.chance.choice(self.recipients)
         lease = self.chance.choice(self.leases) if self.leases else None
 
         async def redrive(connection: Connection) -> None:
@@ -136,7 +136,7 @@ class Crowd:
 
     async def together(self, rounds: int) -> None:
         """Run all actors concurrently."""
-        acts = [self.seal, self.claim, self.claim, self.settle, self.settle, self.settle_all_alike, self.renew]
+        acts = [self.publish, self.claim, self.claim, self.settle, self.settle, self.settle_all_alike, self.renew]
         async with asyncio.TaskGroup() as group:
             for act in acts:
                 group.create_task(self.many(act, Part.DELIVERY, rounds))
@@ -145,11 +145,11 @@ class Crowd:
 
 
 def crowd_together(access: Access, seed: int, rounds: int) -> None:
-    places = [place(access, f"destination-{n}") for n in range(3)]
-    crowd = Crowd(access, places, random.Random(seed))
+    recipients = [new_recipient(access, f"destination-{n}") for n in range(3)]
+    crowd = Crowd(access, recipients, random.Random(seed))
     asyncio.run(crowd.together(rounds))
-    require_whole(access)
-    for each in places:
+    assert_consistent(access)
+    for each in recipients:
         [(highest,)] = each.rows("highest", "destinations", "stream")
         assert [sequence for (sequence,) in each.rows("sequence", "deliveries")] == list(range(1, highest + 1))
         [(leased_without_token,)] = each.rows("count(*) FILTER (WHERE attempt = 0 AND token IS NOT NULL)", "queue", "1")

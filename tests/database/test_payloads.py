@@ -7,7 +7,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from orders import Place, delivered, empty, place, run_operation, settled, transact
+from orders import Recipient, delivered, empty, new_recipient, run_operation, settled, transact
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -39,7 +39,7 @@ def swept(access: Access, *, after: str = "", most: int = 1000) -> Swept:
     return transact(access, lambda c: delete_expired(c, after=after, most=most), Part.SWEEP)
 
 
-def redriven(orders: Place, delivery: UUID) -> bool:
+def redriven(orders: Recipient, delivery: UUID) -> bool:
     """Redrive one dead letter as an administrator."""
     return transact(
         orders.access, lambda c: redrive_one(c, orders.tenant, orders.project, delivery, budget=2), Part.ADMIN
@@ -58,7 +58,7 @@ def add_payloads(access: Access, tenant: str, count: int, *, ago_s: float = 60.0
 
 
 def left(access: Access) -> dict[str, int]:
-    """How many payloads each tenant has, of those that have any."""
+    """Count payloads by tenant, omitting tenants without any."""
     with as_owner(access) as owner:
         return dict(owner.execute("SELECT tenant, count(*) FROM payloads GROUP BY 1").fetchall())
 
@@ -78,8 +78,8 @@ def locked(access: Access, tenant: str, strength: LiteralString) -> Iterator[Non
 
 
 def test_only_settled_deliveries_get_an_expiry(access: Access):
-    orders = place(access)
-    *_, cancelled = orders.seal(4)
+    orders = new_recipient(access)
+    *_, cancelled = orders.publish(4)
     done, dead, overdue = orders.claim(fresh=3).leases
     orders.settle(*delivered([done]), settled(dead, Verdict.DEAD, Code.STATUS_5XX))
     orders.settle(settled(overdue, Verdict.RETRY, Code.STATUS_5XX))
@@ -89,7 +89,7 @@ def test_only_settled_deliveries_get_an_expiry(access: Access):
     )
     orders.expire()
     assert orders.claim().ended == 1
-    orders.seal(2)
+    orders.publish(2)
     orders.lease(fresh=1)
     assert expiries_set(access) == 4
     assert expiries_set(access) == 0
@@ -104,10 +104,10 @@ def test_only_settled_deliveries_get_an_expiry(access: Access):
 
 
 def test_project_retention_overrides_tenant_and_default(access: Access):
-    own, of_tenant = place(access), place(access, project="gemini")
-    default = place(access, tenant="beta")
+    own, of_tenant = new_recipient(access), new_recipient(access, project="gemini")
+    default = new_recipient(access, tenant="beta")
     for each in (own, of_tenant, default):
-        each.seal()
+        each.publish()
         each.settle(*delivered(each.claim().leases))
     with as_owner(access) as owner:
         owner.execute("UPDATE tenants SET payload_retention = '2 days' WHERE tenant = 'acme'")
@@ -120,7 +120,7 @@ def test_project_retention_overrides_tenant_and_default(access: Access):
 
 
 def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     orders.kill(4)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - sequence * interval '1 hour'")
     assert expiries_set(access, most=1) == 1
@@ -133,7 +133,7 @@ def test_expiries_are_set_oldest_first_skipping_locked_rows(access: Access):
 
 
 def test_redrive_clears_the_payload_expiry(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     [delivery] = orders.kill()
     assert expiries_set(access, default_s=0) == 1
     assert redriven(orders, delivery)
@@ -145,7 +145,7 @@ def test_redrive_clears_the_payload_expiry(access: Access):
 
 
 def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     gone, _ = orders.kill(2)
     orders.as_owner("UPDATE settlements SET settled_at = settled_at - interval '1 day' WHERE sequence = 1")
     assert expiries_set(access, default_s=DAY_S // 2) == 2
@@ -165,7 +165,7 @@ def test_a_dead_letter_without_payload_is_not_redriven(access: Access):
 def test_unexpired_payloads_are_kept(access: Access):
     add_payloads(access, "acme", 3)
     add_payloads(access, "beta", 2, ago_s=-3600)
-    place(access, tenant="gamma").seal()
+    new_recipient(access, tenant="gamma").publish()
     assert swept(access) == Swept(3, "")
     assert left(access) == {"beta": 2, "gamma": 1}
 
@@ -223,7 +223,7 @@ def test_a_locked_tenant_is_skipped(access: Access):
 
 
 def test_redrive_waits_for_the_current_batch(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     [delivery] = orders.kill()
     with locked(access, orders.tenant, "NO KEY UPDATE"), pytest.raises(psycopg.errors.LockNotAvailable):
         redriven(orders, delivery)

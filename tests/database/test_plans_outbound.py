@@ -8,7 +8,7 @@ import re
 from typing import Any, LiteralString
 
 import pytest
-from orders import Place, place
+from orders import Recipient, new_recipient
 from test_plans import Plan, collect
 
 from fleet import as_owner
@@ -263,7 +263,7 @@ def test_locks_are_taken_in_order(database: Access):
         assert order in columns
 
 
-def rows_read(orders: Place, statement: str, values: dict[str, str]) -> list[int]:
+def rows_read(orders: Recipient, statement: str, values: dict[str, str]) -> list[int]:
     """How many rows each step of a statement yields or throws away, when it runs."""
     for name, value in values.items():
         statement = statement.replace(f"%({name})s", value)
@@ -284,8 +284,8 @@ def _rows(node: dict[str, Any]) -> int:
 def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
     with as_owner(access) as owner:
         owner.execute(STATES["many tenants"].encode())
-    orders = place(access)
-    orders.seal(100)
+    orders = new_recipient(access)
+    orders.publish(100)
     orders.as_owner(
         "INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt_limit) "
         "SELECT %(tenant)s, %(stream)s, n, 'push', stage, now() + interval '1 hour', 8 "
@@ -308,7 +308,7 @@ def test_a_claim_reads_at_most_a_hundred_rows_per_plan_node(access: Access):
 
 
 def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
-    disabled, waiting, orders = (place(access, name) for name in ("disabled", "waiting", "orders"))
+    disabled, waiting, orders = (new_recipient(access, name) for name in ("disabled", "waiting", "orders"))
     for each in (disabled, waiting):
         each.as_owner(
             "INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt_limit) "
@@ -317,6 +317,6 @@ def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
         )
     disabled.make_due()
     disabled.disable()
-    orders.seal()
+    orders.publish()
     bounds = {"tenant": "''", "stream": "0", "last_tenant": "'~'", "last_stream": "0", "limit": "1000"}
     assert max(rows_read(orders, FIND_DUE, bounds)) <= 3 * 3  # streams and stages

@@ -217,7 +217,7 @@ async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
     held = Shares(1, wait_s=5)
 
     async def hold(work: Callable[[], Awaitable[object]]) -> None:
-        async with held.place("acme"):
+        async with held.permit("acme"):
             await work()
 
     gate = asyncio.Event()

@@ -28,7 +28,7 @@ ENVELOPES = 3000
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def folder() -> Iterator[Path]:
     """A directory private to this test."""
     with own_folder() as folder:
         yield folder
@@ -63,13 +63,13 @@ def frozen(home: Path) -> Generator[None]:
             os.kill(each, signal.SIGCONT)
 
 
-async def lost_by_power_cut(place: Path) -> int:
+async def lost_by_power_cut(folder: Path) -> int:
     """Cut the power under load, recover, and count the acknowledged envelopes that are missing."""
-    image, copy = place / "image", place / "copy"
+    image, copy = folder / "image", folder / "copy"
     with image.open("wb") as file:
         file.truncate(IMAGE_MIB * 1024 * 1024)
     subprocess.run(["mkfs.ext4", "-q", "-m", "0", image], check=True)
-    with mounted(image, place / "before") as disk:
+    with mounted(image, folder / "before") as disk:
         disk.chmod(0o711)
         async with loaded_service(disk / "home", Log()) as (load, access):
             os.sync()  # tables and devices are not what is tested
@@ -77,7 +77,7 @@ async def lost_by_power_cut(place: Path) -> int:
             with frozen(disk / "home"):
                 acknowledged = load.acknowledged()
                 shutil.copyfile(image, copy)
-    with mounted(copy, place / "after") as disk:
+    with mounted(copy, folder / "after") as disk:
         server = start(disk / "home")
         try:
             return missing(replace(access, owner=conninfo_for(server.dsn)), acknowledged)
@@ -85,11 +85,11 @@ async def lost_by_power_cut(place: Path) -> int:
             server.release()
 
 
-async def test_acknowledged_envelopes_survive_a_power_cut(place: Path):
-    assert await lost_by_power_cut(place) == 0
+async def test_acknowledged_envelopes_survive_a_power_cut(folder: Path):
+    assert await lost_by_power_cut(folder) == 0
 
 
-async def test_a_power_cut_without_fsync_loses_envelopes(place: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_a_power_cut_without_fsync_loses_envelopes(folder: Path, monkeypatch: pytest.MonkeyPatch):
     """Shows that the simulated power cut is effective."""
     monkeypatch.setitem(embedded.SETTINGS, "fsync", "off")
-    assert await lost_by_power_cut(place) >= ENVELOPES // 2
+    assert await lost_by_power_cut(folder) >= ENVELOPES // 2

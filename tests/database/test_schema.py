@@ -55,7 +55,7 @@ WITHOUT_TENANT_FIRST = {
 
 
 def test_snapshot_of_the_schema(shared_access: Access):
-    """Columns, constraints, indexes, storage options and routines are those that are checked in."""
+    """Columns, constraints, indexes, storage options and routines match the snapshot."""
     with as_owner(shared_access) as owner:
         lines = [
             line

@@ -7,7 +7,17 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from orders import Place, delivered, empty, moment, place, require_whole, settled, transact, transact_in_loop
+from orders import (
+    Recipient,
+    assert_consistent,
+    database_time,
+    delivered,
+    empty,
+    new_recipient,
+    settled,
+    transact,
+    transact_in_loop,
+)
 from psycopg import errors
 
 from fleet import as_owner
@@ -39,44 +49,44 @@ NOTHING: set[tuple[int, int]] = set()
 
 
 def test_a_success_leaves_the_queue_and_keeps_its_payload(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     assert orders.settle(*delivered([orders.lease()])) == NOTHING
     assert orders.rows("sequence, state, code, project, attempt, attempt_limit", "settlements") == [
         (1, "delivered", None, None, 1, 3)
     ]
     assert orders.rows("*", "queue") == orders.rows("*", "attempts") == []
     assert len(orders.rows("*", "payloads")) == 1
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_dead_letter_keeps_its_code_and_history(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     assert orders.settle(settled(orders.lease(), Verdict.DEAD, Code.REJECTED)) == NOTHING
     assert orders.rows("sequence, state, code, project, attempt, attempt_limit", "settlements") == [
         (1, "dead", "rejected", "apollo", 1, 3)
     ]
     assert orders.rows("sequence, attempt, code", "attempts") == [(1, 1, "rejected")]
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_retry_waits_for_its_delay(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.SEND_TIMEOUT, delay_s=725))
     [(stage, token, code, due_at)] = orders.rows("stage, token, code, due_at", "queue")
     assert (stage, token, code) == ("retry", None, "send_timeout")
-    assert timedelta(seconds=725) - LATE < due_at - moment(access) <= timedelta(seconds=725)
+    assert timedelta(seconds=725) - LATE < due_at - database_time(access) <= timedelta(seconds=725)
     assert orders.rows("sequence, attempt, code", "attempts") == [(1, 1, "send_timeout")]
     orders.make_due()
     assert orders.lease().attempt == 2
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_release_gives_the_attempt_back(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     for attempt in (1, 2, 3, 4):
         lease = orders.lease(retries=0)
         assert (lease.attempt, lease.attempt_limit) == (attempt, 2 + attempt)
@@ -86,8 +96,8 @@ def test_a_release_gives_the_attempt_back(access: Access):
 
 
 def test_a_released_retry_stays_a_retry(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     orders.settle(settled(orders.lease(), Verdict.RETRY, Code.STATUS_5XX))
     orders.settle(settled(orders.lease(), Verdict.RELEASE))
     assert orders.rows("stage, code, attempt, attempt_limit", "queue") == [("retry", "status_5xx", 2, 4)]
@@ -101,15 +111,15 @@ VERDICTS = [
 ]
 
 
-def everything(orders: Place) -> list[object]:
+def everything(orders: Recipient) -> list[object]:
     tables = ["queue", "settlements", "attempts", "destination_health", "destinations"]
     return [orders.rows("*", table, "stream") for table in tables]
 
 
 @pytest.mark.parametrize(("verdict", "code"), VERDICTS)
 def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code | None):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     old = orders.lease()
     orders.end_leases()
     new = orders.lease()
@@ -124,7 +134,7 @@ def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code |
     before = everything(orders)
     for each in stale:
         assert orders.settle(each) == {(each.stream, each.sequence)}
-    other = Place(access, "other", "apollo", "orders", orders.stream)
+    other = Recipient(access, "other", "apollo", "orders", orders.stream)
     assert other.settle(settled(new, verdict, code)) == {(new.stream, new.sequence)}
     assert everything(orders) == before
     orders.end_leases()  # An expired lease can be settled, but only once.
@@ -132,12 +142,12 @@ def test_a_stale_worker_is_fenced(access: Access, verdict: Verdict, code: Code |
     after = everything(orders)
     assert orders.settle(settled(new, verdict, code)) == {(orders.stream, 1)}
     assert everything(orders) == after
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_the_first_of_two_settlements_for_a_lease_counts(access: Access):
-    orders = place(access)
-    orders.seal(2)
+    orders = new_recipient(access)
+    orders.publish(2)
     first, second = orders.claim().leases
     assert (
         orders.settle(
@@ -148,13 +158,13 @@ def test_the_first_of_two_settlements_for_a_lease_counts(access: Access):
         == set()
     )
     assert orders.rows("stage", "queue") == [("retry",)]
-    require_whole(access)
+    assert_consistent(access)
 
 
 def test_a_fenced_settlement_does_not_affect_the_rest_of_the_call(access: Access):
-    orders, others = place(access), place(access, "others")
-    orders.seal(5)
-    others.seal(1)
+    orders, others = new_recipient(access), new_recipient(access, "others")
+    orders.publish(5)
+    others.publish(1)
     leases = sorted(orders.claim().leases, key=lambda lease: lease.sequence)
     assert orders.settle(
         settled(leases[3], Verdict.RELEASE),
@@ -171,21 +181,21 @@ def test_a_fenced_settlement_does_not_affect_the_rest_of_the_call(access: Access
     ]
     assert orders.rows("sequence, state", "settlements") == [(1, "delivered"), (2, "dead")]
     assert orders.rows("sequence, code", "attempts") == [(2, "status_4xx"), (3, "tls_failed")]
-    require_whole(access)
+    assert_consistent(access)
 
 
-def renewed(orders: Place, *leases: Lease, lease_s: float = 600) -> set[tuple[int, int]]:
+def renewed(orders: Recipient, *leases: Lease, lease_s: float = 600) -> set[tuple[int, int]]:
     return transact(orders.access, lambda c: renew(c, orders.tenant, leases, lease_s=lease_s))
 
 
 def test_a_renewed_lease_ends_later(access: Access):
-    orders = place(access)
-    orders.seal(2)
+    orders = new_recipient(access)
+    orders.publish(2)
     old, lost = sorted(orders.claim().leases, key=lambda lease: lease.sequence)
     orders.settle(settled(lost, Verdict.DELIVERED))
     assert renewed(orders, lost, old) == {(orders.stream, 2)}
     [(due_at,)] = orders.rows("due_at", "queue")
-    assert timedelta(seconds=600) - LATE < due_at - moment(access) <= timedelta(seconds=600)
+    assert timedelta(seconds=600) - LATE < due_at - database_time(access) <= timedelta(seconds=600)
     assert orders.settle(settled(old, Verdict.DELIVERED)) == NOTHING
 
 
@@ -193,8 +203,8 @@ HEALTH = "settled, failing_since IS NOT NULL, last_failure_at IS NOT NULL, last_
 
 
 def test_health_records_failures_and_successes(access: Access):
-    orders = place(access)
-    orders.seal(5)
+    orders = new_recipient(access)
+    orders.publish(5)
     leases = orders.claim().leases
     seen = [orders.rows(HEALTH, "destination_health", "stream")]
     for each in (
@@ -217,8 +227,8 @@ def test_health_records_failures_and_successes(access: Access):
 
 
 def test_failing_lasts_from_the_first_failure(access: Access):
-    orders = place(access)
-    orders.seal(2)
+    orders = new_recipient(access)
+    orders.publish(2)
     times: list[object] = []
     for lease in orders.claim().leases:
         orders.settle(settled(lease, Verdict.RETRY, Code.STATUS_5XX))
@@ -227,7 +237,7 @@ def test_failing_lasts_from_the_first_failure(access: Access):
 
 
 def test_a_gone_destination_is_disabled_and_audited_once(access: Access):
-    orders = place(access)
+    orders = new_recipient(access)
     orders.as_owner("UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()")
     for tenant, expected in (("other", False), ("acme", True), ("acme", False)):
         assert transact(access, partial(disable_gone, tenant=tenant, stream=orders.stream)) == expected
@@ -237,8 +247,8 @@ def test_a_gone_destination_is_disabled_and_audited_once(access: Access):
 
 
 def test_a_settlement_that_races_with_a_claim_is_fenced(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     stale = settled(orders.lease(), Verdict.RETRY, Code.GONE)
     orders.end_leases()
 
@@ -259,8 +269,8 @@ def test_a_settlement_that_races_with_a_claim_is_fenced(access: Access):
 
 
 def test_only_leased_deliveries_have_fences(access: Access):
-    orders = place(access)
-    orders.seal(3)
+    orders = new_recipient(access)
+    orders.publish(3)
     orders.settle(settled(orders.lease(fresh=1), Verdict.RELEASE))
     lease = orders.lease(fresh=1)
     fences = transact(access, lambda c: read_fences(c, "acme", [(orders.stream, sequence) for sequence in range(5)]))
@@ -269,8 +279,8 @@ def test_only_leased_deliveries_have_fences(access: Access):
 
 
 def test_the_schema_refuses_half_a_lease(access: Access):
-    orders = place(access)
-    orders.seal()
+    orders = new_recipient(access)
+    orders.publish()
     with as_owner(access) as owner:
         for statement in (
             "UPDATE queue SET token = gen_random_uuid()",

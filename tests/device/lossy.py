@@ -17,11 +17,11 @@ class Fault(Enum):
     PASS = auto()
     LOSE_REQUEST = auto()
     CUT_REQUEST = auto()
-    """The service gets the first half of it."""
+    """The service gets the first half of the request."""
     HOLD_REQUEST = auto()
-    """The device hears that it failed; the service gets it all the same, after the next one."""
+    """The device sees a failure, but the service gets the request after the next one."""
     REPEAT_REQUEST = auto()
-    """The service gets it twice, and the device the second answer."""
+    """The service gets the request twice, and the device gets the second response."""
     LOSE_ANSWER = auto()
     CUT_ANSWER = auto()
 
@@ -30,7 +30,7 @@ Choice = Callable[[], Fault]
 
 
 def random_faults(rng: random.Random, trouble: float) -> Choice:
-    """Anything but PASS with the probability `trouble`."""
+    """Choose a fault with the probability `trouble`, or else PASS."""
     troubles = [fault for fault in Fault if fault is not Fault.PASS]
     return lambda: rng.choice(troubles) if rng.random() < trouble else Fault.PASS
 

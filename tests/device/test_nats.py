@@ -42,7 +42,7 @@ from postseal.service.worker import running_worker
 from postseal.settings import Settings
 from postseal.wire.envelope import unwrap
 from postseal.wire.nats import SUBJECT, Exchange, Reply, ServiceKey
-from until import PATIENCE_S, until, until_async
+from until import WAIT_LIMIT_S, until, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -93,7 +93,7 @@ class Broker:
 
     async def drained(self) -> int:
         """Wait until the consumer exists and the stream is empty. Return how many messages the stream has taken."""
-        async with asyncio.timeout(PATIENCE_S), await connections.connect(self.url) as client:
+        async with asyncio.timeout(WAIT_LIMIT_S), await connections.connect(self.url) as client:
             while True:
                 with suppress(NotFoundError):
                     await client.jetstream().consumer_info(inbound.STREAM, inbound.CONSUMER)
@@ -139,7 +139,7 @@ async def ask(client: Client, key: ServiceKey, credential: str, body: bytes) -> 
     exchange = Exchange.start(key.public)
     replies = await client.subscribe(exchange.reply_subject)
     await client.publish(SUBJECT, exchange.encrypt_batch(f"Bearer {credential}".encode(), body))
-    lines = exchange.decrypt_reply((await replies.next_msg(2 * PATIENCE_S)).data).body.splitlines()
+    lines = exchange.decrypt_reply((await replies.next_msg(2 * WAIT_LIMIT_S)).data).body.splitlines()
     return [line.get("outcome") or line["reason"] for line in map(json.loads, lines)]
 
 
@@ -164,7 +164,7 @@ async def test_kill_between_commit_and_acknowledgement_gives_a_duplicate(
     settings = {"DATABASE_URL": access.owner, "ROLES_FILE": access.passfile, "DATA_DIR": tmp_path}
     environment = os.environ | {f"POSTSEAL_{name}": str(value) for name, value in settings.items()}
     command = [sys.executable, "-c", DIES_AFTER_COMMIT, "serve", "--port", "0", "--nats", broker.url]
-    killed = await asyncio.to_thread(subprocess.run, command, env=environment, timeout=PATIENCE_S)
+    killed = await asyncio.to_thread(subprocess.run, command, env=environment, timeout=WAIT_LIMIT_S)
     assert killed.returncode == -signal.SIGKILL
     stored = await client.jetstream().get_msg(inbound.STREAM, 1)
     assert sensor.token.reveal().encode() not in stored.data
@@ -179,7 +179,7 @@ async def test_failed_commit_frees_its_place_in_the_queue(plane: Plane, client: 
     with fleet.as_owner(plane.access) as owner:
         owner.execute("REVOKE INSERT ON payloads FROM postseal_ingest")
     assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["unavailable"]
-    assert (await acknowledgements.next_msg(PATIENCE_S)).data == b"+TERM"
+    assert (await acknowledgements.next_msg(WAIT_LIMIT_S)).data == b"+TERM"
 
 
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
@@ -191,7 +191,7 @@ async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker,
     async with await connections.connect(broker.device_url) as attacker:
         for _ in range(2):
             await attacker.publish(SUBJECT, b"x", reply=purge)
-            await stored.next_msg(PATIENCE_S)
+            await stored.next_msg(WAIT_LIMIT_S)
     assert requests.pending_msgs == 0
 
 
@@ -297,7 +297,7 @@ async def test_leaving_connected_ends_the_wait_for_a_verdict(
     await client.jetstream().account_info()  # The round trip confirms the subscription.
     send(device, 1)
     with device.connected():
-        await published.next_msg(PATIENCE_S)
+        await published.next_msg(WAIT_LIMIT_S)
     assert device.outbox.streams()[0].pending == 1
 
 

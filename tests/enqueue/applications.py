@@ -36,7 +36,7 @@ class Application:
         return conninfo_to_dict(self.conninfo)
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
-        """A connection in whose block everything is one transaction."""
+        """Open a connection whose `with` block is one transaction."""
         return psycopg.connect(self.conninfo)
 
     def allow(self, *projects: str, tenant: str = TENANT) -> None:
@@ -56,7 +56,7 @@ class Application:
 
 @contextmanager
 def new_application(access: Access) -> Iterator[Application]:
-    """Make a login in the cluster, a member of the role for intents; it is gone at the end."""
+    """Create a temporary login that belongs to the role for intents."""
     application = Application(access, f"application-{uuid4()}", secrets.token_urlsafe(16))
     role = sql.Identifier(application.login)
     with as_owner(access) as owner:

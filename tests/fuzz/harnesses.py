@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 MAX_DETAIL_CHARACTERS = 120
 NAMES = set(re.findall(r'"([A-Za-z]+)"', payload_schema(KINDS).decode())) | {"code", "publicKey", "proof"}
-"""The member names that a refusal may say."""
+"""The member names that a refusal may contain."""
 
 
 def body(raw: bytes) -> None:
@@ -69,7 +69,7 @@ def body(raw: bytes) -> None:
 
 
 def payload(raw: bytes) -> None:
-    """An event opens exactly if it is one by the published schema and RFC 8785, and comes back byte for byte."""
+    """An event decodes only if it satisfies the schema and RFC 8785, and encodes to the same bytes."""
     if len(raw) > MAX_PAYLOAD_BYTES:
         return
     claims = attempt(lambda: read_claims(raw), Reason.ENVELOPE_MALFORMED)
@@ -135,7 +135,7 @@ def opened_or_invalid(raw: bytes, kinds: Kinds) -> Payload | CustomPayload | Non
 
 
 def lines(raw: bytes) -> None:
-    """The lines of a batch, put together again, are the body; none has an LF, and one LF may end the last."""
+    """Joining a batch's lines restores the body, except for one optional final LF."""
     found = split_lines(raw)
     if raw.removesuffix(b"\n").count(b"\n") >= MAX_BATCH_LINES:  # too many: they are refused, however they are split
         assert len(found) > MAX_BATCH_LINES

@@ -71,7 +71,7 @@ def read_json(raw: bytes) -> Any:
 
 
 def is_event(raw: bytes) -> bool:
-    """Whether these bytes are an event, in or out, by the published schema and the canonical form."""
+    """Whether the bytes are a canonical event or delivery that satisfies the published schema."""
     try:
         value = read_json(raw)
         return _SCHEMA.is_valid(value) and rfc8785(value) == raw
@@ -80,7 +80,7 @@ def is_event(raw: bytes) -> bool:
 
 
 def is_version_1(raw: bytes) -> bool:
-    """Whether a JSON object says that it is of our protocol and version; where it repeats a member the last counts."""
+    """Whether a JSON object declares our protocol and version. The last of repeated members counts."""
     members = json.loads(raw)
     version = members.get("schemaVersion")
     return members.get("protocol") == "controlplane/v1" and type(version) is int and version == 1

@@ -20,7 +20,7 @@ from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 
 LINES = 7
-"""Envelopes a request; a device has two requests under way, so that some arrive out of order."""
+"""Envelopes per request. A device has two requests in flight, so some arrive out of order."""
 TRIES = 300
 PAUSE_S = 0.05
 

@@ -15,7 +15,7 @@ WRITES = {
     "streams": "UPDATE",
     "feed_ranges": "INSERT",
 }
-"""What a group writes, in the order of its statement."""
+"""The tables that a group commit writes, in order."""
 
 
 @contextmanager

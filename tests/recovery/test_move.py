@@ -216,7 +216,7 @@ async def test_callers_of_a_moved_tenant_use_its_own_share_of_connections(cells:
         verifier, credential = TokenVerifier(ingest), healthy.whole.token.reveal()
         with pytest.raises(Unavailable, match="is moving"):
             await verifier.verify(credential)
-        async with ingest._shares.place(UNKNOWN_TENANT):
+        async with ingest._shares.permit(UNKNOWN_TENANT):
             with pytest.raises(Unavailable, match="is moving"):
                 await verifier.verify(credential)
 

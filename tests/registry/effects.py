@@ -25,7 +25,7 @@ def new_public_key() -> bytes:
 
 async def blockers(operator: Operator, keyid: str) -> list[str]:
     """Return why a key cannot be removed."""
-    return [blocker.kind for blocker in (await check_removal(operator, KeyName(keyid))).obstacles]
+    return [blocker.kind for blocker in (await check_removal(operator, KeyName(keyid))).blockers]
 
 
 def trail(access: Access, tenant: str) -> list[tuple[str, str, dict[str, Any]]]:

@@ -164,7 +164,7 @@ async def test_each_blocker_alone_prevents_removal(operator: Operator, access: A
     assert await blockers(operator, first) == []
     store_envelope(access, first, 3, signed="-3 days", expires=None)
     store_envelope(access, "k" * 43, 4, signed="-1 hour", expires=None)
-    [blocker] = (await keys.check_removal(operator, KeyName(first))).obstacles
+    [blocker] = (await keys.check_removal(operator, KeyName(first))).blockers
     assert (blocker.kind, blocker.place) == (BlockerKind.ENVELOPE, "apollo/orders")
     with pytest.raises(AdminError, match="envelopes for apollo/orders that it signed are kept"):
         await keys.remove_key(operator, KeyName(first))

@@ -29,7 +29,7 @@ def signing_site(access: Access, folder: Path, **settings: Any) -> Iterator[Site
 
 
 @dataclass(frozen=True, slots=True)
-class Mailer:
+class Publisher:
     """A per-test tenant with a signing key, a destination and a sender."""
 
     site: Site
@@ -76,13 +76,13 @@ class Mailer:
 DELIVERIES = "/v1/projects/apollo/deliveries"
 
 
-def new_mailer(site: Site, folder: Path) -> Mailer:
+def new_publisher(site: Site, folder: Path) -> Publisher:
     """Create a tenant on a server that signs with the keys in `folder`."""
     tenant = f"tenant-{uuid4()}"
     destination = new_destination(site.access, tenant=tenant)
     public_key = ed25519.public_key(signing_key(site.access, folder / "signing", tenant))
     sender = issue(site.access, tenant, None, ["apollo"], "sender").reveal()
-    return Mailer(site, folder, tenant, destination, sender, public_key)
+    return Publisher(site, folder, tenant, destination, sender, public_key)
 
 
 def delivery(destination: str = "orders", **members: Any) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from posting import Mailer, delivery, new_mailer, signing_site
+from posting import Publisher, delivery, new_publisher, signing_site
 from served import Site
 from wire import Answer
 
@@ -39,17 +39,17 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 
 @pytest.fixture
-def mailer(site: Site, folder: Path) -> Mailer:
+def publisher(site: Site, folder: Path) -> Publisher:
     """A new tenant that also has project zeus."""
-    mailer = new_mailer(site, folder)
-    mailer.also("elsewhere", project="zeus")
-    return mailer
+    publisher = new_publisher(site, folder)
+    publisher.also("elsewhere", project="zeus")
+    return publisher
 
 
 @pytest.fixture
-def operator(mailer: Mailer) -> str:
+def operator(publisher: Publisher) -> str:
     """The credential of an operator of apollo."""
-    return mailer.credential("operator")
+    return publisher.credential("operator")
 
 
 @dataclass
@@ -103,32 +103,32 @@ def refusal(answer: Answer) -> tuple[int, str]:
     return answer.status, answer.reason
 
 
-def create(mailer: Mailer, operator: str, **wanted: Any) -> dict[str, Any]:
+def create(publisher: Publisher, operator: str, **wanted: Any) -> dict[str, Any]:
     """A new destination."""
     document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | wanted
-    answer = mailer.post(DESTINATIONS, document, credential=operator)
+    answer = publisher.post(DESTINATIONS, document, credential=operator)
     assert answer.status == 201, answer.body
     return answer.document
 
 
-def listed(mailer: Mailer, operator: str) -> dict[str, dict[str, Any]]:
+def listed(publisher: Publisher, operator: str) -> dict[str, dict[str, Any]]:
     """The destinations of apollo by name."""
-    items = mailer.read(DESTINATIONS, credential=operator).document["items"]
+    items = publisher.read(DESTINATIONS, credential=operator).document["items"]
     return {item["destination"]: item for item in items}
 
 
-def audit_log(mailer: Mailer) -> list[tuple[str, str | None, str, dict[str, Any]]]:
+def audit_log(publisher: Publisher) -> list[tuple[str, str | None, str, dict[str, Any]]]:
     """Return the account, project, action and detail of the tenant's audited operations."""
-    with as_owner(mailer.site.access) as owner:
+    with as_owner(publisher.site.access) as owner:
         return owner.execute(
             "SELECT account, project, action, detail FROM audit_events"
             " WHERE tenant = %s AND outcome = 'done' ORDER BY id",
-            [mailer.tenant],
+            [publisher.tenant],
         ).fetchall()
 
 
-def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: str) -> None:
-    document = create(mailer, operator, scheme="both", maxPending=5)
+def test_new_destination_shows_its_secrets_only_once(publisher: Publisher, operator: str) -> None:
+    document = create(publisher, operator, scheme="both", maxPending=5)
     secrets = {secret["scheme"]: secret["receiver"] for secret in document.pop("secrets")}
     assert document == {
         "destination": "bills",
@@ -139,17 +139,19 @@ def test_new_destination_shows_its_secrets_only_once(mailer: Mailer, operator: s
     }
     assert secrets["v1"].startswith("whsec_")
     assert secrets["v1a"].startswith("whpk_")
-    [(account, project, action, detail)] = audit_log(mailer)
+    [(account, project, action, detail)] = audit_log(publisher)
     assert (account, project, action) == ("owner-1", "apollo", "destination.create")
     assert [secret["scheme"] for secret in detail["secrets"]] == ["v1", "v1a"]
-    with as_owner(mailer.site.access) as owner:
-        kept = owner.execute("SELECT s::text FROM destination_secrets s WHERE tenant = %s", [mailer.tenant]).fetchall()
-    shown = str(audit_log(mailer)) + mailer.read(DESTINATIONS, credential=operator).body.decode() + str(kept)
+    with as_owner(publisher.site.access) as owner:
+        kept = owner.execute(
+            "SELECT s::text FROM destination_secrets s WHERE tenant = %s", [publisher.tenant]
+        ).fetchall()
+    shown = str(audit_log(publisher)) + publisher.read(DESTINATIONS, credential=operator).body.decode() + str(kept)
     assert all(secret not in shown for secret in secrets.values())
-    item = listed(mailer, operator)["bills"]
+    item = listed(publisher, operator)["bills"]
     assert (item["maxPending"], item["pending"], item["highest"], item["disabledAtMs"]) == (5, 0, 0, None)
-    assert mailer.send(delivery("bills")).status == 201
-    assert listed(mailer, operator)["bills"]["pending"] == 1
+    assert publisher.send(delivery("bills")).status == 201
+    assert listed(publisher, operator)["bills"]["pending"] == 1
 
 
 BAD: dict[str, tuple[dict[str, Any], tuple[int, str]]] = {
@@ -165,88 +167,88 @@ BAD: dict[str, tuple[dict[str, Any], tuple[int, str]]] = {
 }
 
 
-def test_invalid_destination_is_refused_without_echoing_its_url(mailer: Mailer, operator: str) -> None:
+def test_invalid_destination_is_refused_without_echoing_its_url(publisher: Publisher, operator: str) -> None:
     for changes, expected in BAD.values():
         document = {"destination": "bills", "mode": "push", "url": "https://receiver.example.net/hook"} | changes
         wanted = {name: value for name, value in document.items() if value is not ...}
-        answer = mailer.post(DESTINATIONS, wanted, credential=operator)
+        answer = publisher.post(DESTINATIONS, wanted, credential=operator)
         assert refusal(answer) == expected, changes
         assert b"secret" not in answer.body
-    assert "bills" not in listed(mailer, operator)
-    assert audit_log(mailer) == []
+    assert "bills" not in listed(publisher, operator)
+    assert audit_log(publisher) == []
 
 
-def test_pull_destination_can_be_created_for_a_device(mailer: Mailer, operator: str) -> None:
-    with as_owner(mailer.site.access) as owner:
-        owner.execute("INSERT INTO streams (tenant, project, producer) VALUES (%s, 'apollo', 'd1')", [mailer.tenant])
+def test_pull_destination_can_be_created_for_a_device(publisher: Publisher, operator: str) -> None:
+    with as_owner(publisher.site.access) as owner:
+        owner.execute("INSERT INTO streams (tenant, project, producer) VALUES (%s, 'apollo', 'd1')", [publisher.tenant])
     document = {"destination": "d1", "mode": "pull"}
-    answer = mailer.post(DESTINATIONS, document, credential=operator)
+    answer = publisher.post(DESTINATIONS, document, credential=operator)
     assert (answer.status, answer.document["secrets"], answer.document["url"]) == (201, [], None)
-    assert refusal(mailer.order(f"{DESTINATIONS}/d1/test", credential=operator)) == (409, "conflict")
-    assert refusal(mailer.post(f"{DESTINATIONS}/d1/rotate-secret", {}, credential=operator)) == (409, "conflict")
+    assert refusal(publisher.order(f"{DESTINATIONS}/d1/test", credential=operator)) == (409, "conflict")
+    assert refusal(publisher.post(f"{DESTINATIONS}/d1/rotate-secret", {}, credential=operator)) == (409, "conflict")
 
 
-def test_update_changes_url_and_limit_but_keeps_the_secret(mailer: Mailer, operator: str) -> None:
+def test_update_changes_url_and_limit_but_keeps_the_secret(publisher: Publisher, operator: str) -> None:
     with receiving() as old, receiving() as new:
-        [secret] = create(mailer, operator, url=old.url, maxPending=1)["secrets"]
+        [secret] = create(publisher, operator, url=old.url, maxPending=1)["secrets"]
         change, test = f"{DESTINATIONS}/bills/change", f"{DESTINATIONS}/bills/test"
-        before = listed(mailer, operator)["bills"]
-        answer = mailer.post(change, {"url": new.url}, credential=operator)
+        before = listed(publisher, operator)["bills"]
+        answer = publisher.post(change, {"url": new.url}, credential=operator)
         assert (answer.status, answer.document) == (200, before | {"url": new.url})
-        assert mailer.order(test, credential=operator).document["delivered"] is True
+        assert publisher.order(test, credential=operator).document["delivered"] is True
         new.verify(secret["receiver"])
         assert old.requests == []
-    assert mailer.send(delivery("bills")).status == 201
-    assert mailer.send(delivery("bills")).reason == "destination_full"
-    assert mailer.post(change, {"maxPending": 2}, credential=operator).document["maxPending"] == 2
-    assert mailer.send(delivery("bills")).status == 201
-    item = listed(mailer, operator)["bills"]
+    assert publisher.send(delivery("bills")).status == 201
+    assert publisher.send(delivery("bills")).reason == "destination_full"
+    assert publisher.post(change, {"maxPending": 2}, credential=operator).document["maxPending"] == 2
+    assert publisher.send(delivery("bills")).status == 201
+    item = listed(publisher, operator)["bills"]
     assert (item["url"], item["maxPending"], item["pending"]) == (new.url, 2, 2)
     for wrong in ({}, {"url": "ftp://receiver.example.net/"}, {"maxPending": 0}, {"mode": "pull"}):
-        assert refusal(mailer.post(change, wrong, credential=operator)) == (400, "request_invalid")
-    mailer.also("d1", mode="pull")
-    answer = mailer.post(f"{DESTINATIONS}/d1/change", {"url": "https://receiver.example.net/"}, credential=operator)
+        assert refusal(publisher.post(change, wrong, credential=operator)) == (400, "request_invalid")
+    publisher.also("d1", mode="pull")
+    answer = publisher.post(f"{DESTINATIONS}/d1/change", {"url": "https://receiver.example.net/"}, credential=operator)
     assert refusal(answer) == (409, "conflict")
-    details = [detail for _, _, action, detail in audit_log(mailer) if action == "destination.change"]
+    details = [detail for _, _, action, detail in audit_log(publisher) if action == "destination.change"]
     assert details == [
         {"destination": "bills", "newUrl": True, "maxPending": 1},
         {"destination": "bills", "newUrl": False, "maxPending": 2},
     ]
 
 
-def test_disable_and_enable_are_audited_once(mailer: Mailer, operator: str) -> None:
+def test_disable_and_enable_are_audited_once(publisher: Publisher, operator: str) -> None:
     for verb, reason in (("disable", "operator"), ("disable", "operator"), ("enable", None), ("enable", None)):
-        assert mailer.order(f"{DESTINATIONS}/orders/{verb}", credential=operator).status == 204
-        assert listed(mailer, operator)["orders"]["disabledReason"] == reason
-    assert [action for _, _, action, _ in audit_log(mailer)] == ["destination.disable", "destination.enable"]
+        assert publisher.order(f"{DESTINATIONS}/orders/{verb}", credential=operator).status == 204
+        assert listed(publisher, operator)["orders"]["disabledReason"] == reason
+    assert [action for _, _, action, _ in audit_log(publisher)] == ["destination.disable", "destination.enable"]
 
 
-def test_send_now_affects_only_the_operators_projects(mailer: Mailer, operator: str) -> None:
-    zeus = mailer.also("bills", project="zeus")
-    sender = mailer.credential("sender", "zeus")
-    mailer.post("/v1/projects/zeus/deliveries", delivery("bills"), credential=sender, idempotency_key=str(uuid4()))
-    identity = mailer.send().document["delivery"]
-    mailer.send()
+def test_send_now_affects_only_the_operators_projects(publisher: Publisher, operator: str) -> None:
+    zeus = publisher.also("bills", project="zeus")
+    sender = publisher.credential("sender", "zeus")
+    publisher.post("/v1/projects/zeus/deliveries", delivery("bills"), credential=sender, idempotency_key=str(uuid4()))
+    identity = publisher.send().document["delivery"]
+    publisher.send()
     waits = "stage = 'retry', due_at = now() + interval '9 hours', attempt = 7, code = 'status_5xx'"
-    for destination, sequence in ((mailer.destination, 1), (mailer.destination, 2), (zeus, 1)):
+    for destination, sequence in ((publisher.destination, 1), (publisher.destination, 2), (zeus, 1)):
         destination.queued(sequence, waits)
     one = f"/v1/admin/projects/apollo/deliveries/{identity}/send-now"
-    assert mailer.order(one, credential=operator).status == 204
-    assert mailer.shown(identity)["why"]["code"] == "waits_for_turn"
+    assert publisher.order(one, credential=operator).status == 204
+    assert publisher.shown(identity)["why"]["code"] == "waits_for_turn"
     everything = "/v1/admin/deliveries/send-now"
-    assert mailer.post(everything, {"code": "connect_failed"}, credential=operator).document == {"dueNow": 0}
-    assert mailer.post(everything, {}, credential=operator).document == {"dueNow": 1}
+    assert publisher.post(everything, {"code": "connect_failed"}, credential=operator).document == {"dueNow": 0}
+    assert publisher.post(everything, {}, credential=operator).document == {"dueNow": 1}
     of_zeus = "/v1/admin/projects/zeus/deliveries/send-now"
-    assert refusal(mailer.post(of_zeus, {}, credential=operator)) == (404, "not_found")
-    both = mailer.credential("operator", "apollo", "zeus")
-    assert mailer.post(of_zeus, {}, credential=both).document == {"dueNow": 1}
+    assert refusal(publisher.post(of_zeus, {}, credential=operator)) == (404, "not_found")
+    both = publisher.credential("operator", "apollo", "zeus")
+    assert publisher.post(of_zeus, {}, credential=both).document == {"dueNow": 1}
 
 
-def test_operator_actions_end_a_pause(mailer: Mailer, operator: str) -> None:
-    """A paused destination is listed among those that fail, with the end of the pause."""
-    identity = mailer.send().document["delivery"]
-    mailer.send()
-    mailer.destination.end(2, "dead", "status_5xx")
+def test_operator_actions_end_a_pause(publisher: Publisher, operator: str) -> None:
+    """A paused destination is listed as failing, with the end of the pause."""
+    identity = publisher.send().document["delivery"]
+    publisher.send()
+    publisher.destination.end(2, "dead", "status_5xx")
     one = f"{DESTINATIONS}/orders"
     for act, body in (
         (f"{one}/enable", None),
@@ -254,43 +256,47 @@ def test_operator_actions_end_a_pause(mailer: Mailer, operator: str) -> None:
         (f"/v1/admin/projects/apollo/deliveries/{identity}/send-now", None),
         (f"{DEAD_LETTERS}/redrive", {}),
     ):
-        with as_owner(mailer.site.access) as owner:
+        with as_owner(publisher.site.access) as owner:
             owner.execute(
                 "UPDATE destination_health SET last_code = 'status_429', paused_until = now() + interval '1 hour'"
             )
-        [item] = mailer.read("/v1/admin/destinations?state=failing", credential=operator).document["items"]
+        [item] = publisher.read("/v1/admin/destinations?state=failing", credential=operator).document["items"]
         assert item["pausedUntilMs"] == item["nextDueAtMs"]
-        answer = mailer.order(act, credential=operator) if body is None else mailer.post(act, body, credential=operator)
+        answer = (
+            publisher.order(act, credential=operator)
+            if body is None
+            else publisher.post(act, body, credential=operator)
+        )
         assert answer.status in (200, 204), answer
-        assert listed(mailer, operator)["orders"]["pausedUntilMs"] is None
+        assert listed(publisher, operator)["orders"]["pausedUntilMs"] is None
 
 
-def test_failures_are_listed_and_dismissed_across_the_operators_projects(mailer: Mailer, operator: str) -> None:
-    zeus = mailer.also("orders", project="zeus")
-    sender = mailer.credential("sender", "zeus")
+def test_failures_are_listed_and_dismissed_across_the_operators_projects(publisher: Publisher, operator: str) -> None:
+    zeus = publisher.also("orders", project="zeus")
+    sender = publisher.credential("sender", "zeus")
     path = "/v1/projects/zeus/deliveries"
-    mailer.post(path, delivery(), credential=sender, idempotency_key=str(uuid4()))
-    mailer.send()
-    for destination in (mailer.destination, zeus):
+    publisher.post(path, delivery(), credential=sender, idempotency_key=str(uuid4()))
+    publisher.send()
+    for destination in (publisher.destination, zeus):
         destination.end(1, "dead", "status_5xx")
-        with as_owner(mailer.site.access) as owner:
+        with as_owner(publisher.site.access) as owner:
             owner.execute("UPDATE destination_health SET failing_since = now() WHERE stream = %s", [destination.stream])
-    mailer.also("well")
-    both = mailer.credential("operator", "apollo", "zeus")
+    publisher.also("well")
+    both = publisher.credential("operator", "apollo", "zeus")
     for noun in ("destinations?state=failing&", "dead-letters?"):
         seen: list[str] = []
         after: str | None = ""
         while after is not None:
-            page = mailer.read(f"/v1/admin/{noun}limit=1&after={after}", credential=both).document
+            page = publisher.read(f"/v1/admin/{noun}limit=1&after={after}", credential=both).document
             seen += [item["project"] for item in page["items"]]
             after = page["next"]
         assert seen == ["apollo", "zeus"]
-        [item] = mailer.read(f"/v1/admin/{noun}", credential=operator).document["items"]
+        [item] = publisher.read(f"/v1/admin/{noun}", credential=operator).document["items"]
         assert item["project"] == "apollo"
-    assert mailer.read("/v1/admin/dead-letters/count", credential=both).document == {"count": 2}
-    assert mailer.post("/v1/admin/dead-letters/dismiss", {}, credential=operator).document == {"dismissed": 1}
-    assert mailer.post("/v1/admin/dead-letters/dismiss", {}, credential=both).document == {"dismissed": 1}
-    assert mailer.read("/v1/admin/destinations?state=failing", credential=both).document["items"] == []
+    assert publisher.read("/v1/admin/dead-letters/count", credential=both).document == {"count": 2}
+    assert publisher.post("/v1/admin/dead-letters/dismiss", {}, credential=operator).document == {"dismissed": 1}
+    assert publisher.post("/v1/admin/dead-letters/dismiss", {}, credential=both).document == {"dismissed": 1}
+    assert publisher.read("/v1/admin/destinations?state=failing", credential=both).document["items"] == []
 
 
 LISTS = (
@@ -304,30 +310,30 @@ LISTS = (
 )
 
 
-def test_pagination_is_complete_for_any_page_size(mailer: Mailer) -> None:
+def test_pagination_is_complete_for_any_page_size(publisher: Publisher) -> None:
     """No item is skipped at a project, destination or device boundary."""
     projects = ("apollo", "borealis", "zeus")
     # The project that comes last by name has the oldest dead letters.
     for project in reversed(projects):
-        sender = mailer.credential("sender", project)
-        for destination in (mailer.also(f"{project}-{n}", project=project) for n in range(2)):
+        sender = publisher.credential("sender", project)
+        for destination in (publisher.also(f"{project}-{n}", project=project) for n in range(2)):
             for sequence in (1, 2):
                 document = delivery(destination.name)
                 path = f"/v1/projects/{project}/deliveries"
-                mailer.post(path, document, credential=sender, idempotency_key=str(uuid4()))
+                publisher.post(path, document, credential=sender, idempotency_key=str(uuid4()))
                 destination.end(sequence, "dead", "status_5xx")
-            enrol(mailer.site.access, f"device-{destination.name}", tenant=mailer.tenant, project=project)
-    operator = mailer.credential("operator", *projects)
+            enrol(publisher.site.access, f"device-{destination.name}", tenant=publisher.tenant, project=project)
+    operator = publisher.credential("operator", *projects)
     for path in LISTS:
-        credential = operator if "admin" in path else mailer.sender
-        whole = mailer.read(f"{path}?limit=100", credential=credential).document
+        credential = operator if "admin" in path else publisher.sender
+        whole = publisher.read(f"{path}?limit=100", credential=credential).document
         assert whole["next"] is None
         assert len(whole["items"]) >= 2, path
         for limit in (1, 2, 3):
             found: list[dict[str, Any]] = []
             after: str | None = ""
             while after is not None:
-                page = mailer.read(f"{path}?limit={limit}&after={after}", credential=credential).document
+                page = publisher.read(f"{path}?limit={limit}&after={after}", credential=credential).document
                 found += page["items"]
                 after = page["next"]
             for item in (*found, *whole["items"]):
@@ -335,186 +341,187 @@ def test_pagination_is_complete_for_any_page_size(mailer: Mailer) -> None:
             assert found == whole["items"], (path, limit)
 
 
-def test_retiring_a_device_pauses_its_deliveries_permanently(mailer: Mailer, operator: str) -> None:
-    device = enrol(mailer.site.access, "d1", tenant=mailer.tenant)
-    mailer.also("d1", mode="pull")
+def test_retiring_a_device_pauses_its_deliveries_permanently(publisher: Publisher, operator: str) -> None:
+    device = enrol(publisher.site.access, "d1", tenant=publisher.tenant)
+    publisher.also("d1", mode="pull")
     first = delivery("d1")
-    identity = mailer.send(first, key="before-retirement").document["delivery"]
-    assert mailer.order("/v1/admin/devices/d1/retire", credential=operator).status == 204
-    assert refusal(mailer.send(delivery("d1"))) == (404, "not_found")
-    assert mailer.send(first, key="before-retirement").status == 200
+    identity = publisher.send(first, key="before-retirement").document["delivery"]
+    assert publisher.order("/v1/admin/devices/d1/retire", credential=operator).status == 204
+    assert refusal(publisher.send(delivery("d1"))) == (404, "not_found")
+    assert publisher.send(first, key="before-retirement").status == 200
     body = b'{"number":1}'
     signature = device.sign("/v1/deliveries/claim", body)
-    claim = mailer.post("/v1/deliveries/claim", body, credential=device.token.reveal(), **signature)
+    claim = publisher.post("/v1/deliveries/claim", body, credential=device.token.reveal(), **signature)
     assert (claim.status, claim.document["items"]) == (200, [])
-    item = listed(mailer, operator)["d1"]
+    item = listed(publisher, operator)["d1"]
     assert (item["disabledReason"], item["pending"], item["nextDueAtMs"]) == ("retired", 1, None)
-    why = mailer.shown(identity)["why"]
+    why = publisher.shown(identity)["why"]
     assert why["code"] == "destination_disabled"
     assert "its device was retired" in why["sentence"]
-    assert refusal(mailer.order(f"{DESTINATIONS}/d1/enable", credential=operator)) == (409, "conflict")
-    assert refusal(mailer.post(DESTINATIONS, {"destination": "d1", "mode": "pull"}, credential=operator)) == (
+    assert refusal(publisher.order(f"{DESTINATIONS}/d1/enable", credential=operator)) == (409, "conflict")
+    assert refusal(publisher.post(DESTINATIONS, {"destination": "d1", "mode": "pull"}, credential=operator)) == (
         409,
         "conflict",
     )
-    assert [(project, action) for _, project, action, _ in audit_log(mailer)] == [
+    assert [(project, action) for _, project, action, _ in audit_log(publisher)] == [
         (None, "device.retire"),
         ("apollo", "destination.disable"),
     ]
 
 
-def test_destination_test_sends_one_signed_request_and_changes_nothing(mailer: Mailer, operator: str) -> None:
+def test_destination_test_sends_one_signed_request_and_changes_nothing(publisher: Publisher, operator: str) -> None:
     with receiving() as receiver:
-        [secret] = create(mailer, operator, url=receiver.url)["secrets"]
+        [secret] = create(publisher, operator, url=receiver.url)["secrets"]
         test = f"{DESTINATIONS}/bills/test"
-        answer = mailer.order(test, credential=operator)
+        answer = publisher.order(test, credential=operator)
         assert (answer.status, answer.document) == (200, {"delivered": True, "code": None})
         receiver.verify(secret["receiver"])
         [(_, body)] = receiver.requests
         assert body == b'{"probe":true}'
         for status, code in ((500, "status_5xx"), (302, "status_3xx"), (410, "status_410")):
             receiver.status = status
-            answer = mailer.order(test, credential=operator)
+            answer = publisher.order(test, credential=operator)
             assert answer.document == {"delivered": False, "code": code}
-        assert mailer.order(f"{DESTINATIONS}/bills/disable", credential=operator).status == 204
+        assert publisher.order(f"{DESTINATIONS}/bills/disable", credential=operator).status == 204
         receiver.status = 204
-        assert mailer.order(test, credential=operator).document["delivered"] is True
-    item = listed(mailer, operator)["bills"]
+        assert publisher.order(test, credential=operator).document["delivered"] is True
+    item = listed(publisher, operator)["bills"]
     assert (item["highest"], item["disabledReason"], item["lastCode"]) == (0, "operator", None)
-    assert [action for _, _, action, _ in audit_log(mailer)].count("destination.test") == 5
+    assert [action for _, _, action, _ in audit_log(publisher)].count("destination.test") == 5
 
 
-def test_destination_tests_share_one_sender(mailer: Mailer, operator: str) -> None:
+def test_destination_tests_share_one_sender(publisher: Publisher, operator: str) -> None:
     """Reusing the connection bounds the number of threads and sockets."""
     with receiving("HTTP/1.1") as receiver:
-        create(mailer, operator, url=receiver.url)
+        create(publisher, operator, url=receiver.url)
         for _ in range(2):
-            answer = mailer.order(f"{DESTINATIONS}/bills/test", credential=operator)
+            answer = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator)
             assert answer.document["delivered"] is True
         assert len(receiver.requests) == 2
         assert len(receiver.peers) == 1
 
 
 def test_concurrent_tests_are_limited_per_tenant_and_process(
-    mailer: Mailer, operator: str, site: Site, folder: Path, monkeypatch: pytest.MonkeyPatch
+    publisher: Publisher, operator: str, site: Site, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unlimited tests of a silent receiver would use up the descriptors that other tenants need."""
     test = f"{DESTINATIONS}/bills/test"
-    other = new_mailer(site, folder)
+    other = new_publisher(site, folder)
     other_operator = other.credential("operator")
     with receiving() as receiver, ThreadPoolExecutor(MAX_TESTS_PER_TENANT) as pool, ExitStack() as sockets:
         silent = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
         silent.settimeout(TIMEOUT_S)
-        create(mailer, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
+        create(publisher, operator, url=f"http://127.0.0.1:{silent.getsockname()[1]}/")
         create(other, other_operator, url=receiver.url)
         for _ in range(MAX_TESTS_PER_TENANT):
-            pool.submit(mailer.order, test, credential=operator)
+            pool.submit(publisher.order, test, credential=operator)
             sockets.enter_context(silent.accept()[0])
         silent.close()
-        assert mailer.order(test, credential=operator).status == 503
+        assert publisher.order(test, credential=operator).status == 503
         assert other.order(test, credential=other_operator).document["delivered"] is True
         monkeypatch.setattr("postseal.delivery.destinations.MAX_TESTS", MAX_TESTS_PER_TENANT)
         assert other.order(test, credential=other_operator).status == 503
-    assert mailer.order(test, credential=operator).status == 200
+    assert publisher.order(test, credential=operator).status == 200
 
 
-def test_destination_test_refuses_disallowed_addresses(mailer: Mailer, operator: str) -> None:
-    create(mailer, operator, url="http://169.254.169.254/latest/meta-data/")
-    answer = mailer.order(f"{DESTINATIONS}/bills/test", credential=operator)
+def test_destination_test_refuses_disallowed_addresses(publisher: Publisher, operator: str) -> None:
+    create(publisher, operator, url="http://169.254.169.254/latest/meta-data/")
+    answer = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator)
     assert answer.document == {"delivered": False, "code": "address_refused"}
 
 
-def test_old_and_new_secrets_both_sign_during_the_overlap(mailer: Mailer, operator: str) -> None:
+def test_old_and_new_secrets_both_sign_during_the_overlap(publisher: Publisher, operator: str) -> None:
     with receiving() as receiver:
         old = {
-            secret["scheme"]: secret for secret in create(mailer, operator, url=receiver.url, scheme="both")["secrets"]
+            secret["scheme"]: secret
+            for secret in create(publisher, operator, url=receiver.url, scheme="both")["secrets"]
         }
         rotate, test = f"{DESTINATIONS}/bills/rotate-secret", f"{DESTINATIONS}/bills/test"
-        answer = mailer.post(rotate, {"scheme": "v1"}, credential=operator)
+        answer = publisher.post(rotate, {"scheme": "v1"}, credential=operator)
         [new] = answer.document["secrets"]
         assert (answer.status, new["scheme"]) == (200, "v1")
-        mailer.order(test, credential=operator)
+        publisher.order(test, credential=operator)
         for secret in (old["v1"], old["v1a"], new):
             receiver.verify(secret["receiver"])
-        answer = mailer.post(rotate, {"overlapS": 0}, credential=operator)
+        answer = publisher.post(rotate, {"overlapS": 0}, credential=operator)
         newest = {secret["scheme"]: secret for secret in answer.document["secrets"]}
         assert newest.keys() == {"v1", "v1a"}
-        mailer.order(test, credential=operator)
+        publisher.order(test, credential=operator)
         for secret in newest.values():
             receiver.verify(secret["receiver"])
         for secret in (old["v1"], old["v1a"], new):
             with pytest.raises(SignatureInvalid):
                 receiver.verify(secret["receiver"])
-    assert new["receiver"] not in str(audit_log(mailer))
-    assert refusal(mailer.post(rotate, {"overlapS": 2_592_001}, credential=operator)) == (400, "request_invalid")
+    assert new["receiver"] not in str(audit_log(publisher))
+    assert refusal(publisher.post(rotate, {"overlapS": 2_592_001}, credential=operator)) == (400, "request_invalid")
 
 
 SKIP = {"through": 7, "reason": "restored"}
 
 
-def test_skip_advances_the_sequence_and_keeps_pending_deliveries(mailer: Mailer, operator: str) -> None:
-    skip, before = f"{DESTINATIONS}/orders/skip", listed(mailer, operator)["orders"]
-    answer = mailer.post(skip, SKIP, credential=operator)
+def test_skip_advances_the_sequence_and_keeps_pending_deliveries(publisher: Publisher, operator: str) -> None:
+    skip, before = f"{DESTINATIONS}/orders/skip", listed(publisher, operator)["orders"]
+    answer = publisher.post(skip, SKIP, credential=operator)
     assert (answer.status, answer.document) == (200, before | {"highest": 7})
-    assert mailer.send().document["sequence"] == 8
-    assert refusal(mailer.post(skip, SKIP, credential=operator)) == (409, "conflict")
+    assert publisher.send().document["sequence"] == 8
+    assert refusal(publisher.post(skip, SKIP, credential=operator)) == (409, "conflict")
     for wrong in ({"through": 9}, {"reason": "why"}, SKIP | {"through": 2**53}, SKIP | {"through": 2**52}):
-        assert refusal(mailer.post(skip, wrong, credential=operator)) == (400, "request_invalid")
+        assert refusal(publisher.post(skip, wrong, credential=operator)) == (400, "request_invalid")
 
 
-def test_destination_calls_require_an_operator_of_the_project(mailer: Mailer) -> None:
+def test_destination_calls_require_an_operator_of_the_project(publisher: Publisher) -> None:
     """`test_operators_apart` covers every route."""
     for role, project, status in (("sender", "apollo", 403), ("consumer", "apollo", 403), ("operator", "zeus", 404)):
-        credential = mailer.credential(role, project)
-        assert mailer.read(DEAD_LETTERS, credential=credential).status == status
-        assert mailer.order(f"{DESTINATIONS}/orders/test", credential=credential).status == status
+        credential = publisher.credential(role, project)
+        assert publisher.read(DEAD_LETTERS, credential=credential).status == status
+        assert publisher.order(f"{DESTINATIONS}/orders/test", credential=credential).status == status
 
 
-def give_up(mailer: Mailer, codes: dict[int, str]) -> list[str]:
+def give_up(publisher: Publisher, codes: dict[int, str]) -> list[str]:
     """Dead-letter the deliveries with these sequences. Return the ids of all deliveries."""
-    ids = [mailer.send().document["delivery"] for _ in codes]
+    ids = [publisher.send().document["delivery"] for _ in codes]
     for sequence, code in codes.items():
-        mailer.destination.end(sequence, "dead", code, attempts=8)
+        publisher.destination.end(sequence, "dead", code, attempts=8)
     return ids
 
 
-def test_dead_letter_list_has_no_payloads_and_refuses_invalid_filters(mailer: Mailer, operator: str) -> None:
-    _, second = give_up(mailer, {1: "status_5xx", 2: "status_4xx"})
-    [item] = mailer.read(f"{DEAD_LETTERS}?code=status_4xx", credential=operator).document["items"]
-    shown = mailer.shown(second)
+def test_dead_letter_list_has_no_payloads_and_refuses_invalid_filters(publisher: Publisher, operator: str) -> None:
+    _, second = give_up(publisher, {1: "status_5xx", 2: "status_4xx"})
+    [item] = publisher.read(f"{DEAD_LETTERS}?code=status_4xx", credential=operator).document["items"]
+    shown = publisher.shown(second)
     shared = ("delivery", "destination", "sequence", "eventIdentity", "code", "attempt", "attemptLimit", "expiresAtMs")
-    times = {"sealedAtMs": shown["createdAtMs"], "deadSinceMs": shown["settledAtMs"]}
-    assert item == {"tenant": mailer.tenant, "project": "apollo"} | times | {name: shown[name] for name in shared}
+    times = {"signedAtMs": shown["createdAtMs"], "deadSinceMs": shown["settledAtMs"]}
+    assert item == {"tenant": publisher.tenant, "project": "apollo"} | times | {name: shown[name] for name in shared}
     for query, status in (("destination=bills", 404), ("code=nonsense", 400), ("limit=101", 400), ("after=1.2", 400)):
-        assert mailer.read(f"{DEAD_LETTERS}?{query}", credential=operator).status == status
+        assert publisher.read(f"{DEAD_LETTERS}?{query}", credential=operator).status == status
 
 
-def test_redrive_keeps_the_id_and_history_of_a_dead_letter(mailer: Mailer, operator: str) -> None:
-    [identity] = give_up(mailer, {1: "status_5xx"})
+def test_redrive_keeps_the_id_and_history_of_a_dead_letter(publisher: Publisher, operator: str) -> None:
+    [identity] = give_up(publisher, {1: "status_5xx"})
     redrive = f"{DEAD_LETTERS}/{identity}/redrive"
-    answer = mailer.post(redrive, {"budget": 3}, credential=operator)
+    answer = publisher.post(redrive, {"budget": 3}, credential=operator)
     assert (answer.status, answer.document) == (200, {"redriven": 1})
-    shown = mailer.shown(identity)
+    shown = publisher.shown(identity)
     assert (shown["state"], shown["attempt"], shown["attemptLimit"], len(shown["attempts"])) == ("pending", 8, 11, 8)
-    assert refusal(mailer.post(redrive, {}, credential=operator)) == (404, "not_found")
-    assert audit_log(mailer) == [
+    assert refusal(publisher.post(redrive, {}, credential=operator)) == (404, "not_found")
+    assert audit_log(publisher) == [
         ("owner-1", "apollo", "dead-letter.redrive", {"delivery": identity, "budget": 3}),
     ]
 
 
-def test_bulk_redrive_affects_only_matching_dead_letters(mailer: Mailer, operator: str) -> None:
+def test_bulk_redrive_affects_only_matching_dead_letters(publisher: Publisher, operator: str) -> None:
     """The attempt budget defaults to that of a new delivery."""
-    ids = give_up(mailer, {1: "status_5xx", 2: "status_4xx", 3: "status_5xx"})
-    early = mailer.post(f"{DEAD_LETTERS}/redrive", {"untilMs": 1}, credential=operator)
+    ids = give_up(publisher, {1: "status_5xx", 2: "status_4xx", 3: "status_5xx"})
+    early = publisher.post(f"{DEAD_LETTERS}/redrive", {"untilMs": 1}, credential=operator)
     assert early.document == {"redriven": 0}
-    answer = mailer.post(f"{DEAD_LETTERS}/redrive", {"code": "status_5xx"}, credential=operator)
+    answer = publisher.post(f"{DEAD_LETTERS}/redrive", {"code": "status_5xx"}, credential=operator)
     assert answer.document == {"redriven": 2}
-    assert [mailer.shown(identity)["state"] for identity in ids] == ["pending", "dead", "pending"]
-    assert mailer.shown(ids[0])["attemptLimit"] == 108
-    unknown = mailer.post(f"{DEAD_LETTERS}/redrive", {"destination": "bills"}, credential=operator)
+    assert [publisher.shown(identity)["state"] for identity in ids] == ["pending", "dead", "pending"]
+    assert publisher.shown(ids[0])["attemptLimit"] == 108
+    unknown = publisher.post(f"{DEAD_LETTERS}/redrive", {"destination": "bills"}, credential=operator)
     assert refusal(unknown) == (404, "not_found")
-    assert mailer.post(f"{DEAD_LETTERS}/redrive", {}, credential=operator).document == {"redriven": 1}
-    assert [(action, detail["redriven"]) for _, _, action, detail in audit_log(mailer)] == [
+    assert publisher.post(f"{DEAD_LETTERS}/redrive", {}, credential=operator).document == {"redriven": 1}
+    assert [(action, detail["redriven"]) for _, _, action, detail in audit_log(publisher)] == [
         ("dead-letter.redrive", 2),
         ("dead-letter.redrive", 1),
     ]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from posting import DELIVERIES, Mailer, delivery, new_mailer, signing_site
+from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
 from served import Site
 from wire import get, request
 
@@ -32,9 +32,9 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 
 
 @pytest.fixture
-def mailer(site: Site, folder: Path) -> Mailer:
+def publisher(site: Site, folder: Path) -> Publisher:
     """A new tenant for each test."""
-    return new_mailer(site, folder)
+    return new_publisher(site, folder)
 
 
 CALLS = {
@@ -46,14 +46,14 @@ CALLS = {
 
 
 @pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
-def test_rate_limit_is_per_credential(mailer: Mailer, role: str) -> None:
-    first, second = mailer.credential(role), mailer.credential(role)
-    answers = [mailer.read(CALLS[role], credential=first) for _ in range(11)]
+def test_rate_limit_is_per_credential(publisher: Publisher, role: str) -> None:
+    first, second = publisher.credential(role), publisher.credential(role)
+    answers = [publisher.read(CALLS[role], credential=first) for _ in range(11)]
     assert [answer.status for answer in answers] == [200] * 10 + [429]
     limited = answers[-1]
     assert (limited.reason, limited.document["retryable"]) == ("sync_rate_limited", True)
     assert limited.headers["ratelimit-policy"] == '"sync";q=50;w=50000'
-    assert mailer.read(CALLS[role], credential=second).status == 200
+    assert publisher.read(CALLS[role], credential=second).status == 200
 
 
 def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
@@ -62,31 +62,31 @@ def test_device_reads_are_limited_separately_from_envelopes(site: Site) -> None:
     assert statuses == [200] * 10 + [429]
 
 
-def test_only_new_deliveries_are_refunded(mailer: Mailer) -> None:
-    assert {mailer.send().status for _ in range(12)} == {201}
+def test_only_new_deliveries_are_refunded(publisher: Publisher) -> None:
+    assert {publisher.send().status for _ in range(12)} == {201}
     repeated = delivery()
-    assert {mailer.send(repeated, key="order:0001").status for _ in range(11)} == {201, 200, 429}
+    assert {publisher.send(repeated, key="order:0001").status for _ in range(11)} == {201, 200, 429}
 
 
-def test_a_large_request_costs_more(mailer: Mailer) -> None:
+def test_a_large_request_costs_more(publisher: Publisher) -> None:
     """The request is refused before its body is read, and leaves the permits for a small request."""
     large = {"deliveries": [delivery() | {"idempotencyKey": "order:0001"}] * 1200}
-    assert mailer.post(DELIVERIES, large).status == 429
-    assert mailer.send().status == 201
+    assert publisher.post(DELIVERIES, large).status == 429
+    assert publisher.send().status == 201
 
 
 def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) -> None:
     """One event records the first refusal and another counts the rest. Only the caller's own project is named."""
     batch = [delivery("nowhere") | {"idempotencyKey": f"order:000{number}"} for number in range(3)]
     with signing_site(access, folder) as site:  # The shutdown writes the pending counts.
-        mailer = new_mailer(site, folder)
-        assert [mailer.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
-        assert mailer.post(DELIVERIES, {"deliveries": batch}).status == 200
-        assert mailer.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
-        assert mailer.read("/v1/admin/projects").status == 403
+        publisher = new_publisher(site, folder)
+        assert [publisher.send(delivery("nowhere")).status for _ in range(3)] == [404] * 3
+        assert publisher.post(DELIVERIES, {"deliveries": batch}).status == 200
+        assert publisher.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
+        assert publisher.read("/v1/admin/projects").status == 403
     with as_owner(access) as owner:
         query = "SELECT reason, project, occurrences FROM audit_events WHERE tenant = %s AND action = 'request'"
-        assert Counter(owner.execute(query, [mailer.tenant])) == Counter(
+        assert Counter(owner.execute(query, [publisher.tenant])) == Counter(
             [
                 ("not_found", "apollo", 1),
                 ("not_found", "apollo", 5),
@@ -96,28 +96,28 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
         )
 
 
-def test_a_limited_caller_cannot_retry_in_a_tight_loop(mailer: Mailer) -> None:
+def test_a_limited_caller_cannot_retry_in_a_tight_loop(publisher: Publisher) -> None:
     """Immediate refusals let eight such callers take most of the process."""
-    credential = mailer.credential("consumer")
-    until(lambda: mailer.read(CALLS["consumer"], credential=credential).status == 429)
+    credential = publisher.credential("consumer")
+    until(lambda: publisher.read(CALLS["consumer"], credential=credential).status == 429)
     began_s = time.monotonic()
-    assert mailer.read(CALLS["consumer"], credential=credential).status == 429
+    assert publisher.read(CALLS["consumer"], credential=credential).status == 429
     assert time.monotonic() - began_s > 0.05
 
 
-def test_data_with_many_values_costs_more(mailer: Mailer) -> None:
+def test_data_with_many_values_costs_more(publisher: Publisher) -> None:
     """A small body can take long to check."""
     nested = delivery("orders") | {"data": {"a": [[[]]] * 1600}}
-    assert mailer.send(nested).reason == "payload_invalid"
-    assert mailer.send().status == 429
+    assert publisher.send(nested).reason == "payload_invalid"
+    assert publisher.send().status == 429
 
 
-def test_an_operator_revoked_while_the_body_arrives_is_refused(mailer: Mailer) -> None:
+def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publisher) -> None:
     """A thief could keep a request open and create a credential after the revocation."""
     body = b'{"role":"consumer","projects":["apollo"]}'
     fields = {"content_type": "application/json", "content_length": str(len(body)), "expect": "100-continue"}
-    with mailer.site.client() as client, as_owner(mailer.site.access) as owner:
-        client.send(request("POST", "/v1/admin/credentials", credential=mailer.credential("operator"), **fields))
+    with publisher.site.client() as client, as_owner(publisher.site.access) as owner:
+        client.send(request("POST", "/v1/admin/credentials", credential=publisher.credential("operator"), **fields))
         assert b" 100 " in client.head()
-        owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [mailer.tenant])
+        owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [publisher.tenant])
         assert client.ask(body).status == 401

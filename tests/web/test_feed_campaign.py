@@ -34,7 +34,7 @@ READERS: list[dict[str, Any]] = [
     {"subscription": "billing", "partition": (1, 2)},
     {"subscription": "billing", "partition": (2, 2)},
 ]
-PATIENCE_S = 100
+WAIT_LIMIT_S = 100
 
 
 class Process:
@@ -77,7 +77,7 @@ class Reader(Process):
         super().__init__([sys.executable, Path(__file__).with_name("feed_reader.py"), file, json.dumps(options)])
 
     def _query(self, statement: str) -> list[Any]:
-        with closing(sqlite3.connect(self.file, timeout=PATIENCE_S)) as database:
+        with closing(sqlite3.connect(self.file, timeout=WAIT_LIMIT_S)) as database:
             return database.execute(statement).fetchall()
 
     def runs(self, through: int) -> list[list[Item]]:
@@ -87,7 +87,7 @@ class Reader(Process):
             assert self.running.poll() is None
             return self._query("SELECT position FROM seen ORDER BY rowid DESC LIMIT 1") >= [(through,)]
 
-        until(has_arrived, within_s=PATIENCE_S)
+        until(has_arrived, within_s=WAIT_LIMIT_S)
         rows = self._query("SELECT * FROM seen ORDER BY rowid")
         return [[Item(*row[1:]) for row in run] for _, run in groupby(rows, lambda row: row[0])]
 
@@ -103,7 +103,7 @@ def call(urls: list[str], credential: str, path: str, body: bytes | None = None)
             return not any(json.loads(line).get("retryable") for line in responses[-1].body.splitlines())
         return False
 
-    until(attempt, within_s=PATIENCE_S)
+    until(attempt, within_s=WAIT_LIMIT_S)
     return responses[-1]
 
 

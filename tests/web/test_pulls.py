@@ -12,7 +12,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from posting import DELIVERIES, JSON, Mailer, delivery, new_mailer, signing_site
+from posting import DELIVERIES, JSON, Publisher, delivery, new_publisher, signing_site
 from served import Site
 from test_enrolments import base64url
 from wire import Answer, request
@@ -48,7 +48,7 @@ def site(shared_access: Access, folder: Path) -> Iterator[Site]:
 class Puller:
     """A device that pulls deliveries in project apollo."""
 
-    mailer: Mailer
+    publisher: Publisher
     device: Device
     destination: Destination
     numbers: Iterator[int] = field(default_factory=lambda: count(1), repr=False)
@@ -74,13 +74,13 @@ class Puller:
         """Settle deliveries and return whether each was fenced."""
         answer = self.ask(SETTLE, {"items": items})
         assert answer.status == 200, answer.body
-        told = [(item["project"], item["sequence"]) for item in answer.document["items"]]
-        assert told == [(item["project"], item["sequence"]) for item in items]
+        reported = [(item["project"], item["sequence"]) for item in answer.document["items"]]
+        assert reported == [(item["project"], item["sequence"]) for item in items]
         return [item["fenced"] for item in answer.document["items"]]
 
     def ask(self, path: str, document: dict[str, Any]) -> Answer:
         """A POST with its credential and signature."""
-        return self.mailer.site.ask(self.request(path, document))
+        return self.publisher.site.ask(self.request(path, document))
 
     def request(self, path: str, document: dict[str, Any]) -> bytes:
         """Build a signed POST as bytes. A claim uses the next claim number."""
@@ -89,9 +89,9 @@ class Puller:
         fields = {"content_type": JSON, **self.device.sign(path, body)}
         return request("POST", path, body, credential=self.credential, **fields)
 
-    def get_mail(self, count: int = 1) -> list[str]:
+    def enqueue(self, count: int = 1) -> list[str]:
         """Enqueue deliveries for the device and return their ids."""
-        return [self.mailer.send(delivery(self.name)).document["delivery"] for _ in range(count)]
+        return [self.publisher.send(delivery(self.name)).document["delivery"] for _ in range(count)]
 
 
 def settlement(item: dict[str, Any], verdict: str, **members: Any) -> dict[str, Any]:
@@ -99,25 +99,27 @@ def settlement(item: dict[str, Any], verdict: str, **members: Any) -> dict[str, 
     return {name: item[name] for name in ("project", "sequence", "attempt", "token")} | {"verdict": verdict} | members
 
 
-def new_puller(mailer: Mailer, name: str = "device-01") -> Puller:
+def new_puller(publisher: Publisher, name: str = "device-01") -> Puller:
     """A device that is enrolled."""
-    return Puller(mailer, enrol(mailer.site.access, name, tenant=mailer.tenant), mailer.also(name, mode="pull"))
+    return Puller(
+        publisher, enrol(publisher.site.access, name, tenant=publisher.tenant), publisher.also(name, mode="pull")
+    )
 
 
 @pytest.fixture
 def puller(site: Site, folder: Path) -> Puller:
     """A device in a new tenant."""
-    return new_puller(new_mailer(site, folder))
+    return new_puller(new_publisher(site, folder))
 
 
 def test_claimed_deliveries_are_ordered_and_verify_with_the_published_key(puller: Puller) -> None:
-    ids = puller.get_mail(3)
+    ids = puller.enqueue(3)
     items = puller.claim()
     assert [(item["delivery"], item["sequence"], item["attempt"]) for item in items] == [
         (identity, number, 1) for number, identity in enumerate(ids, 1)
     ]
-    served = puller.mailer.read("/v1/keys", credential=puller.credential).document
-    public_key = puller.mailer.public_key
+    served = puller.publisher.read("/v1/keys", credential=puller.credential).document
+    public_key = puller.publisher.public_key
     assert served["keys"] == [
         {
             "kid": ed25519.thumbprint(public_key),
@@ -139,15 +141,15 @@ def test_claimed_deliveries_are_ordered_and_verify_with_the_published_key(puller
 
 
 def test_settlement_finishes_a_delivery_or_schedules_a_retry(puller: Puller) -> None:
-    puller.get_mail(3)
+    puller.enqueue(3)
     first, second, third = puller.claim()
-    told = [
+    reported = [
         settlement(first, "delivered"),
         settlement(second, "retry", retryAfterS=1800),
         settlement(third, "reject"),
     ]
-    assert puller.settle(*told) == [False, False, False]
-    shown = [puller.mailer.shown(item["delivery"]) for item in (first, second, third)]
+    assert puller.settle(*reported) == [False, False, False]
+    shown = [puller.publisher.shown(item["delivery"]) for item in (first, second, third)]
     assert [(each["state"], each["code"]) for each in shown] == [
         ("delivered", None),
         ("pending", "deferred"),
@@ -155,23 +157,23 @@ def test_settlement_finishes_a_delivery_or_schedules_a_retry(puller: Puller) -> 
     ]
     assert shown[1]["why"]["code"] == "backing_off"
     assert shown[1]["nextAttemptAtMs"] / 1000 - time.time() > 1700
-    assert puller.settle(*told) == [True, True, True]
+    assert puller.settle(*reported) == [True, True, True]
 
 
 def test_mismatched_settlement_is_fenced(puller: Puller) -> None:
-    puller.get_mail()
+    puller.enqueue()
     [item] = puller.claim()
     good = settlement(item, "delivered")
-    stranger = new_puller(puller.mailer, "device-02")
+    stranger = new_puller(puller.publisher, "device-02")
     assert stranger.settle(good) == [True]
     wrong = [{"attempt": 2}, {"token": str(uuid4())}, {"project": "zeus"}, {"sequence": 2}]
     assert puller.settle(*(good | each for each in wrong)) == [True] * 4
-    assert puller.mailer.shown(item["delivery"])["state"] == "delivering"
+    assert puller.publisher.shown(item["delivery"])["state"] == "delivering"
     assert puller.settle(good, good) == [False, True]
 
 
 def test_expired_lease_is_reclaimed_and_fences_the_first_holder(puller: Puller) -> None:
-    puller.get_mail()
+    puller.enqueue()
     [first] = puller.claim()
     puller.destination.queued(1, "due_at = now() - interval '1 second'")
     [second] = puller.claim(wait=30)
@@ -181,26 +183,26 @@ def test_expired_lease_is_reclaimed_and_fences_the_first_holder(puller: Puller) 
 
 
 def test_device_claims_only_its_own_enabled_pull_deliveries(puller: Puller, site: Site, folder: Path) -> None:
-    mailer = puller.mailer
-    mailer.send()
-    other = new_puller(mailer, "device-02")
-    other.get_mail()
-    elsewhere = mailer.also(puller.name, project="zeus", mode="pull")
-    wide = mailer.credential("sender", "apollo", "zeus")
-    sent = mailer.post(
+    publisher = puller.publisher
+    publisher.send()
+    other = new_puller(publisher, "device-02")
+    other.enqueue()
+    elsewhere = publisher.also(puller.name, project="zeus", mode="pull")
+    wide = publisher.credential("sender", "apollo", "zeus")
+    sent = publisher.post(
         "/v1/projects/zeus/deliveries", delivery(puller.name), credential=wide, idempotency_key=str(uuid4())
     )
     assert sent.status == 201
     assert elsewhere.highest() == 1
-    assert new_puller(new_mailer(site, folder)).claim() == []
+    assert new_puller(new_publisher(site, folder)).claim() == []
     assert puller.claim() == []
-    puller.get_mail()
+    puller.enqueue()
     puller.destination.disable()
     assert puller.claim() == []
 
 
 def test_claim_returns_the_requested_count_up_to_100(puller: Puller) -> None:
-    puller.get_mail(5)
+    puller.enqueue(5)
     assert [item["sequence"] for item in puller.claim(limit=2)] == [1, 2]
     assert len(puller.claim(limit=100)) == 3
 
@@ -211,10 +213,10 @@ def test_enqueue_in_the_same_process_wakes_a_waiting_claim(
     """The poll interval is a minute, so polling cannot make this test pass."""
     monkeypatch.setattr(pull, "POLL_INTERVAL_S", 60.0)
     with signing_site(access, folder) as site, site.client() as waiting:
-        puller = new_puller(new_mailer(site, folder))
+        puller = new_puller(new_publisher(site, folder))
         waiting.send(puller.request(CLAIM, {"wait": 30}))
         time.sleep(0.2)  # works whether or not the claim is waiting yet
-        ids = puller.get_mail()
+        ids = puller.enqueue()
         assert [item["delivery"] for item in waiting.answer().document["items"]] == ids
 
 
@@ -232,13 +234,13 @@ def test_disconnected_device_claims_nothing(
 
     monkeypatch.setattr(PullQueue, "_claim", claim)
     with signing_site(access, folder) as site:
-        puller = new_puller(new_mailer(site, folder))
+        puller = new_puller(new_publisher(site, folder))
         with site.client() as leaving:
             leaving.send(b"".join(puller.request(CLAIM, {"wait": 30}) for _ in range(requests)))
             waiting = looked.get()
             assert waiting.waiting == 1
         until(lambda: waiting.waiting == 0, within_s=5)
-        puller.get_mail()
+        puller.enqueue()
         assert [item["attempt"] for item in puller.claim()] == [1]
 
 
@@ -253,27 +255,27 @@ def test_credential_revoked_during_a_claim_gets_nothing(
 ) -> None:
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
     with signing_site(access, folder) as site, site.client() as waiting:
-        puller = new_puller(new_mailer(site, folder))
+        puller = new_puller(new_publisher(site, folder))
         assert puller.claim() == []
         waiting.send(puller.request(CLAIM, {"wait": 30}))
         with as_owner(access) as owner:
             owner.execute("UPDATE credentials SET revoked_at = now() WHERE device = %s", [puller.name])
         while puller.ask(SETTLE, {}).status != 401:
             time.sleep(0.05)
-        puller.get_mail()
+        puller.enqueue()
         answer = waiting.answer()
     assert (answer.status, answer.reason) == (401, "unauthenticated")
 
 
 def test_credential_without_the_key_cannot_take_deliveries(puller: Puller) -> None:
-    puller.get_mail(2)
+    puller.enqueue(2)
     [item] = puller.claim(limit=1)
-    neighbour = new_puller(puller.mailer, "device-02")
+    neighbour = new_puller(puller.publisher, "device-02")
     for path, document in ((CLAIM, {"number": 1000}), (SETTLE, {"items": [settlement(item, "delivered")]})):
         body = json.dumps(document).encode()
         for seed, reason in ((None, "signature_invalid"), (neighbour.device.seed, "key_unknown")):
             fields = puller.device.sign(path, body, seed=seed) if seed else {}
-            answer = puller.mailer.post(path, body, credential=puller.credential, **fields)
+            answer = puller.publisher.post(path, body, credential=puller.credential, **fields)
             assert (answer.status, answer.reason) == (403, reason)
     assert puller.settle(settlement(item, "delivered")) == [False]
     assert len(puller.claim()) == 1
@@ -283,25 +285,25 @@ def test_replayed_claim_is_refused(puller: Puller) -> None:
     """The refusal reports the current claim number. Settlements can be repeated."""
     recorded = [puller.request(CLAIM, {}) for _ in range(2)]
     for each in recorded:
-        assert puller.mailer.site.ask(each).status == 200
-    puller.get_mail()
+        assert puller.publisher.site.ask(each).status == 200
+    puller.enqueue()
     for each in recorded:
-        answer = puller.mailer.site.ask(each)
+        answer = puller.publisher.site.ask(each)
         assert (answer.status, answer.reason, answer.document["highest"]) == (409, "claim_repeated", 2)
     [item] = puller.claim()
     settled = puller.request(SETTLE, {"items": [settlement(item, "delivered")]})
-    assert [puller.mailer.site.ask(settled).document["items"][0]["fenced"] for _ in range(2)] == [False, True]
+    assert [puller.publisher.site.ask(settled).document["items"][0]["fenced"] for _ in range(2)] == [False, True]
 
 
 def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
-    puller.get_mail()
+    puller.enqueue()
     statuses = [puller.ask(CLAIM, {"limit": 1}).status for _ in range(101)]
     assert statuses == [200] * 100 + [429]
-    puller.get_mail()
+    puller.enqueue()
     answer = puller.ask(CLAIM, {})
     assert (answer.reason, answer.headers["ratelimit-policy"]) == ("sync_rate_limited", '"sync";q=100;w=100000')
-    assert puller.mailer.shown(puller.get_mail()[0])["attempt"] == 0
-    assert new_puller(puller.mailer, "device-02").claim() == []
+    assert puller.publisher.shown(puller.enqueue()[0])["attempt"] == 0
+    assert new_puller(puller.publisher, "device-02").claim() == []
 
 
 @pytest.mark.parametrize(
@@ -324,7 +326,7 @@ def test_invalid_requests_are_refused(puller: Puller, path: str, document: dict[
 
 def test_largest_settlement_request_is_handled(puller: Puller) -> None:
     one = {"project": "a" * 63, "sequence": 2**53 - 1, "attempt": 2**31 - 1, "token": str(uuid4()), "verdict": "retry"}
-    puller.get_mail()
+    puller.enqueue()
     [item] = puller.claim()
     items = [one | {"retryAfterS": 86_400} for _ in range(99)]
     mine = settlement(item, "retry") | {"attempt": 2**31 - 1}
@@ -336,19 +338,19 @@ def test_largest_settlement_request_is_handled(puller: Puller) -> None:
 @pytest.mark.parametrize("path", [CLAIM, SETTLE])
 def test_pulling_requires_the_device_role(puller: Puller, path: str) -> None:
     for role in ("consumer", "sender", "operator"):
-        answer = puller.mailer.post(path, {}, credential=puller.mailer.credential(role))
+        answer = puller.publisher.post(path, {}, credential=puller.publisher.credential(role))
         assert (answer.status, answer.reason) == (403, "role_forbidden")
-    assert puller.mailer.site.ask(request("POST", path, b"{}", content_type=JSON)).status == 401
+    assert puller.publisher.site.ask(request("POST", path, b"{}", content_type=JSON)).status == 401
 
 
 def test_published_keys_exclude_revoked_and_removed_keys(puller: Puller) -> None:
-    mailer = puller.mailer
+    publisher = puller.publisher
     for state in ("retiring", "verify-only", "revoked", "removed"):
-        register(mailer.site.access, ed25519.generate(), mailer.tenant, state)
-    for credential in (puller.credential, mailer.credential("consumer"), mailer.sender):
-        answer = mailer.read("/v1/keys", credential=credential)
+        register(publisher.site.access, ed25519.generate(), publisher.tenant, state)
+    for credential in (puller.credential, publisher.credential("consumer"), publisher.sender):
+        answer = publisher.read("/v1/keys", credential=credential)
         assert [key["state"] for key in answer.document["keys"]] == ["active", "retiring", "verify-only"]
-    answer = mailer.read("/v1/keys", credential=mailer.credential("operator"))
+    answer = publisher.read("/v1/keys", credential=publisher.credential("operator"))
     assert (answer.status, answer.reason) == (403, "role_forbidden")
 
 
@@ -365,8 +367,8 @@ def lock_waits(access: Access) -> int:
 def test_senders_waiting_for_a_lock_leave_connections_for_other_tenants(
     puller: Puller, site: Site, folder: Path
 ) -> None:
-    other = new_puller(new_mailer(site, folder))
-    other.get_mail()
+    other = new_puller(new_publisher(site, folder))
+    other.enqueue()
     body = json.dumps(delivery(puller.name)).encode()
     with ExitStack() as clients:
         senders = [clients.enter_context(site.client()) for _ in range(8)]
@@ -374,7 +376,7 @@ def test_senders_waiting_for_a_lock_leave_connections_for_other_tenants(
             owner.execute("SELECT FROM destinations WHERE stream = %s FOR UPDATE", [puller.destination.stream])
             for each in senders:
                 fields = {"content_type": JSON, "idempotency_key": str(uuid4())}
-                each.send(request("POST", DELIVERIES, body, credential=puller.mailer.sender, **fields))
+                each.send(request("POST", DELIVERIES, body, credential=puller.publisher.sender, **fields))
             until(lambda: lock_waits(site.access) == 4)
             assert len(other.claim()) == 1
             assert lock_waits(site.access) <= 4
@@ -383,12 +385,12 @@ def test_senders_waiting_for_a_lock_leave_connections_for_other_tenants(
 
 def test_a_key_revoked_during_a_claim_gets_nothing(puller: Puller) -> None:
     """The delivery stays pending and keeps all its attempts."""
-    tenant = [puller.mailer.tenant]
-    with puller.mailer.site.client() as waiting, as_owner(puller.mailer.site.access) as owner:
+    tenant = [puller.publisher.tenant]
+    with puller.publisher.site.client() as waiting, as_owner(puller.publisher.site.access) as owner:
         waiting.send(puller.request(CLAIM, {"wait": 30}))
         until(lambda: owner.execute("SELECT FROM claim_numbers WHERE tenant = %s", tenant).rowcount)
         owner.execute("UPDATE keys SET state = 'revoked' WHERE tenant = %s", tenant)
-        puller.get_mail()
+        puller.enqueue()
         assert waiting.answer().reason == "key_revoked"
         left = owner.execute("SELECT token, attempt_limit - attempt FROM queue WHERE tenant = %s", tenant)
         assert left.fetchall() == [(None, 100)]

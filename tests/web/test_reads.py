@@ -81,9 +81,9 @@ def test_a_list_has_the_first_100_missing_ranges(site: Site, device: Device) -> 
 
 
 def test_stream_page_is_limited_to_2000_ranges() -> None:
-    holes = Cursor(highest=320, above=int("10" * 160, 2))
+    gaps = Cursor(highest=320, above=int("10" * 160, 2))
     streams = [
-        Stream(StreamKey("acme", number), "apollo", f"d{number}", retired=False, cursor=holes) for number in range(30)
+        Stream(StreamKey("acme", number), "apollo", f"d{number}", retired=False, cursor=gaps) for number in range(30)
     ]
     page = describe_page(streams, 30)
     assert [len(item.missing) for item in page.items] == [100] * 20 + [0] * 10

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from uuid import UUID
 
 LONGEST_S = 4.0
-"""How late an answer may come; longer than a lease, and than a push may take."""
+"""The longest delay of a response. It exceeds the lease and the push timeout."""
 BEHAVIOURS = ("hang", "late", "last", "cut", "half", "garbage", "endless", "302", "410", "429", "500")
 """The alternatives to a plain 204."""
 ACCEPTED = {"204", "late", "last", "endless"}
@@ -35,7 +35,7 @@ class Receivers:
     """The share of requests that do not get a plain 204."""
     responses: dict[UUID, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     came_at: dict[UUID, float] = field(default_factory=dict[UUID, float])
-    """When each came last, in seconds since 1970."""
+    """Each delivery's last arrival, in seconds since 1970."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Handle one connection."""

@@ -38,7 +38,7 @@ def make_destination(
     queued: int = 0,
     **options: Any,
 ) -> Destination:
-    """Create a destination with `queued` deliveries. `options` are those of `fill`."""
+    """Create a destination with `queued` deliveries. `options` are passed to `fill`."""
     scope = {"tenant": tenant, "project": project, "name": name, "mode": mode, "url": url if mode == "push" else None}
     with as_owner(access) as owner:
         owner.execute("INSERT INTO tenants VALUES (%(tenant)s) ON CONFLICT DO NOTHING", scope)
@@ -126,7 +126,7 @@ class FakeSender:
     ended: list[PushRequest] = field(default_factory=list[PushRequest])
     cancelled: list[PushRequest] = field(default_factory=list[PushRequest])
     now: Counter[str] = field(default_factory=Counter[str])
-    """What is on its way, by destination."""
+    """Requests in flight, by destination."""
     most: Counter[str] = field(default_factory=Counter[str])
 
     async def send(self, request: PushRequest) -> AttemptResult:

@@ -67,7 +67,7 @@ async def export(visit: Visit, query: EventQuery) -> Response:
 
 
 async def refusals_page(visit: Visit, query: EventQuery) -> Page:
-    """List the project's refused envelopes, and those that were refused before their project was known."""
+    """List the project's refused envelopes, including envelopes refused before their project was known."""
     query = structs.replace(query, outcome="refused", action=ENVELOPE)
     page = await visit.run(list_events, _of_tenant(query, PAGE_ROWS))
     rows = [event for event in reversed(page.items) if event.project in (None, visit.project)]

@@ -55,7 +55,7 @@ class DeliveryRow(Struct):
     next_attempt_at_ms: int | None
     cursor: str
     matches: bool | None
-    place: int
+    ordinal: int
     status: int | None
 
 
@@ -65,7 +65,7 @@ _PAGE: LiteralString = """
 SELECT * FROM (
     SELECT v.delivery, d.destination, w.sequence, v.idempotency_key, {state} AS state, coalesce(s.code, q.code) AS code,
            coalesce(s.attempt, q.attempt) AS attempt, coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
-           v.sealed_at AS created_at,
+           v.signed_at AS created_at,
            CASE WHEN d.disabled_at IS NULL AND q.stage = 'retry' AND isfinite(q.due_at) THEN q.due_at END
                AS next_attempt_at,
            concat_ws(':', (extract(epoch FROM w.at) * 1000000)::bigint, w.stream, w.sequence) AS cursor,
@@ -73,7 +73,7 @@ SELECT * FROM (
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
            AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
            AND (%(search)s::text IS NULL OR v.idempotency_key = %(search)s) AS matches,
-           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS place,
+           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS ordinal,
            CASE WHEN coalesce(s.code, q.code) LIKE 'status%%' THEN (
                SELECT CASE WHEN a.code = coalesce(s.code, q.code) THEN a.status END FROM attempts a
                WHERE a.tenant = %(tenant)s AND a.stream = w.stream AND a.sequence = w.sequence
@@ -85,7 +85,7 @@ SELECT * FROM (
     LEFT JOIN LATERAL (SELECT * FROM queue WHERE {same_delivery}) AS q ON true
     LEFT JOIN LATERAL (SELECT * FROM settlements WHERE {same_delivery}) AS s ON true
 ) AS scanned
-WHERE matches OR place = %(max_scanned)s LIMIT %(limit)s
+WHERE matches OR ordinal = %(max_scanned)s LIMIT %(limit)s
 """
 # See `delivery.queue` for why these lookups use BETWEEN.
 _SAME_STREAM: LiteralString = "tenant = %(tenant)s AND stream BETWEEN w.stream AND w.stream ORDER BY stream LIMIT 1"
@@ -97,7 +97,7 @@ stream = (
     SELECT stream FROM destinations WHERE (tenant, project, destination) = (%(tenant)s, %(project)s, %(destination)s)
 )
 """
-_ALL: LiteralString = "SELECT stream, sequence, sealed_at FROM deliveries WHERE tenant = %(tenant)s"
+_ALL: LiteralString = "SELECT stream, sequence, signed_at FROM deliveries WHERE tenant = %(tenant)s"
 _QUEUED: LiteralString = "SELECT stream, sequence, now() FROM queue WHERE tenant = %(tenant)s"
 _DEAD: LiteralString = """
 SELECT stream, sequence, settled_at FROM settlements WHERE tenant = %(tenant)s AND state = 'dead'
@@ -112,7 +112,7 @@ def _scan(query: DeliveryQuery) -> LiteralString:
         older = "(%(at)s, %(stream)s, %(sequence)s) ORDER BY 3 DESC, 1 DESC, 2 DESC"
         if query.state == "dead":
             return f"{_DEAD} AND project = %(project)s AND (settled_at, stream, sequence) < {older}"
-        return f"{_ALL} AND isfinite(sealed_at) AND (sealed_at, stream, sequence) < {older}"
+        return f"{_ALL} AND isfinite(signed_at) AND (signed_at, stream, sequence) < {older}"
     if query.search:
         return f"{_ALL} AND {_OF_DESTINATION} AND idempotency_key = %(search)s"
     if query.state == "dead":
@@ -136,7 +136,7 @@ async def search(visit: Visit, query: DeliveryQuery, limit: int) -> tuple[list[D
         max_scanned=MAX_SCANNED,
         limit=limit,
     )
-    has_more = rows and (len(rows) == limit or rows[-1].place == MAX_SCANNED)
+    has_more = rows and (len(rows) == limit or rows[-1].ordinal == MAX_SCANNED)
     return [row for row in rows if row.matches], rows[-1].cursor if has_more else None
 
 

@@ -211,7 +211,7 @@ class Ended(Result):
 
 @operation("POST", command="console logout [TENANT]", show="{ended} ended")
 async def end_sessions(operator: Operator, _: Request) -> Ended:
-    """End all sessions and unused links. With a tenant, end only those that are limited to it."""
+    """End all sessions and unused links. With a tenant, end only that tenant's sessions and links."""
     ended = await operator.execute("DELETE FROM console_sessions WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s")
     await operator.audit("console.logout", sessions=ended)
     return Ended(ended)

@@ -72,7 +72,7 @@ class _Progress(Struct):
 
 
 class CommandError(PostsealError):
-    """A command has not returned a value. The attributes are those of its CommandStatus."""
+    """A command has not returned a value. The attributes come from its CommandStatus."""
 
     def __init__(self, status: CommandStatus) -> None:
         super().__init__(status)

@@ -156,7 +156,7 @@ class Shares:
         self._semaphores = WeakValueDictionary[str, asyncio.Semaphore]()  # kept alive by holders and waiters
 
     @asynccontextmanager
-    async def place(self, tenant: str | None) -> AsyncGenerator[None]:
+    async def permit(self, tenant: str | None) -> AsyncGenerator[None]:
         """Hold one of the tenant's permits. None has no limit. Raises Unavailable after waiting `wait_s` seconds."""
         if tenant is None:
             yield
@@ -265,7 +265,7 @@ class Database:
         clock = asyncio.get_running_loop().time
         give_up_s = clock() + POOL_WAIT_S
         try:
-            async with self._shares.place(tenant):
+            async with self._shares.permit(tenant):
                 while True:
                     try:
                         async with self._borrow(give_up_s - clock()) as connection:

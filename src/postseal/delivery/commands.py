@@ -88,9 +88,9 @@ class _ResultEvent(Struct):
 # Replacing a command makes it expire. It counts as replaced if its successor came before its own expiry.
 READ: LiteralString = """
 SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {state} AS state,
-       coalesce(s.code, q.code) AS code, v.sealed_at AS created_at, v.expires_at, c.answered_at, c.result,
+       coalesce(s.code, q.code) AS code, v.signed_at AS created_at, v.expires_at, c.answered_at, c.result,
        (
-           SELECT n.sealed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
+           SELECT n.signed_at < coalesce(v.expires_at, 'infinity') FROM deliveries n
            WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1

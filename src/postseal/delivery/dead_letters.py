@@ -163,7 +163,7 @@ class DeadLetter(Result):
     code: str
     attempt: int
     attempt_limit: int
-    sealed_at_ms: int
+    signed_at_ms: int
     expires_at_ms: int | None
     dead_since_ms: int
 
@@ -205,7 +205,7 @@ def _filtered(template: LiteralString) -> dict[bool, LiteralString]:
 
 PAGE = _filtered("""
 SELECT s.tenant, s.project, v.delivery, d.destination, s.sequence, encode(v.event_identity, 'hex') AS event_identity,
-       s.code, s.attempt, s.attempt_limit, v.sealed_at, v.expires_at, s.settled_at AS dead_since,
+       s.code, s.attempt, s.attempt_limit, v.signed_at, v.expires_at, s.settled_at AS dead_since,
        concat_ws(':', s.tenant, s.project, (extract(epoch FROM s.settled_at) * 1000000)::bigint, s.stream, s.sequence)
            AS cursor
 FROM (SELECT s.* {filter} ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s) AS s
@@ -228,7 +228,7 @@ ORDER BY s.settled_at, s.stream, s.sequence
     checks_projects=True,
     command="dead-letter list [TENANT] [PROJECT]",
     paged=True,
-    show=project_table("delivery", "destination", "sequence", "code", "attempt", "sealedAtMs", "deadSinceMs"),
+    show=project_table("delivery", "destination", "sequence", "code", "attempt", "signedAtMs", "deadSinceMs"),
 )
 async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> DeadLetterList:
     """List dead letters by project, oldest first."""
@@ -275,8 +275,8 @@ WITH found AS MATERIALIZED (
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, stage, due_at, attempt, attempt_limit, expires_at, code,
                        schedule_attempt)
-    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at, n.sealed_at),
-           r.attempt, r.attempt + %(budget)s, least(v.expires_at, n.sealed_at), r.code, r.attempt
+    SELECT v.tenant, v.stream, v.sequence, r.mode, 'retry', least(clock_timestamp(), v.expires_at, n.signed_at),
+           r.attempt, r.attempt + %(budget)s, least(v.expires_at, n.signed_at), r.code, r.attempt
     FROM removed r
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
@@ -284,7 +284,7 @@ WITH found AS MATERIALIZED (
         ORDER BY v.sequence LIMIT 1
     ) AS v
     LEFT JOIN LATERAL (
-        SELECT n.sealed_at FROM deliveries n
+        SELECT n.signed_at FROM deliveries n
         WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
           AND n.sequence > v.sequence
         ORDER BY n.replace_key, n.sequence LIMIT 1

@@ -279,7 +279,7 @@ NAMED: LiteralString = """(
 SHOW: LiteralString = (
     """
 SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v.idempotency_key,
-       encode(v.event_identity, 'hex') AS event_identity, v.sealed_at AS created_at, v.expires_at, {state} AS state,
+       encode(v.event_identity, 'hex') AS event_identity, v.signed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit, NULL AS why, NULL AS attempts,
        CASE WHEN {state} = 'pending' THEN greatest(q.due_at, h.paused_until) END AS next_attempt_at,
@@ -471,7 +471,7 @@ class DeliveryList(Result):
 # the scan reaches its bound first, a last row without a delivery says where the next page starts.
 _PAGE: LiteralString = """
 WITH scanned AS MATERIALIZED (
-    SELECT d.tenant, d.stream, d.destination, d.disabled_at, w.sequence, coalesce(w.sequence, d.since) AS place
+    SELECT d.tenant, d.stream, d.destination, d.disabled_at, w.sequence, coalesce(w.sequence, d.since) AS scan_position
     FROM (
         SELECT d.*, CASE WHEN d.destination = %(after)s THEN %(since)s::bigint ELSE 0 END AS since
         FROM destinations d
@@ -482,8 +482,8 @@ WITH scanned AS MATERIALIZED (
     LEFT JOIN LATERAL ({walk}) AS w ON true
     LIMIT %(max_scanned)s
 )
-SELECT v.delivery, l.destination, l.place AS sequence, v.idempotency_key,
-       encode(v.event_identity, 'hex') AS event_identity, v.sealed_at AS created_at, v.expires_at, {state} AS state,
+SELECT v.delivery, l.destination, l.scan_position AS sequence, v.idempotency_key,
+       encode(v.event_identity, 'hex') AS event_identity, v.signed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
        CASE WHEN {state} = 'pending' AND l.disabled_at IS NULL THEN q.due_at END AS next_attempt_at, s.settled_at
@@ -499,7 +499,7 @@ CROSS JOIN LATERAL (
 ) AS v
 WHERE %(state)s::text IS NULL OR {state} = %(state)s
 UNION ALL
-SELECT NULL, l.destination, l.place, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+SELECT NULL, l.destination, l.scan_position, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM (SELECT * FROM scanned OFFSET %(max_scanned)s - 1) AS l
 LIMIT %(rows)s
 """.replace("{state}", _STATE)

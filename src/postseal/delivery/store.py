@@ -1,7 +1,7 @@
 """Appending to the streams of destinations: lock them, find existing deliveries, and insert signed deliveries.
 
-Destinations are locked first and in stream order. The inserted rows cannot conflict with those of another transaction,
-so the transaction waits for no further lock, except those of the queued deliveries that it replaces.
+Destinations are locked first and in stream order. The inserted rows cannot conflict with another transaction's rows,
+so the transaction waits for no further lock, except on the queued deliveries that it replaces.
 """
 
 from collections.abc import Collection, Sequence
@@ -252,7 +252,7 @@ async def find_existing(
 INSERT_DELIVERIES: LiteralString = """
 WITH inserted AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
-                            event_identity, keyid, sealed_at, expires_at, replace_key)
+                            event_identity, keyid, signed_at, expires_at, replace_key)
     SELECT %(tenant)s, n.stream, n.sequence, n.delivery, n.event_id, n.idempotency_key, n.content_hash,
            n.event_identity, n.keyid, clock_timestamp(), n.expires_at, n.replace_key
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(delivery)s::uuid[], %(event_id)s::uuid[],

@@ -64,7 +64,7 @@ _log: FilteringBoundLogger = structlog.get_logger("postseal.worker")
 
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
-    """A worker's limits and timeouts. The defaults match those of the settings."""
+    """A worker's limits and timeouts. The defaults match the settings."""
 
     max_batches: int = 4
     lease_s: float = 60.0
@@ -523,7 +523,7 @@ def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> Claim
 
 
 def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: Claimed) -> Sequence[Due]:
-    """List the destinations that got no permits, then those that reached a limit."""
+    """List the destinations that got no permits, then the destinations that reached a limit."""
     if claimed.ended:
         return dues  # Ended deliveries used up part of the limits.
     if sum(len(lease.payload) for lease in claimed.leases) >= queue.CLAIM_BYTES["push"]:

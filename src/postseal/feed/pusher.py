@@ -198,13 +198,13 @@ SELECT tenant, stream, is_failing
 FROM (
     SELECT tenant, w.stream, w.failures > 0 AS is_failing, w.claimed_at, is_due,
            max(w.claimed_at) OVER (PARTITION BY tenant) AS tenant_claimed_at,
-           row_number() OVER (PARTITION BY tenant, is_due, w.failures > 0 ORDER BY w.claimed_at) AS place
+           row_number() OVER (PARTITION BY tenant, is_due, w.failures > 0 ORDER BY w.claimed_at) AS ordinal
     FROM webhooks w
     JOIN subscription_cursors c USING (tenant, project, subscription)
     JOIN feeds f USING (tenant, project)
     CROSS JOIN LATERAL (SELECT {is_due}) AS d (is_due)
 ) AS ranked
-WHERE is_due AND place <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
+WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
 ORDER BY tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
 

@@ -256,7 +256,7 @@ async def create_subscription(operator: Operator, request: NewSubscription) -> S
 
 
 class SubscriptionQuery(Request):
-    """The subscriptions of a project, or without a project those of the tenant."""
+    """The subscriptions of a project, or of the whole tenant."""
 
     project: ProjectFilter = None
 

@@ -1,6 +1,6 @@
 """Webhooks: subscriptions that the service pushes to a URL. `pusher` sends the batches.
 
-A webhook is its subscription's only reader. Its secrets are stored and rotated like those of a destination.
+A webhook is its subscription's only reader. Its secrets are stored and rotated like a destination's secrets.
 """
 
 from typing import Annotated, Final, Literal, LiteralString

@@ -291,7 +291,7 @@ class SenderEndpoints:
         """Send one command to many devices."""
         caller, project, body = request.caller, _require_project(request), request.body
         devices = None if body.devices == "all" else body.devices
-        async with self._batches.place(caller.tenant):
+        async with self._batches.permit(caller.tenant):
             parsed = self._parse(caller, body, _require_key(request))
             result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)
         self._service.authenticator.charge_caller(caller, result.devices // DEVICES_PER_PERMIT)
@@ -349,7 +349,7 @@ class SenderEndpoints:
         caller = request.caller
         valid: dict[int, DeliveryRequest] = {}
         refusals: dict[int, Refusal] = {}
-        async with self._batches.place(caller.tenant):
+        async with self._batches.permit(caller.tenant):
             time_slice = TimeSlice(caller.tenant)
             await time_slice.begin()
             for index, item in enumerate(items):

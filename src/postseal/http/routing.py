@@ -106,7 +106,7 @@ class Route:
     responses: Mapping[int, tuple[Content, ...]] = field(default_factory=dict[int, tuple[Content, ...]])
     """Successful responses by status."""
     reasons: tuple[Reason, ...] = ()
-    """Refusals other than those that follow from having a credential, a path parameter or a body."""
+    """Additional refusals. The refusals for credentials, path parameters and bodies are implied."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -261,7 +261,7 @@ _RELEASE_SAVEPOINT = Statement("RELEASE probe")
 
 
 class StalledFeeds:
-    """Finds the feeds that a group must not wait for, such as those that a frozen process has locked.
+    """Finds the feeds that a group must not wait for, such as feeds locked by a frozen process.
 
     A feed that several processes append to is almost always locked too, but its head advances.
     """
@@ -270,7 +270,7 @@ class StalledFeeds:
         self._locked_heads: dict[FeedKey, int] = {}
 
     async def find(self, connection: Connection, feeds: Collection[FeedKey]) -> set[FeedKey]:
-        """Return the locked feeds, except those that were locked at an earlier head last time. Needs a transaction."""
+        """Return the locked feeds, except feeds whose head has advanced since the last call. Needs a transaction."""
         read = _READ_LOCKED_FEEDS(
             tenants=arrays.texts([feed.tenant for feed in feeds]),
             projects=arrays.texts([feed.project for feed in feeds]),

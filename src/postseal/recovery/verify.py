@@ -60,8 +60,8 @@ class Violation:
 
     def __str__(self) -> str:
         names = (self.tenant, self.project, self.producer or self.destination, self.sequence)
-        place = " ".join(str(name) for name in names if name is not None)
-        return f"{self.invariant}: {place}: {self.detail}" if place else f"{self.invariant}: {self.detail}"
+        location = " ".join(str(name) for name in names if name is not None)
+        return f"{self.invariant}: {location}: {self.detail}" if location else f"{self.invariant}: {self.detail}"
 
 
 @dataclass(slots=True)
@@ -196,20 +196,20 @@ class _Claims(Struct, rename="camel"):
 
 
 def _check_payload(stored: _Stored, report: Report, signatures: Signatures) -> None:
-    place = (stored.tenant, stored.project, stored.producer, stored.destination, stored.sequence)
+    location = (stored.tenant, stored.project, stored.producer, stored.destination, stored.sequence)
     signed = pae(PAYLOAD_TYPE, stored.payload)
     identity = hashlib.sha256(signed).digest()
     if identity != stored.event_identity:
         detail = f"stored as {stored.event_identity.hex()}, but hashes to {identity.hex()}"
-        report.add(Violation(Invariant.EVENT_IDENTITY_WRONG, *place, detail))
+        report.add(Violation(Invariant.EVENT_IDENTITY_WRONG, *location, detail))
     for detail in _compare_claims(stored):
-        report.add(Violation(Invariant.CONTENT_WRONG, *place, detail))
+        report.add(Violation(Invariant.CONTENT_WRONG, *location, detail))
     is_sampled = signatures == "sample" and random.randrange(SAMPLE_ONE_IN) == 0  # noqa: S311 - not a secret
     # A missing key is already reported as key_unknown.
     if stored.public_key is not None and (signatures == "all" or is_sampled):
         report.signatures += 1
         if not ed25519.verify(stored.public_key, signed, stored.signature):
-            report.add(Violation(Invariant.SIGNATURE_WRONG, *place, "the signature is invalid"))
+            report.add(Violation(Invariant.SIGNATURE_WRONG, *location, "the signature is invalid"))
 
 
 def _compare_claims(stored: _Stored) -> Generator[str]:

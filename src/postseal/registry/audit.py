@@ -86,7 +86,7 @@ class Event(Result):
 
 class _ScannedEvent(Event):
     matches: bool | None
-    place: int
+    ordinal: int
 
 
 class EventPage(Result):
@@ -103,9 +103,9 @@ class EventPage(Result):
 # The last scanned event is returned even if it does not match, to say where the next page begins.
 _PAGE: LiteralString = """
 SELECT id, at, project, account, device, action, outcome, reason, encode(event_identity, 'hex') AS event_identity,
-       undecodable, occurrences, detail, correlation_id, matches, place
+       undecodable, occurrences, detail, correlation_id, matches, ordinal
 FROM (
-    SELECT *, row_number() OVER (ORDER BY {order}) AS place,
+    SELECT *, row_number() OVER (ORDER BY {order}) AS ordinal,
            (%(project)s::text IS NULL OR project = %(project)s)
            AND (%(covers_tenant)s OR project = ANY(%(allowed_projects)s::text[]))
            AND (%(reason)s::text IS NULL OR reason = %(reason)s)
@@ -118,7 +118,7 @@ FROM (
     WHERE tenant = %(tenant)s AND {bound}
     ORDER BY {order} LIMIT %(max_scanned)s
 ) AS scanned
-WHERE matches OR place = %(max_scanned)s
+WHERE matches OR ordinal = %(max_scanned)s
 ORDER BY {order} LIMIT %(limit)s
 """
 
@@ -156,5 +156,5 @@ async def list_events(operator: Operator, request: EventQuery) -> EventPage:
         max_scanned=MAX_SCANNED,
     )
     events = [Event(*structs.astuple(row)[: len(Event.__struct_fields__)]) for row in rows if row.matches]
-    has_more = rows and (len(rows) == request.limit or rows[-1].place == MAX_SCANNED)
+    has_more = rows and (len(rows) == request.limit or rows[-1].ordinal == MAX_SCANNED)
     return EventPage(events if is_forward else events[::-1], rows[-1].id if has_more else None)

@@ -1,6 +1,6 @@
 """Authentication and rate limits of callers (protocol section 4, checks 0 and 1), and devices' request signatures.
 
-The peer limit counts only credentials that were not valid within the last day, and refunds those that prove valid. So
+The peer limit counts only credentials that were not valid within the last day, and refunds each that proves valid. So
 neither a fleet nor one bad host locks out other callers behind the same address. A peer over its limit is delayed
 first, and refused only if too many of its requests wait.
 

@@ -163,7 +163,7 @@ ORDER BY created_at, credential_id LIMIT %(limit)s
     columns=("credentialId", "role", "account", "device", "projects", "state", "createdAtMs", "expiresAtMs"),
 )
 async def list_credentials(operator: Operator, request: CredentialQuery) -> CredentialList:
-    """List credentials, including those of devices."""
+    """List credentials, including device credentials."""
     if request.device:
         await require_visible(operator, request.device)
     items = await operator.fetch(Credential, LIST, request)

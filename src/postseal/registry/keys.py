@@ -154,13 +154,13 @@ class ListedKey(Result):
     changed_at_ms: int
     accept_until_ms: int | None
     free_at_ms: int | None
-    obstacles: list[str]
+    blockers: list[str]
 
 
 class DeviceKey(ListedKey):
     """A device's key. `acceptUntilMs` is null unless it is retiring. `lastAcceptedAtMs` is updated once a minute.
 
-    `obstacles` lists why the key cannot be removed: `active`, `retiring`, `window` (used too recently), `payload`
+    `blockers` lists why the key cannot be removed: `active`, `retiring`, `window` (used too recently), `payload`
     (its payloads are retained), `holes` (one of its streams has gaps) or `on-hold` (a legal hold). They end at
     `freeAtMs`, which is null if there are none or their end is unknown.
     """
@@ -207,7 +207,7 @@ def listed_fields(key: StoredKey, blockers: list[Blocker]) -> dict[str, Any]:
         "changed_at_ms": _ms(key.changed_at),
         "accept_until_ms": _ms(key.accept_until),
         "free_at_ms": _ms(rules.free_at(blockers)),
-        "obstacles": sorted({blocker.kind for blocker in blockers}),
+        "blockers": sorted({blocker.kind for blocker in blockers}),
     }
 
 
@@ -217,9 +217,9 @@ def key_table(keys: Document, columns: Sequence[str] = ("device", "state", "age"
     for key in keys["items"]:
         units = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
         age = next((f"{key['ageS'] // length}{unit}" for unit, length in units if key["ageS"] >= length), "0s")
-        is_removable = not key["obstacles"] and key["state"] != KeyState.REMOVED
+        is_removable = not key["blockers"] and key["state"] != KeyState.REMOVED
         rows.append(key | {"age": age, "removable": "now" if is_removable else _time(key["freeAtMs"])})
-    return Table(rows, ("keyid", *columns, "removable", "obstacles", "registeredAtMs"))
+    return Table(rows, ("keyid", *columns, "removable", "blockers", "registeredAtMs"))
 
 
 @operation(
@@ -306,7 +306,7 @@ async def register_key(operator: Operator, request: NewKey) -> AddedKey:
     if (await devices.lock_with_streams(operator, device)).retired:
         raise AdminError(Reason.CONFLICT, f"device {device!r} is retired: enrol a new one")
     if await count(connection, tenant, device) >= MAX_KEYS:
-        raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke those that are not needed")
+        raise AdminError(Reason.CONFLICT, f"device {device!r} has {MAX_KEYS} keys: revoke an unused key")
     retiring = {} if overlap_s is None else await start_retiring(connection, tenant, device, overlap_s=overlap_s)
     is_signing_key = await operator.execute(SIGNING_KEYS + BY_ID, keyid=keyid)
     if is_signing_key or not await insert_if_new(connection, tenant, device, public_key):
@@ -389,7 +389,7 @@ async def revoke_key(operator: Operator, request: KeyName) -> None:
 async def remove_key(operator: Operator, request: KeyName) -> None:
     """Remove a key that is no longer needed. Its envelopes become `key_unknown`. The public key stays stored."""
     key = await _lock_key(operator, request.keyid)
-    if blockers := (await check_removal.function(operator, request)).obstacles:
+    if blockers := (await check_removal.function(operator, request)).blockers:
         reasons = "; ".join(blocker.message for blocker in blockers)
         raise AdminError(Reason.CONFLICT, f"the key cannot be removed yet: {reasons}")
     await _transition(operator, key, "remove", KeyState.REMOVED)
@@ -439,7 +439,7 @@ class RemovalCheck(Result):
     """The blockers of a removal, and when the last one ends, if that is known."""
 
     free_at_ms: int | None
-    obstacles: list[RemovalBlocker]
+    blockers: list[RemovalBlocker]
 
 
 MESSAGES = {
@@ -459,7 +459,7 @@ JOIN streams s ON s.tenant = u.tenant AND s.stream = u.stream
 WHERE u.tenant = %(tenant)s AND u.keyid = ANY(%(keyids)s)
 ORDER BY u.keyid, s.project
 """
-# `sealed_at` rises with a destination's sequence, so the scan can stop at the first envelope that was signed after
+# `signed_at` rises with a destination's sequence, so the scan can stop at the first envelope that was signed after
 # the key had ended.
 FIND_RETAINED: LiteralString = """
 SELECT d.project, d.destination
@@ -470,7 +470,7 @@ CROSS JOIN LATERAL (
     JOIN deliveries v ON v.tenant = p.tenant AND v.stream = p.stream AND v.sequence = p.sequence
     WHERE p.tenant = d.tenant AND p.stream = d.stream
       AND (p.expires_at IS NULL OR clock_timestamp() < p.expires_at)
-      AND (v.keyid = %(keyid)s OR v.sealed_at > %(ended_at)s::timestamptz + interval '1 minute')
+      AND (v.keyid = %(keyid)s OR v.signed_at > %(ended_at)s::timestamptz + interval '1 minute')
     ORDER BY p.sequence LIMIT 1
 ) AS first
 WHERE d.tenant = %(tenant)s AND first.keyid = %(keyid)s
@@ -479,10 +479,10 @@ ORDER BY d.project, d.destination LIMIT 20
 
 
 def _show_check(check: Document) -> View:
-    if not check["obstacles"]:
+    if not check["blockers"]:
         return f"key {check['keyid']} can be removed now"
     when = f"until {_time(check['freeAtMs'])}" if check["freeAtMs"] else "yet"
-    return [f"key {check['keyid']} cannot be removed {when}:", *(f"  {each['message']}" for each in check["obstacles"])]
+    return [f"key {check['keyid']} cannot be removed {when}:", *(f"  {each['message']}" for each in check["blockers"])]
 
 
 @operation("GET", command="key remove TENANT KEYID --dry-run", show=_show_check)
@@ -496,12 +496,12 @@ async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
     check = RemovalCheck(_ms(rules.free_at(blockers)), [])
     for blocker in blockers:
         message = MESSAGES[blocker.kind].format(place=blocker.place, until=_time(_ms(blocker.until)))
-        check.obstacles.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
+        check.blockers.append(RemovalBlocker(blocker.kind, blocker.place, _ms(blocker.until), message))
     return check
 
 
 def find_blockers(operator: Operator, key: StoredKey, uses: Sequence[Use] = (), *, on_hold: bool) -> list[Blocker]:
-    """Return the blockers of a removal, except those of `find_retained`."""
+    """Return the blockers of a removal. `find_retained` adds retained deliveries."""
     last_used_at = max((use.last_at for use in uses), default=None) if key.device else key.ended_at
     on_hold = on_hold and (key.device is None or bool(uses))  # An unused device key verifies no retained payload.
     window, now = timedelta(seconds=operator.settings.key_window_s), key.read_at

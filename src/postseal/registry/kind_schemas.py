@@ -290,8 +290,8 @@ def compile_kind(name: str, schema: dict[str, Any]) -> Kind:
             validator.validate(data)
         except ValidationError as error:
             # The path is safe to show: an unknown member is reported at its parent, so all names come from the schema.
-            place = ".".join(("$.data", *map(str, error.instance_path)))
-            return f"{place} {_describe_violation(error)}"
+            location = ".".join(("$.data", *map(str, error.instance_path)))
+            return f"{location} {_describe_violation(error)}"
         except ValueError:  # The data is nested deeper than any closed schema allows.
             return "$.data is nested too deep"
         return None
@@ -360,5 +360,5 @@ def _infer(values: list[Any]) -> dict[str, Any]:
     if "bool" in by_type:
         branches.append({"type": "boolean"})
     if "NoneType" in by_type:
-        branches.append({"type": "null"})  # The check refuses this, and names the place.
+        branches.append({"type": "null"})  # The check refuses this, and names the location.
     return branches[0] if len(branches) == 1 else {"anyOf": branches}

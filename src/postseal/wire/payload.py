@@ -379,19 +379,19 @@ def _refusal(payload: bytes, detail: str) -> Refused:
 
 def _describe_error(error: Exception) -> str:
     """Describe a decoding error without quoting values or unknown member names."""
-    place, text = _error_path(error), str(error)
-    if place == "$.data.kind":
-        return f"{place} is not a known kind"
+    location, text = _error_path(error), str(error)
+    if location == "$.data.kind":
+        return f"{location} is not a known kind"
     if text.startswith("Object contains unknown field "):
-        return f"{place} has an unknown member"
+        return f"{location} has an unknown member"
     if absent := re.match(r"Object missing required field `([A-Za-z]+)`", text):
-        return f"{place} has no {absent[1]}"
+        return f"{location} has no {absent[1]}"
     if text.startswith("Invalid enum value "):
-        return f"{place} is not one of the allowed values"
+        return f"{location} is not one of the allowed values"
     # These messages give the rule and the type of the value, never the value.
     rule = plain_rule(text)
     suffix = f": {rule}" if rule.startswith("expected ") else ""
-    return f"{place} is invalid{suffix}"
+    return f"{location} is invalid{suffix}"
 
 
 def _error_path(error: Exception) -> str:

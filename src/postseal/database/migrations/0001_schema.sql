@@ -672,7 +672,7 @@ CREATE TABLE deliveries (
     content_hash    bytea NOT NULL CHECK (octet_length(content_hash) = 32),
     event_identity  bytea NOT NULL CHECK (octet_length(event_identity) = 32),
     keyid           text COLLATE "C" NOT NULL,
-    sealed_at       timestamptz NOT NULL,
+    signed_at       timestamptz NOT NULL,
     -- Set by the sender. It still applies after a redrive.
     expires_at      timestamptz,
     -- The next delivery with the same key makes this one expire in the queue.
@@ -684,7 +684,7 @@ CREATE TABLE deliveries (
 CREATE INDEX deliveries_by_replace_key ON deliveries (tenant, stream, replace_key, sequence)
     WHERE replace_key IS NOT NULL;
 -- For the console. The condition is always true, and keeps all other statements from using this index.
-CREATE INDEX deliveries_by_time ON deliveries (tenant, sealed_at, stream, sequence) WHERE isfinite(sealed_at);
+CREATE INDEX deliveries_by_time ON deliveries (tenant, signed_at, stream, sequence) WHERE isfinite(signed_at);
 ALTER TABLE deliveries ADD PRIMARY KEY (tenant, stream, sequence);
 GRANT SELECT ON deliveries TO {prefix}_admin;
 GRANT SELECT, INSERT ON deliveries TO {prefix}_delivery;
@@ -733,7 +733,7 @@ BEGIN
         )
         ORDER BY f.first DESC LIMIT 1
     ) THEN
-        SELECT v.sealed_at INTO answered_at FROM deliveries v
+        SELECT v.signed_at INTO answered_at FROM deliveries v
         WHERE v.tenant = wanted_tenant AND v.stream = wanted_stream AND v.sequence = wanted_sequence;
     END IF;
 END $$;
