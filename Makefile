@@ -1,4 +1,4 @@
-# Every target makes the environment that it needs from the hashed lock files; nothing is installed by hand.
+# Each target installs its dependencies from the hashed lock files.
 
 PYTHON ?= python3
 VENV := .venv
@@ -13,9 +13,9 @@ WORKERS ?= 3
 help: ## this list
 	@sed -nE 's/^([a-z-]+):.*## (.*)/make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
 
-install: $(VENV)/.server ## make the environment with postseal alone
+install: $(VENV)/.server ## install postseal into .venv
 
-setup: $(VENV)/.dev ## the same with all tools for development
+setup: $(VENV)/.dev ## also install the development tools
 
 $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
@@ -29,13 +29,13 @@ $(VENV)/.dev: requirements/dev.txt $(VENV)/.server
 	$(PIP) install --require-hashes -r requirements/dev.txt
 	@touch $@
 
-demo: $(VENV)/.server ## start everything and send real signed envelopes (ARGS=--once ends by itself)
+demo: $(VENV)/.server ## start everything and send real signed envelopes (ARGS=--once exits afterwards)
 	@$(BIN)/postseal demo $(ARGS)
 
-test: $(VENV)/.dev ## run the tests, with a seeded part of the long campaigns
+test: $(VENV)/.dev ## run the tests, except the long ones
 	$(BIN)/pytest -n $(WORKERS) -m "not soak" $(ARGS)
 
-soak: $(VENV)/.dev ## run the rest of the long campaigns
+soak: $(VENV)/.dev ## run the long tests
 	$(BIN)/pytest -m soak --timeout 3600 $(ARGS)
 
 check: $(VENV)/.dev ## lint, format, types, import contracts
@@ -44,7 +44,7 @@ check: $(VENV)/.dev ## lint, format, types, import contracts
 	$(BIN)/basedpyright
 	$(BIN)/lint-imports
 
-bench: $(VENV)/.dev ## measure ingest beside pgbench and print the ratios
+bench: $(VENV)/.dev ## compare ingest with pgbench
 	$(BIN)/python -m bench.ingest $(ARGS)
 
 bench-feed: $(VENV)/.dev ## measure a reader that follows 10,000 devices
@@ -56,25 +56,25 @@ bench-large: $(VENV)/.dev ## measure ingest with ten million identities, with ga
 bench-growing: $(VENV)/.dev ## measure bytes per event, archiving, and the move of a tenant
 	$(BIN)/python -m bench.growing $(ARGS)
 
-bench-fleet: $(VENV)/.dev ## measure device lists and alerts beside 100,000 devices
+bench-fleet: $(VENV)/.dev ## measure device lists and alerts with 100,000 devices
 	$(BIN)/python -m bench.fleet
 
 bench-sweep: $(VENV)/.dev ## measure acknowledgements while a million expired payloads are deleted
 	$(BIN)/python -m bench.sweep $(ARGS)
 
-bench-console: $(VENV)/.dev ## time the console's pages beside ten million events (ARGS="--scale 0.01" for fewer)
+bench-console: $(VENV)/.dev ## time the console's pages with ten million events (ARGS="--scale 0.01" for fewer)
 	$(BIN)/python -m bench.console $(ARGS)
 
-bench-device: $(VENV)/.dev ## measure sending and syncing on the device's side
+bench-device: $(VENV)/.dev ## measure sending and syncing on a device
 	$(BIN)/python -m bench.device $(ARGS)
 
 bench-enqueue: $(VENV)/.dev ## measure enqueueing over HTTP: one by one, in batches, and to 10,000 devices
 	$(BIN)/python -m bench.enqueue
 
-bench-parts: $(VENV)/.dev ## time each step of one envelope alone
+bench-parts: $(VENV)/.dev ## time each step of ingest separately
 	$(BIN)/python -m bench.parts
 
-bench-outbox: $(VENV)/.dev ## measure sending beside other queues on PostgreSQL, which it installs (needs npm)
+bench-outbox: $(VENV)/.dev ## install other PostgreSQL queues and compare deliveries with them (needs npm)
 	$(BIN)/python -m bench.outbox $(ARGS)
 
 ha: $(VENV)/.server build/patroni/.installed ## inject faults into a Patroni cluster (needs etcd and caddy)
@@ -96,7 +96,7 @@ dist-files: $(VENV)/.dev ## build the wheel, the sdist and the files for a serve
 	cp requirements/server.txt dist/requirements.txt
 	cd deploy && cp -R install bin postseal.toml systemd monitoring Caddyfile nginx.conf compose.yaml ../dist
 
-dist: dist-files build/tools $(filter build/%,$(BASE)) ## the same with the image and the Helm chart (needs root)
+dist: dist-files build/tools $(filter build/%,$(BASE)) ## also build the image and the Helm chart (needs root)
 	build/tools/bin/helm package deploy/helm --destination dist
 	deploy/build-image $(VERSION) $(BASE)
 	cd dist && find * -type f ! -name SHA256SUMS | sort | xargs sha256sum > SHA256SUMS
@@ -120,7 +120,7 @@ build/debian:
 	cd $@.new && rm -rf var/cache/apt/* var/lib/apt/lists/* usr/share/locale/* etc/hostname etc/resolv.conf
 	mv $@.new $@
 
-lock: $(VENV)/.dev ## renew the lock files (exact versions and hashes, no addresses)
+lock: $(VENV)/.dev ## update the lock files (exact versions and hashes, no addresses)
 	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --group build -o requirements/server.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --group dev -o requirements/dev.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) -o bench/peers/requirements.txt bench/peers/requirements.in

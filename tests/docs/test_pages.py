@@ -2,6 +2,7 @@
 
 import base64
 import re
+import tomllib
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from functools import cache
@@ -67,6 +68,13 @@ def test_nothing_advises_installing_from_a_package_index():
     """The package is not published, so its name could install someone else's code."""
     text = SOURCES + "".join(page.read_text() for page in tables.PAGES)
     assert re.findall(r"(?i)install\s+['`]?postseal\[|pip install ['`]?postseal", text) == []
+
+
+def test_the_package_description_has_no_relative_links_and_only_the_readmes_tested_code():
+    text = tomllib.loads((tables.ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
+    assert [link for link in LINK.findall(text) if not link.startswith("https://")] == []
+    readme = (tables.ROOT / "README.md").read_text()
+    assert [code for code in re.findall(r"```python.*?```", text, re.DOTALL) if code not in readme] == []
 
 
 def test_every_page_is_linked():
