@@ -59,7 +59,7 @@ def large(found: Results) -> str:
     """What `make bench-large` measured."""
     pairs = (
         ("ten thousand identities", "small", f"{found['identities']:,} identities", "large"),
-        ("no gaps", "no_holes", "every second sequence missing", "holes"),
+        ("no gaps", "no_gaps", "every second sequence missing", "gaps"),
         ("sixteen streams", "many", "one hot stream", "one"),
     )
     return (

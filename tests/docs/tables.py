@@ -16,7 +16,7 @@ SETTINGS_HEAD = "| setting | default | allowed | meaning |\n|---|---|---|---|\n"
 
 
 def rows(page: str) -> Iterator[list[str]]:
-    """The cells of each row of the page's tables, without their code marks; heads and rules left out."""
+    """Return the cells of all table rows, without backticks, headers or separators."""
     for line in page.splitlines():
         if line.startswith("| `"):
             yield [cell.strip().strip("`") for cell in line.strip("|").split(" | ")]

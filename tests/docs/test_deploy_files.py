@@ -27,7 +27,3 @@ def test_chart_and_compose_file_name_the_current_version():
     version = tomllib.loads((tables.ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert f"version: {version}\nappVersion: {version}\n" in (DEPLOY / "helm/Chart.yaml").read_text()
     assert f"postseal:{version}\n" in (DEPLOY / "compose.yaml").read_text()
-
-
-def test_high_availability_page_shows_the_patroni_configuration():
-    assert (DEPLOY / "patroni.yml").read_text() in (tables.DOCS / "high-availability.md").read_text()

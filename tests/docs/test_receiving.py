@@ -1,4 +1,4 @@
-"""The receiver and puller examples in docs/receiving.md accept and reject the right deliveries."""
+"""The receiver and puller in examples/receiver accept and reject the right deliveries."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 
 import pytest
 import tables
-from programs import line_of, of_deployment, program, running, serving
+from programs import line_of, of_deployment, running, serving
 
 from fleet import as_owner, enrol, issue
 from outgoing import decision, new_destination, signing_key
@@ -28,6 +28,7 @@ from postseal.wire import ed25519
 from postseal.wire.envelope import canonical_json, sign_payload, wrap
 from until import until
 
+EXAMPLE = tables.ROOT / "examples" / "receiver"
 SEED = bytes(range(32))
 ROUTE = {"tenant": "acme", "project": "apollo", "producer": "controlplane", "audience": "orders"}
 SECRETS = {Scheme.V1: make_secret(Scheme.V1), Scheme.V1A: make_secret(Scheme.V1A)}
@@ -92,7 +93,7 @@ def settings(scheme: Scheme, folder: Path, store: Path | None = None) -> dict[st
 
 @pytest.mark.parametrize("scheme", Scheme)
 def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, tmp_path: Path):
-    file = program("receiving.md", "receiver.py", tmp_path)
+    file = EXAMPLE / "receiver.py"
     with running([sys.executable, file], settings(scheme, tmp_path), tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
         pusher = Pusher(f"http://127.0.0.1:{port}/hook", [SECRETS[scheme]])
@@ -134,7 +135,7 @@ def test_the_receiver_deduplicates_and_verifies_both_signatures(scheme: Scheme, 
 
 
 def test_a_full_receiver_gets_the_delay_it_requests(tmp_path: Path):
-    file = program("receiving.md", "receiver.py", tmp_path)
+    file = EXAMPLE / "receiver.py"
     environment = settings(Scheme.V1, tmp_path, tmp_path / "nowhere" / "store.db")
     with running([sys.executable, file], environment, tmp_path) as receiver:
         port = line_of(receiver).removeprefix("listens on port ")
@@ -157,8 +158,7 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
     new_destination(access, device.name, mode="pull")
     signing_key(access, tmp_path / "signing")
     sender = issue(access, "acme", None, ["apollo"], "sender").reveal()
-    program("receiving.md", "receiver.py", tmp_path)
-    file = program("receiving.md", "puller.py", tmp_path)
+    file = EXAMPLE / "puller.py"
     deployment = of_deployment(access, tmp_path)
     with serving(deployment, tmp_path) as url:
         for _ in range(2):
@@ -190,19 +190,13 @@ def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
 
 def spoil(store: Path, audience: str, sequence: int) -> None:
     """Simulate a different event with the same sequence."""
-    table = (tables.DOCS / "receiving.md").read_text().split('TABLE = """')[1].split('"""')[0]
+    table = (EXAMPLE / "receiver.py").read_text().split('TABLE = """')[1].split('"""')[0]
     connection = sqlite3.connect(store)
     with connection:
         connection.execute(table)
-        place = ("acme", "apollo", audience, sequence)
-        connection.execute("INSERT INTO received VALUES (?, ?, ?, ?, 'another', '{}')", place)
+        key = ("acme", "apollo", audience, sequence)
+        connection.execute("INSERT INTO received VALUES (?, ?, ?, ?, 'another', '{}')", key)
     connection.close()
-
-
-def test_every_block_is_run():
-    page = (tables.DOCS / "receiving.md").read_text()
-    marked = page.count("<!-- part: receiver.py -->\n```python\n") + page.count("<!-- part: puller.py -->\n```python\n")
-    assert page.count("```python\n") == marked
 
 
 def test_the_section_7_request_vector_is_consistent():

@@ -1,0 +1,170 @@
+"""Verifies pushed deliveries and stores each once. Needs `pynacl` and `standardwebhooks`.
+
+Set SECRET or PUBLIC_KEY, KEYS (a JWK Set file), STORE (an SQLite file), TENANT, PROJECT and AUDIENCE.
+"""
+
+import base64
+import hashlib
+import json
+import os
+import sqlite3
+import time
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from nacl.exceptions import BadSignatureError
+from nacl.signing import VerifyKey
+from standardwebhooks import Webhook, WebhookVerificationError
+
+
+class Refused(Exception):
+    """The delivery failed verification."""
+
+
+def is_valid(key, message, signature):
+    """Check a base64 Ed25519 signature."""
+    try:
+        key.verify(message, base64.b64decode(signature, validate=True))
+    except (ValueError, BadSignatureError):
+        return False
+    return True
+
+
+def verify_v1(secret, headers, body):
+    """`secret` is `whsec_…`. The library also checks the timestamp."""
+    try:
+        Webhook(secret).verify(body, headers, json_parse=False)
+    except (WebhookVerificationError, ValueError):
+        raise Refused("no valid v1 signature") from None
+
+
+def verify_v1a(public_key, headers, body):
+    """`public_key` is `whpk_…`."""
+    identity, timestamp = headers.get("webhook-id", ""), headers.get("webhook-timestamp", "")
+    if not (timestamp.isascii() and timestamp.isdigit() and abs(time.time() - int(timestamp)) <= 300):
+        raise Refused("the timestamp is out of range")
+    key = VerifyKey(base64.b64decode(public_key.removeprefix("whpk_")))
+    signed = f"{identity}.{timestamp}.".encode() + body
+    for entry in headers.get("webhook-signature", "").split(" "):
+        scheme, _, signature = entry.partition(",")
+        if scheme == "v1a" and is_valid(key, signed, signature):
+            return
+    raise Refused("no valid v1a signature")
+
+
+TYPE = "application/vnd.controlplane.event.v1+json"
+
+
+def read_keys(file):
+    """The tenant's keys by id, from a JWK Set."""
+    with open(file) as opened:
+        found = json.load(opened)["keys"]
+    return {key["kid"]: VerifyKey(base64.urlsafe_b64decode(key["x"] + "=")) for key in found}
+
+
+def open_envelope(body, keys):
+    """Verify the envelope. Return the event and its identity."""
+    try:
+        envelope = json.loads(body)
+        [signature] = envelope["signatures"]
+        payload = base64.b64decode(envelope["payload"], validate=True)
+        if envelope["payloadType"] != TYPE:
+            raise Refused("wrong payload type")
+        signed = b"DSSEv1 %d %s %d %s" % (len(TYPE), TYPE.encode(), len(payload), payload)
+        key = keys.get(signature["keyid"])
+        if key is None or not is_valid(key, signed, signature["sig"]):
+            raise Refused("no key of the tenant signed this envelope")
+        return json.loads(payload), hashlib.sha256(signed).hexdigest()
+    except (ValueError, KeyError, TypeError):
+        raise Refused("malformed envelope") from None
+
+
+def require_route(event, tenant, project, audience):
+    """Refuse an event for another destination."""
+    expected = {"tenant": tenant, "project": project, "producer": "controlplane", "audience": audience}
+    if not isinstance(event, dict) or event.get("route") != expected:
+        raise Refused("wrong route")
+
+
+TABLE = """
+CREATE TABLE IF NOT EXISTS received (
+    tenant text, project text, audience text, sequence integer, identity text NOT NULL, event text NOT NULL,
+    PRIMARY KEY (tenant, project, audience, sequence)
+)
+"""
+
+
+def store_once(store, event, identity):
+    """Store the event. Return False for a duplicate."""
+    route = event["route"]
+    key = (route["tenant"], route["project"], route["audience"], event["sequence"])
+    with store:
+        store.execute(TABLE)
+        inserted = store.execute(
+            "INSERT INTO received VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
+            (*key, identity, json.dumps(event)),
+        )
+        if inserted.rowcount == 1:
+            return True
+        [before] = store.execute(
+            "SELECT identity FROM received WHERE (tenant, project, audience, sequence) = (?, ?, ?, ?)", key
+        ).fetchone()
+    if before != identity:
+        raise Refused("another event has this sequence")
+    return False
+
+
+class Receiver(BaseHTTPRequestHandler):
+    """Receives deliveries for the destination configured in the environment."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self):
+        """Respond without a body."""
+        status = self.receive()
+        self.send_response(status)
+        self.send_header("Content-Length", "0")
+        if status == 503:
+            self.send_header("Retry-After", "30")
+        self.end_headers()
+
+    def receive(self):
+        """Handle the request and return its status."""
+        length = self.headers.get("content-length", "")
+        if not length.isdigit() or int(length) > 512 * 1024:
+            self.close_connection = True
+            return 413
+        body = self.rfile.read(int(length))
+        headers = {name.lower(): value for name, value in self.headers.items()}
+        settings = os.environ
+        try:
+            if "PUBLIC_KEY" in settings:
+                verify_v1a(settings["PUBLIC_KEY"], headers, body)
+            else:
+                verify_v1(settings["SECRET"], headers, body)
+        except Refused as refused:
+            print("401", refused, flush=True)
+            return 401
+        if body == b'{"probe":true}':
+            return 204
+        try:
+            event, identity = open_envelope(body, read_keys(settings["KEYS"]))
+            require_route(event, settings["TENANT"], settings["PROJECT"], settings["AUDIENCE"])
+            with closing(sqlite3.connect(settings["STORE"])) as store:
+                new = store_once(store, event, identity)
+        except Refused as refused:
+            print("400", refused, flush=True)
+            return 400
+        except sqlite3.OperationalError:
+            return 503
+        print("204", event["sequence"], event["data"]["kind"], "new" if new else "duplicate", flush=True)
+        return 204
+
+    def log_message(self, *_):
+        """Disable the access log."""
+
+
+if __name__ == "__main__":
+    server = ThreadingHTTPServer(("127.0.0.1", int(os.environ.get("PORT", "9000"))), Receiver)
+    print(f"listens on port {server.server_port}", flush=True)
+    server.serve_forever()
