@@ -18,8 +18,8 @@ _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
 
 TRACED_FRAMES = 5
 REPEAT_INTERVAL_S = 60.0
-_DISCARDED = "discarding closed connection"
-"""The pool's warning about connections that we closed. Broken connections are logged as `database_failed`."""
+_DISCARDED = ("discarding closed connection", "couldn't stop task")
+"""The pool's warnings about connections that we closed or abandoned. Failures are logged as `database_failed`."""
 
 
 class _ThrottleLibraries(logging.Filter):

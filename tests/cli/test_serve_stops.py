@@ -210,6 +210,6 @@ def test_unresponsive_database_does_not_block_shutdown() -> None:
                 code = service.wait(SHUTDOWN_S + DEADLINE_S)
                 took_s = time.monotonic() - begun_s
             print(f"exit code {code} after {took_s:.1f} s")
-            assert took_s < 20  # One database timeout and one attempt to connect take 15 s.
+            assert took_s < 20  # The parts wait for one database timeout together, not in turn.
             assert code == 0
             assert "Traceback" not in "".join(err.rest())

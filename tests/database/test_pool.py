@@ -347,3 +347,17 @@ async def test_an_error_from_libpq_in_a_pipeline_is_unavailable(database: Databa
 
     with pytest.raises(Unavailable):
         await database.transact(lose_connection, tenant=None)
+
+
+async def test_closing_does_not_wait_for_an_attempt_to_connect():
+    """Each pool of a process waited five seconds for a frozen database, one after another."""
+    loop, before = asyncio.get_running_loop(), asyncio.all_tasks()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(0)
+        async with Database(f"host=127.0.0.1 port={listener.getsockname()[1]}", prepare=True):
+            silent, _ = await loop.sock_accept(listener)
+            began_s = loop.time()
+        took_s = loop.time() - began_s
+    silent.close()
+    await until_async(lambda: asyncio.all_tasks() <= before)
+    assert took_s < 4.9

@@ -43,6 +43,8 @@ UNKNOWN_TENANT = ""
 READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
 MAX_IDLE_S = 300.0
+CLOSE_WAIT_S = 0.25
+"""How long closing waits for an attempt to connect. A process closes several pools in turn, so their waits add up."""
 
 KEEPALIVE = {
     # Detect an unreachable server within seconds. TCP's default is two hours.
@@ -202,7 +204,7 @@ class Database:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        await self._pool.close()
+        await self._pool.close(CLOSE_WAIT_S)
 
     async def connect_unpooled(self) -> Connection:
         """Open a connection outside the pool. Raises psycopg.OperationalError."""
