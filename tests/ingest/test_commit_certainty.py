@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import LiteralString
+from typing import Any, LiteralString
 
 import pytest
 from structlog.testing import capture_logs
@@ -26,6 +26,7 @@ from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.feed.polls import LongPolls
 from postseal.ingest import commit, store
 from postseal.registry.feed import FeedKey
+from postseal.registry.tenants import INSERT_PROJECT
 from postseal.service.compose import Service, running_service
 from postseal.settings import Settings
 from until import until_async
@@ -214,6 +215,33 @@ async def test_a_locked_feed_fails_no_other_project(
     assert words(await waiting) == [Outcome.ACCEPTED]
     with as_owner(access) as owner:
         assert owner.execute("SELECT head FROM feeds ORDER BY tenant, project").fetchall() == [(2,), (3,), (3,)]
+
+
+@pytest.mark.usefixtures("one_pass")
+@pytest.mark.parametrize("missed_probes", [0, 1])
+async def test_a_process_frozen_in_a_first_append_fails_no_other_tenant(
+    access: Access, service: Service, device: Device, monkeypatch: pytest.MonkeyPatch, missed_probes: int
+):
+    """A probe misses the lock if the process takes it just afterwards."""
+    find, misses = store.StalledFeeds.find, [set[FeedKey]()] * missed_probes
+
+    async def find_late(*arguments: Any) -> set[FeedKey]:
+        return misses.pop() if misses else await find(*arguments)
+
+    monkeypatch.setattr(store.StalledFeeds, "find", find_late)
+    monkeypatch.setattr(commit, "LOCKED_WAIT_S", 60.0)
+    with as_owner(access) as owner:
+        owner.execute(INSERT_PROJECT, {"tenant": device.tenant, "name": "new"})
+    blocked, other = enrol(access, "device-02", project="new"), enrol(access, tenant="other")
+    for each in (blocked, other):
+        await send(service, each, [each.envelope(2)])  # This caches the keys. The gap keeps the feeds empty.
+    with as_owner(access) as owner, owner.transaction():
+        owner.execute(
+            "INSERT INTO feeds VALUES ('acme', 'new', 0) ON CONFLICT (tenant, project) DO UPDATE SET head = 0"
+        )
+        waiting, passing = (asyncio.create_task(send(service, each, [each.envelope(1)])) for each in (blocked, other))
+        assert isinstance((await passing)[0], Receipt)
+    assert isinstance((await waiting)[0], Receipt)
 
 
 async def test_a_feed_that_advances_between_locks_is_not_stalled(access: Access, service: Service, device: Device):

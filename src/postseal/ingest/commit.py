@@ -260,26 +260,28 @@ class CommitConnection:
         if not entries and (problem := self._failures.describe()):
             raise Unavailable(problem)  # The empty group of a readiness probe writes no row, so it would succeed.
         self._skips_locked = time.monotonic() < self._skip_locked_until_s
-        try:
-            return await self._transact(entries)
-        except Exception as error:  # noqa: BLE001 - no error may end the commit loop
-            self._report(error, len(entries))
-            if _is_bug(error) and len(entries) > 1:
-                self._metrics.commits[CommitResult.RERUN].inc()
-                return await self._commit_separately(entries)
-            if isinstance(error, psycopg.errors.LockNotAvailable) and not self._skips_locked:
-                # Only for a while: PostgreSQL's lock queue is faster and fairer when processes share a stream.
-                self._skips_locked = True
-                self._stalled_feeds = StalledFeeds()
-                self._skip_locked_until_s = time.monotonic() + SKIP_LOCKED_FOR_S
-            elif not _is_retryable(error):
-                raise self._unavailable() from None
-        self._metrics.commits[CommitResult.RETRIED].inc()
-        try:
-            return await self._transact(entries)
-        except Exception as error:  # noqa: BLE001 - as above
-            self._report(error, len(entries))
-            raise self._unavailable() from None
+        # A process can freeze with a feed's lock just after the probe for stalled feeds. The next probe finds it.
+        lock_retries = 1 if self._skips_locked else 2
+        other_retries = 1
+        while True:
+            try:
+                return await self._transact(entries)
+            except Exception as error:  # noqa: BLE001 - no error may end the commit loop
+                self._report(error, len(entries))
+                if _is_bug(error) and len(entries) > 1:
+                    self._metrics.commits[CommitResult.RERUN].inc()
+                    return await self._commit_separately(entries)
+                if isinstance(error, psycopg.errors.LockNotAvailable) and lock_retries:
+                    lock_retries -= 1
+                    # Only for a while: PostgreSQL's lock queue is faster and fairer when processes share a stream.
+                    self._skips_locked = True
+                    self._stalled_feeds = StalledFeeds()
+                    self._skip_locked_until_s = time.monotonic() + SKIP_LOCKED_FOR_S
+                elif _is_retryable(error) and other_retries:
+                    other_retries -= 1
+                else:
+                    raise self._unavailable() from None
+            self._metrics.commits[CommitResult.RETRIED].inc()
 
     async def _commit_separately(self, entries: Sequence[Entry]) -> list[Verdict | None]:
         """Give each entry its own transaction, so that an envelope that triggers a bug cannot fail the others."""

@@ -87,7 +87,7 @@ FROM unnest(%s::text[], %s::text[]) AS wanted (tenant, project) JOIN feeds USING
 
 
 async def read_heads(connection: Connection, feeds: Sequence[FeedKey]) -> dict[FeedKey, int]:
-    """Return the last position of each feed that is not empty."""
+    """Return the last position of each feed. An empty feed may be missing."""
     cursor = await connection.execute(READ_HEADS, ([key.tenant for key in feeds], [key.project for key in feeds]))
     return {FeedKey(tenant, project): head async for tenant, project, head in cursor}
 

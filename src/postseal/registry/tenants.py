@@ -62,8 +62,13 @@ class NewProject(Request):
     name: Annotated[Id, doc("The new project.", metavar="PROJECT")] = field(name="project")
 
 
+# The feed is created now, because ingest can skip a locked row but must wait for a row that is being inserted.
 INSERT_PROJECT: LiteralString = """
-INSERT INTO projects (tenant, project) VALUES (%(tenant)s, %(name)s) ON CONFLICT DO NOTHING
+WITH created AS (
+    INSERT INTO projects (tenant, project) VALUES (%(tenant)s, %(name)s) ON CONFLICT DO NOTHING
+    RETURNING tenant, project
+)
+INSERT INTO feeds (tenant, project, head) SELECT tenant, project, 0 FROM created
 """
 
 

@@ -307,7 +307,7 @@ CREATE TABLE archive_parts (
 
 -- Feeds and subscriptions
 
--- The last position of a project's feed. The first append creates the row. Transactions lock it last, in key order.
+-- The last position of a project's feed. Transactions lock this row last, in key order.
 CREATE TABLE feeds (
     tenant  text COLLATE "C" NOT NULL,
     project text COLLATE "C" NOT NULL,
