@@ -1,5 +1,6 @@
 """Sessions that no timeout of PostgreSQL ends are terminated, and working sessions are not."""
 
+import asyncio
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -13,7 +14,7 @@ from fleet import as_owner
 from postseal.database import access as module
 from postseal.database.access import Access, Reaper, open_access
 from postseal.database.embedded import Disk, Home
-from postseal.database.pool import Part
+from postseal.database.pool import Part, connect
 from postseal.recovery import backup, verify
 from postseal.settings import Settings
 from until import until
@@ -23,6 +24,14 @@ LOG = structlog.get_logger()
 
 def embedded_reaper(access: Access) -> Reaper:
     return Reaper(replace(access, disk=Disk(Home(access.passfile.parent), min_free_bytes=0, log=LOG)), LOG)
+
+
+def check(reaper: Reaper, access: Access, now_s: float) -> None:
+    async def run() -> None:
+        async with await connect(access.owner, prepare=False) as connection:
+            await reaper.check(connection, now_s)
+
+    asyncio.run(run())
 
 
 def wait_event(access: Access, client: psycopg.Connection[Any]) -> str | None:
@@ -50,6 +59,17 @@ def test_a_client_frozen_in_a_pipeline_is_terminated(
             until(lambda: wait_event(access, client) is None)
 
 
+def test_the_reaper_leaves_a_server_that_does_not_answer(access: Access, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(module, "CHECK_EVERY_S", 0.02)
+    monkeypatch.setattr(module, "CHECK_DEADLINE_S", 0.2)
+    monkeypatch.setattr(module, "TRANSACTIONS", "SELECT pg_advisory_xact_lock(1), 1")
+    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+    with as_owner(access) as owner:
+        owner.execute("SELECT pg_advisory_lock(1)")
+        with Reaper(access, LOG).running(as_owner=True):
+            until(lambda: owner.execute(waiting).rowcount > 1)
+
+
 def test_a_copy_is_terminated_only_when_it_stops(access: Access):
     """An idle connection and another program's transaction are left alone."""
     reaper = Reaper(access, LOG)
@@ -68,9 +88,9 @@ def test_a_copy_is_terminated_only_when_it_stops(access: Access):
             client.pgconn.flush()
             until(lambda size=2 * minute: owner.execute(progress, [size]).rowcount == 1)
             until(lambda: wait_event(access, client) == "active/ClientRead")
-            reaper.check(owner, 60 * minute)
+            check(reaper, access, 60 * minute)
         assert logs == []
-        reaper.check(owner, 180 + module.FROZEN_AFTER_S)
+        check(reaper, access, 180 + module.FROZEN_AFTER_S)
         assert [event["backend"] for event in logs] == [client.info.backend_pid]
 
 
@@ -112,7 +132,7 @@ def test_an_application_that_abuses_locks_is_terminated(
         other.execute("LOCK own IN SHARE UPDATE EXCLUSIVE MODE; PREPARE p AS DELETE FROM postseal.audit_events")
         abusive.pgconn.send_query(statement)
         until(lambda: wait_event(access, abusive) == event)
-        reaper.check(owner, 0)
+        check(reaper, access, 0)
         assert [(line["backend"], line["why"]) for line in logs] == [(abusive.info.backend_pid, why)]
         until(lambda: wait_event(access, abusive) is None)
 
@@ -124,5 +144,5 @@ def test_a_serializable_transaction_of_an_application_is_left_alone(access: Acce
         owner.execute("GRANT SELECT ON tenants TO PUBLIC")
         application.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
         application.execute("SELECT FROM postseal.tenants")
-        reaper.check(owner, 0)
+        check(reaper, access, 0)
         assert logs == []

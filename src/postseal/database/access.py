@@ -15,14 +15,16 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.embedded import MIB, Disk, Home, home_of, monitor, start_or_join
 from postseal.database.migrate import Migration, check_durability, migrate, read_passwords, require_current_schema
-from postseal.database.pool import Part, conninfo_for
-from postseal.database.transaction import SET_UP, Session, first_line
-from postseal.errors import StartupError
+from postseal.database.pool import Part, connect, conninfo_for
+from postseal.database.transaction import SET_UP, Connection, Session, first_line, within_deadline
+from postseal.errors import StartupError, Unavailable
 from postseal.settings import Settings
 
 COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
 """The roles whose commits are acknowledged to callers, and so must be durable."""
 CHECK_EVERY_S = 1.0
+CHECK_DEADLINE_S = 5.0
+"""A frozen primary keeps its connections open. After this time the reaper connects again, and finds the new primary."""
 FROZEN_AFTER_S = 10.0
 STOP_WAIT_S = 0.2
 MAX_LOCKS_PER_LOGIN = 10_000
@@ -192,37 +194,46 @@ class Reaper:
     def _run(self, conninfo: str, stop: threading.Event) -> None:
         while not stop.wait(CHECK_EVERY_S):
             # The rest of the process already reports a database that is unreachable.
-            with suppress(StartupError, psycopg.Error), connect_at_startup(conninfo) as connection:
-                connection.prepare_threshold = None  # There may be a connection pooler.
-                while not stop.is_set():
-                    self.check(connection, time.monotonic())
-                    stop.wait(CHECK_EVERY_S)
+            with suppress(Unavailable, psycopg.Error, OSError):
+                asyncio.run(self._watch(conninfo, stop))
 
-    def check(self, connection: psycopg.Connection[Any], now_s: float) -> None:
+    async def _watch(self, conninfo: str, stop: threading.Event) -> None:
+        async with await connect(conninfo, prepare=False) as connection:
+            while not stop.is_set():
+                await self.check(connection, time.monotonic())
+                stop.wait(CHECK_EVERY_S)  # This event loop has no other work.
+
+    async def check(self, connection: Connection, now_s: float) -> None:
         """Terminate frozen sessions. Connects as another role only if one of its transactions outlasts a check."""
         if self._access.disk is not None:
             parameters = {"prefix": self._access.prefix, "max_locks": MAX_LOCKS_PER_LOGIN}
-            for pid, role, why, _ in connection.execute(TERMINATE_APPLICATIONS, parameters):
+            for pid, role, why, _ in await _fetch(connection, TERMINATE_APPLICATIONS, parameters):
                 self._log.warning("database_session_terminated", role=role, backend=pid, why=why)
-        transactions = set(connection.execute(TRANSACTIONS))
+        transactions = set(await _fetch(connection, TRANSACTIONS, {}))
         lasting = transactions if self._transactions is None else transactions & self._transactions
         self._transactions = transactions
         waiting: list[str] = []
         for role in {role for role, _ in lasting}:
             if role == connection.info.user:
-                waiting += self._terminate_frozen(connection, now_s)
+                waiting += await self._terminate_frozen(connection, now_s)
             elif role in self._roles:
-                with suppress(StartupError), connect_at_startup(self._access.of(self._roles[role])) as other:
-                    waiting += self._terminate_frozen(other, now_s)
+                with suppress(psycopg.OperationalError):
+                    async with await connect(self._access.of(self._roles[role]), prepare=False) as other:
+                        waiting += await self._terminate_frozen(other, now_s)
         self._waiting_since_s = {position: self._waiting_since_s.get(position, now_s) for position in waiting}
 
-    def _terminate_frozen(self, connection: psycopg.Connection[Any], now_s: float) -> list[str]:
+    async def _terminate_frozen(self, connection: Connection, now_s: float) -> list[str]:
         """Terminate the frozen sessions of one role. Returns the positions of all that wait for their client."""
         role = connection.info.user
         frozen = [position for position, since_s in self._waiting_since_s.items() if now_s - since_s >= FROZEN_AFTER_S]
         parameters = {"frozen": frozen, "is_service": role in self._roles, "after_s": FROZEN_AFTER_S}
-        rows = connection.execute(TERMINATE_FROZEN, parameters).fetchall()
+        rows = await _fetch(connection, TERMINATE_FROZEN, parameters)
         for pid, _, is_terminated in rows:
             if is_terminated:
                 self._log.warning("database_session_terminated", role=role, backend=pid, why="frozen")
         return [position for _, position, _ in rows]
+
+
+async def _fetch(connection: Connection, query: LiteralString, parameters: dict[str, Any]) -> list[tuple[Any, ...]]:
+    cursor = await within_deadline(connection, connection.execute(query, parameters), CHECK_DEADLINE_S)
+    return await cursor.fetchall()
