@@ -20,7 +20,7 @@ from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PA
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import SEND_NOW
-from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, READ_FENCES, RENEW, SETTLE
+from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
 from postseal.delivery.store import FIND_EXISTING, INSERT_DELIVERIES, LOCK_DESTINATIONS, READ_SETTLED
@@ -162,6 +162,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("found by key", PAGE_BY_KEY, [KEY, *FOUND_IN]),
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD]),
     ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
+    ("replaceable", FIND_REPLACEABLE, [(REPLACED[0], REPLACED[1] - {"sequence"}), QUEUE]),
     ("read commands", commands.READ, [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED]),
     ("addressee", FIND_ADDRESSEE, [ID, DESTINATION]),
     (

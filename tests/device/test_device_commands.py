@@ -24,6 +24,7 @@ from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.device import Command, Device, OutboxFull, Reject
 from postseal.device.store import Store
+from postseal.errors import PostsealError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
 
@@ -94,6 +95,19 @@ def test_rejection_reaches_the_sender(device: Device, commands: Commands, argume
     with pytest.raises(CommandRejected) as raised:
         commands.result(command)
     assert (raised.value.code, raised.value.text) == (code, text)
+
+
+def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):
+    command = send(commands)
+    device._receiver.receive({}, wait_s=0, stop=threading.Event())  # This settles, but does not sync.
+    plane.query("UPDATE settlements SET settled_at = now() + interval '1 hour' WHERE tenant = %s")
+    assert not commands.status(command).done
+    plane.query("UPDATE settlements SET settled_at = now() - interval '10 seconds' WHERE tenant = %s")
+    assert commands.status(command).done
+    with pytest.raises(CommandRejected, match="is rejected: rejected"):
+        commands.result(command)
+    device.sync()
+    assert commands.status(command).code == "unknown_kind"
 
 
 def test_kind_without_a_handler_is_rejected(device: Device, commands: Commands):
@@ -252,6 +266,20 @@ def test_command_replaced_in_flight_may_finish_but_is_not_retried(
     if device.receive(handle).deferred:
         device.receive(handle, wait_s=30)
     assert states(plane) == [state, "succeeded"]
+
+
+def test_full_destination_accepts_only_replacements(plane: Plane, device: Device, commands: Commands):
+    send(commands, replace_key="settled")
+    device.receive(echo)
+    plane.query("UPDATE destinations SET max_pending = 1 WHERE tenant = %s")
+    with Commands(plane.url, credential(plane), PROJECT, retry_for_s=0) as impatient:
+        send(impatient, replace_key="config")
+        impatient.send_all("heartbeat", beat(1), replace_key="config")
+        send(impatient, replace_key="config")
+        for key in (None, "new", "settled"):
+            with pytest.raises(PostsealError, match="destination_full"):
+                send(impatient, replace_key=key)
+    assert states(plane) == ["succeeded", "replaced", "replaced", "pending"]
 
 
 def test_result_ends_with_its_retention(plane: Plane, device: Device, commands: Commands):

@@ -171,6 +171,13 @@ async def test_full_destination_refuses_only_new_requests(outbox: Outbox, access
     assert code(await enqueue_one(outbox, delivery_request("small"))) is EnqueueCode.DESTINATION_FULL
 
 
+async def test_request_replaces_the_one_that_filled_the_destination(outbox: Outbox, access: Access, public_key: bytes):
+    new_destination(access, "small", max_pending=1)
+    requests = [delivery_request("small", replace_key=key) for key in ("a", "a", "b")]
+    results = await outbox.enqueue(TENANT, PROJECT, requests, "owner-1")
+    assert [type(result) for result in results] == [Enqueued, Enqueued, NotEnqueued]
+
+
 async def test_disabled_destination_still_accepts_deliveries(outbox: Outbox, access: Access, public_key: bytes):
     device = new_destination(access, "device", mode="pull")
     device.disable()

@@ -79,6 +79,7 @@ class Command(Result):
 class _Row(Command):
     result: bytes | None = None
     is_replaced: bool = False
+    is_result_overdue: bool = False
 
 
 class _ResultEvent(Struct):
@@ -94,7 +95,8 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {stat
            WHERE n.tenant = v.tenant AND n.stream = v.stream AND n.replace_key BETWEEN v.replace_key AND v.replace_key
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1
-       ) IS TRUE AS is_replaced
+       ) IS TRUE AS is_replaced,
+       s.settled_at < statement_timestamp() - interval '10 seconds' IS TRUE AS is_result_overdue
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
@@ -124,8 +126,12 @@ def _describe(row: _Row) -> Command:
     command = deliveries.narrow(row, Command)
     if row.state == "expired" and row.is_replaced:
         command.state = "replaced"
-    expects_result = row.state in ("pending", "delivering", "delivered") or row.code == "rejected"
+    # A rejection is an answer by itself. Its result only adds the reason, so the sender does not wait long for it.
+    is_rejected = row.state == "dead" and row.code == "rejected"
+    expects_result = not row.is_result_overdue if is_rejected else row.state in ("pending", "delivering", "delivered")
     command.done = row.answered_at_ms is not None or not expects_result
+    if is_rejected and command.done:
+        command.state = "rejected"
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data

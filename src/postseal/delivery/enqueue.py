@@ -25,6 +25,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.groups import Groups
+from postseal.delivery.queue import find_replaceable
 from postseal.delivery.store import (
     DeliveryRow,
     Existing,
@@ -371,6 +372,8 @@ class _Batch:
     signed_bytes: int = 0
     is_behind: bool = False
     """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
+    replaceable: set[tuple[int, str]] = dataclasses.field(default_factory=set[tuple[int, str]])
+    """Streams and replace keys of queued deliveries. A full destination accepts their replacements."""
 
     async def enqueue(self, connection: Connection, items: Sequence[Item]) -> list[Enqueued | NotEnqueued]:
         lookups = [
@@ -381,6 +384,14 @@ class _Batch:
         ]
         self.found, self.rows = await find_existing(connection, self.tenant, lookups), []
         results: list[Enqueued | NotEnqueued] = []
+        if replacing := [
+            (destination.stream, request.replace_key)
+            for project, _, request in items
+            if request.replace_key
+            and (destination := self.locked.destinations.get((project, request.destination)))
+            and destination.pending + len(items) > destination.max_pending
+        ]:
+            self.replaceable = await find_replaceable(connection, self.tenant, replacing)
         time_slice = TimeSlice(self.tenant)
         for item in items:
             results.append(await self.add(*item))
@@ -458,7 +469,7 @@ class _Batch:
         expires_at_ms = request.expires_at_ms if lifetime_s is None else self.locked.now_ms + 1000 * lifetime_s
         if expires_at_ms is not None and expires_at_ms <= self.locked.now_ms:
             return NotEnqueued(delivery, EnqueueCode.EXPIRED, _EXPIRED)
-        if destination.pending >= destination.max_pending:
+        if destination.pending >= destination.max_pending and not self._is_replacement(destination.stream, request):
             full = DestinationFull(destination.max_pending)
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_FULL, full.detail, full.max_pending)
         envelope = await self._sign(delivery, payload)
@@ -491,6 +502,13 @@ class _Batch:
         added = Existing(delivery, row.sequence, content_hash, row.event_identity)
         self.found.by_key[row.stream, key] = self.found.by_delivery[delivery] = added
         return _result(row, request.destination, key)
+
+    def _is_replacement(self, stream: int, request: DeliveryRequest) -> bool:
+        key = request.replace_key
+        return key is not None and (
+            (stream, key) in self.replaceable
+            or any(row.replace_key == key and row.stream == stream for row in self.rows)
+        )
 
     def _defer(self, delivery: UUID) -> NotEnqueued | None:
         """Leave a request for another transaction once the budget is used. The first signature ignores the budget."""

@@ -572,6 +572,34 @@ async def expire_replaced(connection: Connection, tenant: str, new: dict[QueueKe
     await _execute(connection, EXPIRE_REPLACED, parameters)
 
 
+FIND_REPLACEABLE: LiteralString = """
+SELECT n.stream, n.key
+FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(key)s::text[]) AS n (tenant, stream, key)
+CROSS JOIN LATERAL (
+    SELECT v.sequence FROM deliveries v
+    WHERE v.tenant = n.tenant AND v.stream = n.stream AND v.replace_key BETWEEN n.key AND n.key
+    ORDER BY v.replace_key DESC, v.sequence DESC LIMIT 1
+) AS v
+CROSS JOIN LATERAL (
+    SELECT FROM queue q
+    WHERE q.tenant = n.tenant AND q.stream = n.stream AND q.sequence BETWEEN v.sequence AND v.sequence
+    ORDER BY q.sequence LIMIT 1
+) AS q
+"""
+
+
+async def find_replaceable(
+    connection: Connection, tenant: str, keys: Sequence[tuple[int, str]]
+) -> set[tuple[int, str]]:
+    """Return the pairs of stream and replace key whose latest delivery is still queued."""
+    parameters = {
+        "tenant": arrays.repeated(tenant, len(keys)),
+        "stream": arrays.int8s([stream for stream, _ in keys]),
+        "key": arrays.texts([key for _, key in keys]),
+    }
+    return set(await _execute(connection, FIND_REPLACEABLE, parameters))
+
+
 def _pack_fences(tenant: str, leases: Sequence[Lease | Settlement]) -> dict[str, bytes]:
     return {
         "tenant": arrays.repeated(tenant, len(leases)),
