@@ -7,6 +7,8 @@ import logging
 import sys
 import time
 import traceback
+from collections.abc import Generator
+from contextlib import contextmanager
 
 import structlog
 
@@ -62,6 +64,15 @@ def configure(level: str) -> None:
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(threshold)
+
+
+@contextmanager
+def logging_errors(event: str, **context: object) -> Generator[None]:
+    """Log any error in the block as the warning `event`, and continue after the block."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - background work must outlive any error
+        structlog.get_logger("postseal").warning(event, **context, error=type(error).__name__, at=where(error))
 
 
 def where(error: Exception) -> list[str]:

@@ -19,7 +19,7 @@ from plane import PROJECT, Opened, Plane, beat, run_program
 from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
-from postseal.delivery.commands import ProjectCommandsQuery, list_commands
+from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
 from postseal.device import Command, Device, OutboxFull, Reject
@@ -48,7 +48,7 @@ def echo(command: Command) -> dict[str, int]:
 
 
 def states(plane: Plane) -> list[str]:
-    return [command.state for command in plane.operate(list_commands, ProjectCommandsQuery(project=PROJECT)).items]
+    return [command.state for command in plane.operate(list_commands, CommandsQuery(project=PROJECT)).items]
 
 
 def test_documented_example(

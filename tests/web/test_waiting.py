@@ -20,7 +20,7 @@ from postseal.database.migrate import read_passwords
 from postseal.database.transaction import Connection
 from postseal.feed import polls
 from postseal.feed.polls import channel_of, read_positions
-from postseal.http import ingest
+from postseal.http import routing
 from postseal.registry import authentication
 from postseal.rules.stream import StreamKey
 from postseal.settings import Settings
@@ -230,7 +230,7 @@ def test_revocation_ends_a_long_poll_within_the_cache_lifetime(
     access: Access, consumer: str, looks: Looks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authentication, "CACHE_TTL_S", 0.2)
-    monkeypatch.setattr(ingest, "AUTHENTICATE_EVERY_S", 0.1)
+    monkeypatch.setattr(routing, "AUTHENTICATE_EVERY_S", 0.1)
     with running_site(access, Settings()) as site, site.client() as reader:
         ask(reader, site.device, consumer)
         wait_for_look(looks, site.device)

@@ -226,7 +226,7 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
         waiting.cancel()
         async with asyncio.timeout(25):
             await asyncio.wait({waiting})
-        assert (pulling.waiting, pulling._waiting) == (0, {})
+        assert (pulling.waiting, pulling._waiters.by_topic) == (0, {})
 
 
 async def test_deferring_the_last_attempt_dead_letters_immediately_with_its_code(access: Access, database: Database):

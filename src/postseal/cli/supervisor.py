@@ -38,6 +38,7 @@ from postseal.registry.counters import saving
 from postseal.service.compose import running_service
 from postseal.service.worker import running_worker
 from postseal.settings import Settings
+from postseal.tasks import wait_until_set
 
 SHUTDOWN_S = 30.0  # Longer than the server's GRACE_S plus one database timeout.
 RESTART_DELAY_S = 1.0
@@ -178,8 +179,7 @@ class Supervisor:
             _log.error("server process exited, restarting", status=status)
             metrics.mark_dead(number, self._metrics_folder)
             while self._children[number] is child and not self._stopping.is_set():
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), RESTART_DELAY_S)
+                await wait_until_set(self._stopping, RESTART_DELAY_S)
                 try:
                     await self._start(number)
                 except OSError as error:

@@ -240,18 +240,13 @@ async def send_command(operator: Operator, request: CommandToSend) -> SentComman
 
 
 class CommandsQuery(Request):
-    """Filters for a page of commands."""
+    """Filters for a page of a project's commands."""
 
+    project: ProjectId
     device: DeviceFilter = None
     idempotency_key: Annotated[IdempotencyKey | None, doc("Only this idempotency key.", metavar="KEY")] = None
     after: Annotated[Cursor | None, doc("The `next` of the previous page, such as agent-1:17.", metavar="NEXT")] = None
     limit: PageLimit = deliveries.MAX_PAGE_ROWS
-
-
-class ProjectCommandsQuery(CommandsQuery, kw_only=True):
-    """Filters for a page of a project's commands."""
-
-    project: ProjectId
 
 
 class CommandList(Result):
@@ -261,23 +256,20 @@ class CommandList(Result):
     next: str | None
 
 
-async def find_page(connection: Connection, tenant: str, project: str, query: CommandsQuery) -> CommandList:
-    """Return a page of a project's commands. Raises `not_found` for an unknown device."""
-    filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
-    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True)
-    return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
-
-
 @operation(
     "GET",
     PATH,
+    for_senders=True,
     command="command list TENANT PROJECT",
     paged=True,
     columns=("command", "device", "sequence", "kind", "state", "code", "createdAtMs"),
 )
-async def list_commands(operator: Operator, request: ProjectCommandsQuery) -> CommandList:
-    """List commands by device, oldest first."""
-    return await find_page(operator.connection, operator.tenant, request.project, request)
+async def list_commands(operator: Operator, query: CommandsQuery) -> CommandList:
+    """List commands with their results, by device and oldest first."""
+    connection, tenant, project = operator.connection, operator.tenant, query.project
+    filters = DeliveriesQuery(query.device, idempotency_key=query.idempotency_key, after=query.after, limit=query.limit)
+    page = await deliveries.find_page(connection, tenant, project, filters, pull_only=True)
+    return CommandList(await _read(connection, tenant, project, [item.delivery for item in page.items]), page.next)
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, command: str) -> None:

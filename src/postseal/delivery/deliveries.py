@@ -1,6 +1,6 @@
 """Operations on single deliveries: enqueue, show, list, retry and cancel.
 
-The senders' API uses `show_in`, `find_page` and `cancel_as`. See `queue` for the lock order and the BETWEEN joins.
+See `queue` for the lock order and the BETWEEN joins.
 """
 
 import sys
@@ -191,6 +191,7 @@ async def enqueue_signed(operator: Operator, request: EnvelopeToEnqueue) -> Stor
     "/v1/admin/projects/{project}/destinations/{destination}/next-sequence",
     atomic=False,
     sends=True,
+    for_senders=True,
     command="delivery next-sequence TENANT PROJECT DESTINATION",
     show="{nextSequence}",
 )
@@ -570,7 +571,7 @@ def _table(page: Document) -> Table:
     return Table(rows, ("delivery", "destination", "sequence", "state", "attempt", "code", "nextAttemptAtMs"))
 
 
-@operation("GET", PATH, command="delivery list TENANT PROJECT", paged=True, show=_table)
+@operation("GET", PATH, for_senders=True, command="delivery list TENANT PROJECT", paged=True, show=_table)
 async def list_deliveries(operator: Operator, request: ProjectDeliveriesQuery) -> DeliveryList:
     """List deliveries by destination, oldest first."""
     return await find_page(operator.connection, operator.tenant, request.project, request)
@@ -692,6 +693,7 @@ async def cancel_as(connection: Connection, account: str, tenant: str, project: 
     PATH + "/{delivery}/cancel",
     errors=[Reason.CONFLICT],
     may_do_nothing=True,
+    for_senders=True,
     command="delivery cancel TENANT PROJECT DELIVERY",
     show="delivery {delivery} will not be sent",
 )

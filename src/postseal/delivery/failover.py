@@ -11,7 +11,7 @@ a process that remembers a later write-ahead log (WAL) position.
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
@@ -25,8 +25,9 @@ from postseal.database.migrate import find_durability_problem, find_failover_ris
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
-from postseal.logs import where
+from postseal.logs import logging_errors
 from postseal.rules.delivery import Backoff
+from postseal.tasks import in_background
 
 CHECK_EVERY_S: Final = 2.0
 CLOCK_TOLERANCE_S: Final = 10.0
@@ -279,18 +280,10 @@ async def watched_database(
     async def run() -> None:
         nonlocal scan
         while True:
-            try:
+            with logging_errors("database_not_checked"), suppress(Unavailable):  # The pool logs an outage.
                 if (scan := await database.transact(check, tenant=None)) != START:
                     continue
-            except Unavailable:
-                pass  # Already logged as `database_failed`.
-            except Exception as fault:  # noqa: BLE001 - the monitor must survive any database failure
-                _log.warning("database_not_checked", error=type(fault).__name__, at=where(fault))
             await asyncio.sleep(CHECK_EVERY_S)
 
-    task = asyncio.create_task(run())
-    try:
+    async with in_background(run()):
         yield
-    finally:
-        task.cancel()
-        await asyncio.wait({task})

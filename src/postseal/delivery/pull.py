@@ -4,12 +4,9 @@ A device claims from the destinations that have its name, in the projects of its
 same as for a push worker, so a delivery that the device does not settle is retried after its lease expires.
 """
 
-import asyncio
 import random
 import time
-from collections import Counter
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import LiteralString
 from uuid import UUID
@@ -26,6 +23,7 @@ from postseal.limits import Cache, Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from postseal.tasks import Waiters
 
 POLL_INTERVAL_S = 1.0
 CLEANUP_S = 1.0
@@ -123,13 +121,10 @@ class PullQueue:
         self._limiter = RateLimiter(rate, clock)
         self._database = database
         self._lease_s = lease_s
-        self._max_waiting = max_waiting
         self._clock = clock
         self._reports = Reports()
         self.outcomes = Outcomes()
-        self._waiting: dict[tuple[str, str], set[asyncio.Event]] = {}
-        self._waiting_by_tenant: Counter[str] = Counter()
-        self._has_ended = False
+        self._waiters = Waiters(max_waiting, per_topic=MAX_WAITING_PER_DEVICE)
         self._destinations: Cache[tuple[str, str | None, frozenset[str]], PullDestinations] = Cache(
             entries=CACHE_ENTRIES, ttl_s=CACHE_TTL_S, clock=clock
         )
@@ -137,7 +132,7 @@ class PullQueue:
     @property
     def waiting(self) -> int:
         """The number of waiting claims."""
-        return self._waiting_by_tenant.total()
+        return self._waiters.by_tenant.total()
 
     async def record_claim_number(self, caller: VerifiedIdentity, keyid: str, number: int) -> None:
         """Prevent replays of a claim. Raises ClaimRepeated unless `number` is the highest so far for the key."""
@@ -174,18 +169,15 @@ class PullQueue:
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
-        if wait_s <= 0 or not self._can_wait(caller.tenant, device):
+        if wait_s <= 0:
             return await self._claim(caller, limit, deadline_s)
-        with self._subscribe(caller.tenant, device) as wakeup:
+        with self._waiters.register(caller.tenant, f"{caller.tenant}/{device}") as waiter:
             while True:
-                wakeup.clear()
                 leases = await self._claim(caller, limit, deadline_s)
                 remaining_s = deadline_s - self._clock()
-                if leases or remaining_s <= 0 or self._has_ended:
+                if leases or remaining_s <= 0 or not waiter.may_wait:
                     return leases
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1))):
-                        await wakeup.wait()
+                await waiter.wait(min(remaining_s, POLL_INTERVAL_S * _random.uniform(0.75, 1)))
 
     async def settle(self, caller: VerifiedIdentity, items: Sequence[PullSettlement]) -> list[bool]:
         """Settle leases. Return for each item whether it took effect; the others are fenced.
@@ -223,36 +215,12 @@ class PullQueue:
 
     def wake(self, tenant: str, device: str) -> None:
         """Make the device's waiting claims poll now."""
-        for wakeup in self._waiting.get((tenant, device), ()):
-            wakeup.set()
+        self._waiters.wake(f"{tenant}/{device}")
 
     def end(self) -> None:
         """Make all current and future claims return without waiting."""
         self._reports.flush()
-        self._has_ended = True
-        for tenant, device in self._waiting:
-            self.wake(tenant, device)
-
-    def _can_wait(self, tenant: str, device: str) -> bool:
-        return (
-            self.waiting < self._max_waiting
-            and self._waiting_by_tenant[tenant] < max(1, self._max_waiting // 2)
-            and len(self._waiting.get((tenant, device), ())) < MAX_WAITING_PER_DEVICE
-        )
-
-    @contextmanager
-    def _subscribe(self, tenant: str, device: str) -> Generator[asyncio.Event]:
-        wakeup = asyncio.Event()
-        wakeups = self._waiting.setdefault((tenant, device), set())
-        wakeups.add(wakeup)
-        self._waiting_by_tenant[tenant] += 1
-        try:
-            yield wakeup
-        finally:
-            self._waiting_by_tenant[tenant] -= 1
-            wakeups.remove(wakeup)
-            if not wakeups:
-                del self._waiting[tenant, device]
+        self._waiters.end()
 
     async def _claim(self, caller: VerifiedIdentity, limit: int, deadline_s: float) -> list[Lease]:
         """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
@@ -264,7 +232,7 @@ class PullQueue:
         while True:
             claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit)
             self._reports.add_exhausted(claimed.dead)
-            if claimed.leases or not claimed.ended or self._has_ended or self._clock() >= deadline_s:
+            if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 return claimed.leases
 
     async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int) -> Claimed:

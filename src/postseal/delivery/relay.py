@@ -36,9 +36,10 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.limits import Cache
-from postseal.logs import where
+from postseal.logs import logging_errors, where
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
+from postseal.tasks import wait_until_set
 
 CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
@@ -99,12 +100,10 @@ class Relay:
 
         async def repeat(run_round: Callable[[asyncio.Event], Awaitable[int]]) -> None:
             while not stop.is_set():
-                try:
+                with logging_errors("intents_not_read"):
                     if await run_round(stop):
                         continue
-                except Exception as error:  # noqa: BLE001 - the relay must outlive any error
-                    _log.warning("intents_not_read", error=type(error).__name__, at=where(error))
-                await _sleep(self._poll_s * random.uniform(0.5, 1), stop)  # noqa: S311 - jitter
+                await wait_until_set(stop, self._poll_s * random.uniform(0.5, 1))  # noqa: S311 - jitter
 
         await asyncio.gather(repeat(self.once), repeat(self._serve_slow_tenants), repeat(self.serve_broadcasts))
 
@@ -160,7 +159,7 @@ class Relay:
             elapsed_s = time.monotonic() - started_s
             if elapsed_s < SEARCH_TIMEOUT_S / 2:
                 self._slow_tenants.discard(tenant)
-            await _sleep(elapsed_s, stop)  # Slow tenants get at most half of one connection's time.
+            await wait_until_set(stop, elapsed_s)  # Slow tenants get at most half of one connection's time.
             if stop.is_set():
                 break
         return count
@@ -233,12 +232,6 @@ class Relay:
         if enqueued:
             await drop_intents(connection, tenant, enqueued)
         return len(enqueued), refused
-
-
-async def _sleep(seconds: float, stop: asyncio.Event) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await stop.wait()
 
 
 ACTIVE_TENANTS: LiteralString = """

@@ -11,7 +11,7 @@ could take it. A settlement is locked before its payload.
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -27,6 +27,7 @@ from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
 from postseal.registry.feed import FeedKey, trim
 from postseal.settings import Settings
+from postseal.tasks import in_background, wait_until_set
 
 SWEEP_CONNECTIONS = 2  # one per database role
 MIN_BATCH = 10
@@ -228,9 +229,7 @@ class Sweeper:
             except (Unavailable, psycopg.Error) as error:
                 _log.warning("sweep_failed", error=type(error).__name__, next_batch=self._batch)
                 wait_s = IDLE_S
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await stop.wait()
+            await wait_until_set(stop, wait_s)
 
     async def once(self, on_step: Callable[[int], None] = lambda _deleted: None) -> Counts:
         """Sweep until nothing is left, passing each step's number of deletions to `on_step`. Raises Unavailable."""
@@ -284,13 +283,5 @@ async def running_sweep(
 ) -> AsyncGenerator[Sweeper]:
     """Sweep until the block exits or `stop` is set. The current step finishes unless the caller is cancelled."""
     stop = stop or asyncio.Event()
-    async with composed_sweep(settings, access) as sweeper:
-        task = asyncio.create_task(sweeper.run(stop))
-        try:
-            yield sweeper
-        finally:
-            stop.set()
-            try:
-                await asyncio.wait({task})
-            finally:
-                task.cancel()
+    async with composed_sweep(settings, access) as sweeper, in_background(sweeper.run(stop), stop=stop):
+        yield sweeper

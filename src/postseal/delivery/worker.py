@@ -35,6 +35,7 @@ from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import where
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
+from postseal.tasks import wait_until_set
 from postseal.wire.envelope import wrap
 
 PUSHES_PER_BATCH = 256
@@ -246,7 +247,7 @@ class Worker:
                 await asyncio.sleep(DATABASE_RETRY_S)
             # After a wake-up the scheduler may have skipped its scan because the last one was too recent.
             pause_s = MIN_SCAN_GAP_S if was_woken else self._config.poll_s * (1 - self._chance() / 2)
-            was_woken = await _wait(self._woken, pause_s)
+            was_woken = await wait_until_set(self._woken, pause_s)
         return []
 
     def _has_room(self, due: Due) -> bool:
@@ -290,7 +291,7 @@ class Worker:
                     self.wake()
                 await self._start_pushes(batch)
                 while batch.unsettled:
-                    if await _wait(batch.all_sent, SETTLE_EVERY_S):
+                    if await wait_until_set(batch.all_sent, SETTLE_EVERY_S):
                         batch.all_sent.clear()  # If settling fails, the next iteration waits before it retries.
                         on_sent()
                     await self._settle(batch)
@@ -667,13 +668,6 @@ class Reports:
 def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
-
-
-async def _wait(flag: asyncio.Event, timeout_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await flag.wait()
-    return flag.is_set()
 
 
 async def _wait_despite_cancellation(task: asyncio.Task[None]) -> None:

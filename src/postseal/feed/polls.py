@@ -4,11 +4,9 @@ import asyncio
 import hmac
 import random
 import time
-from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from typing import LiteralString, Self
+from contextlib import AbstractAsyncContextManager, contextmanager
+from typing import LiteralString
 
 import psycopg
 import structlog
@@ -19,9 +17,10 @@ from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Unavailable
 from postseal.ingest.store import Group
-from postseal.logs import where
+from postseal.logs import logging_errors
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.rules.stream import StreamKey
+from postseal.tasks import Waiter, Waiters, in_background, wait_until_set
 
 POLL_S = 1.0  # the longest interval between polls
 MIN_POLL_S = 0.05
@@ -38,26 +37,8 @@ def _topic(source: StreamKey | FeedKey) -> str:
     return "/".join(source) if isinstance(source, FeedKey) else str(source.stream)
 
 
-@dataclass(eq=False, slots=True)
-class LongPoll:
-    """A reader that waits for a stream or a feed to pass `after`."""
-
-    source: StreamKey | FeedKey
-    after: int
-    woken: asyncio.Event = field(default_factory=asyncio.Event)
-
-    async def wait(self, wait_s: float) -> bool:
-        """Return True when the source has passed `after` or the service stops, and False after `wait_s` seconds."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                await self.woken.wait()
-        is_woken = self.woken.is_set()
-        self.woken.clear()
-        return is_woken
-
-
 class LongPolls:
-    """The long polls of one process. One tenant can use half of the limit. Enter it to start.
+    """The long polls of one process. One tenant can use half of the limit.
 
     A process learns of new envelopes from its own commits, from other processes through NOTIFY, and by polling the
     database. A notification is only a hint: it may be lost at any time, and then polling finds the envelopes.
@@ -66,60 +47,32 @@ class LongPolls:
     def __init__(self, database: Database, hints: Database, *, limit: int) -> None:
         self._hints = hints
         self._database = database
-        self._limit = limit
-        self._tenant_limit = max(1, limit // 2)
-        self._counts: Counter[str] = Counter()
-        self._by_topic: dict[str, set[LongPoll]] = {}
+        self.waiters = Waiters(limit)
+        self._sources: dict[str, StreamKey | FeedKey] = {}  # by topic
         self._first_reader = asyncio.Event()
-        self.ended = False
         self._to_poll: set[str] = set()
         self._poll_requested = asyncio.Event()
         self._unsent: dict[str, int] = {}
         self._has_unsent = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
 
-    async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.create_task(loop()) for loop in (self._run, self._send, self._listen)]
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        self.end()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.wait(self._tasks)
+    def running(self) -> AbstractAsyncContextManager[None]:
+        """Poll, send hints and listen for them during the block."""
+        return in_background(self._run(), self._send(), self._listen())
 
     @contextmanager
-    def register(self, source: StreamKey | FeedKey, after: int) -> Generator[LongPoll | None]:
-        """Register a reader until the block ends. Yields None if a limit is reached or the service is stopping."""
-        if self.ended or self._counts[source.tenant] >= self._tenant_limit or self._counts.total() >= self._limit:
-            yield None
-            return
-        reader, topic = LongPoll(source, after), _topic(source)
-        readers = self._by_topic.setdefault(topic, set())
-        readers.add(reader)
-        self._counts[source.tenant] += 1
-        self._first_reader.set()
-        self._poll_soon({topic})  # Envelopes may have arrived since the reader's query.
+    def register(self, source: StreamKey | FeedKey, after: int) -> Generator[Waiter]:
+        """Register a reader until the block ends. It is woken when the source passes `after`."""
+        topic = _topic(source)
         try:
-            yield reader
+            with self.waiters.register(source.tenant, topic, after) as waiter:
+                if waiter.may_wait:
+                    self._sources[topic] = source
+                    self._first_reader.set()
+                    self._poll_soon({topic})  # Envelopes may have arrived since the reader's query.
+                yield waiter
         finally:
-            self._counts[source.tenant] -= 1
-            readers.remove(reader)
-            if not readers:
-                del self._by_topic[topic]
-
-    def _wake(self, topic: str, position: int) -> None:
-        """Wake the topic's readers that are behind `position`."""
-        for reader in self._by_topic.get(topic, ()):
-            if reader.after < position:
-                reader.woken.set()
-
-    def end(self) -> None:
-        """Wake all readers and accept no new ones."""
-        self.ended = True
-        for readers in self._by_topic.values():
-            for reader in readers:
-                reader.woken.set()
+            if topic not in self.waiters.by_topic:
+                self._sources.pop(topic, None)
 
     def _poll_soon(self, topics: Iterable[str]) -> None:
         """Query these topics without waiting for the next regular poll."""
@@ -129,12 +82,10 @@ class LongPolls:
     async def _run(self) -> None:
         due_s = time.monotonic()
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(due_s - time.monotonic()):
-                    await self._poll_requested.wait()
+            await wait_until_set(self._poll_requested, due_s - time.monotonic())
             now_s = time.monotonic()
             if now_s >= due_s:
-                self._poll_soon(self._by_topic)
+                self._poll_soon(self._sources)
                 due_s = now_s + POLL_S * random.uniform(0.5, 1)  # noqa: S311 - jitter between processes
             self._poll_requested.clear()
             await self._poll()
@@ -142,16 +93,13 @@ class LongPolls:
 
     async def _poll(self) -> None:
         topics, self._to_poll = self._to_poll, set()
-        sources = [next(iter(self._by_topic[topic])).source for topic in topics if topic in self._by_topic]
+        sources = [self._sources[topic] for topic in topics if topic in self._sources]
         if not sources:
             return
-        try:
+        with logging_errors("stream_poll_failed"):
             found = await self._database.transact(lambda connection: read_positions(connection, sources), tenant=None)
-        except Exception as error:  # noqa: BLE001 - polling must continue
-            _log.warning("stream_poll_failed", error=type(error).__name__, at=where(error))
-            return
-        for topic, position in found.items():
-            self._wake(topic, position)
+            for topic, position in found.items():
+                self.waiters.wake(topic, position)
 
     def on_commit(self, group: Group) -> None:
         """Announce new positions: to local readers now, to other processes with the next notification."""
@@ -159,8 +107,8 @@ class LongPolls:
             return
         positions = {_topic(key): cursor.contiguous for key, cursor in group.cursors.items()}
         positions |= {_topic(key): head for key, head in group.heads.items()}
-        for topic in positions.keys() & self._by_topic.keys():
-            self._wake(topic, positions[topic])
+        for topic in positions.keys() & self._sources.keys():
+            self.waiters.wake(topic, positions[topic])
         self._unsent |= {topic: max(position, self._unsent.get(topic, 0)) for topic, position in positions.items()}
         self._has_unsent.set()
 
@@ -169,11 +117,9 @@ class LongPolls:
             await self._has_unsent.wait()
             self._has_unsent.clear()
             hint, self._unsent = encode_hint(self._unsent), {}
-            try:
+            has_listener = False
+            with logging_errors("notify_failed"):
                 has_listener = await send_hint(self._hints, hint)
-            except Exception as error:  # noqa: BLE001 - later hints must still be sent
-                _log.warning("notify_failed", error=type(error).__name__, at=where(error))
-                has_listener = False
             await asyncio.sleep(NOTIFY_EVERY_S if has_listener else NO_LISTENER_PAUSE_S)
 
     async def _listen(self) -> None:
@@ -186,9 +132,9 @@ class LongPolls:
         except ValueError:
             positions = {}  # NOTIFY needs no privilege, so the payload may be anything.
         for topic, position in positions.items():
-            self._wake(topic, position)
+            self.waiters.wake(topic, position)
         if not positions:
-            self._poll_soon(self._by_topic)
+            self._poll_soon(self._sources)
 
 
 READ_CONTIGUOUS: LiteralString = """

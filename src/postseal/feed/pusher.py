@@ -9,7 +9,6 @@ import random
 import time
 from collections import Counter
 from collections.abc import Collection
-from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Final, LiteralString, NamedTuple
@@ -24,10 +23,11 @@ from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.worker import Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
-from postseal.logs import where
+from postseal.logs import logging_errors, where
 from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from postseal.settings import Settings
+from postseal.tasks import wait_until_set
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
@@ -98,13 +98,11 @@ class Pusher:
 
     async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
         while not stop.is_set():
-            try:
+            with logging_errors("webhooks_not_read"):
                 for webhook in choose(await self._database.transact(find_due, tenant=None), running.values()):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     running[task] = webhook
                     task.add_done_callback(running.pop)
-            except Exception as error:  # noqa: BLE001 - the pusher must outlive any error
-                _log.warning("webhooks_not_read", error=type(error).__name__, at=where(error))
             if running:
                 await asyncio.wait(running, timeout=self._settings.poll_s, return_when=asyncio.FIRST_COMPLETED)
             else:
@@ -117,8 +115,7 @@ class Pusher:
                 pass
         except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
             _log.warning("webhook_not_pushed", tenant=webhook.tenant, error=type(error).__name__, at=where(error))
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), self._settings.poll_s)
+            await wait_until_set(stop, self._settings.poll_s)
 
     async def once(self) -> int:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""

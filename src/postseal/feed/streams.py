@@ -1,23 +1,22 @@
 """Reading the stream of one device: its cursor, its envelopes and the public keys that verify them.
 
-A device can read its own streams, and a consumer all streams of its projects. Everything else is `not_found`.
-Functions that take a caller raise Refused (`role_forbidden`, `not_found`) and Unavailable.
+The router has checked the caller's role and project. A device can read only its own stream.
+Functions raise AdminError (`not_found`) and Unavailable.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import LiteralString
+from typing import Literal, LiteralString
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType, field
 
 from postseal.database.pool import Database
 from postseal.database.transaction import Connection
-from postseal.errors import Reason, Refused
 from postseal.registry import streams
-from postseal.registry.authentication import Role, VerifiedIdentity, require_role
+from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.keys import ACCEPT_UNTIL_NOW, STATE_NOW
-from postseal.registry.operation import Result, milliseconds
+from postseal.registry.operation import Result, milliseconds, out_of_scope
 from postseal.registry.streams import Stream
 from postseal.rules.stream import StreamKey
 from postseal.wire.envelope import to_base64url
@@ -30,11 +29,9 @@ async def read_streams(
     database: Database, caller: VerifiedIdentity, project: str, *, after: str, limit: int
 ) -> list[Stream]:
     """Return up to `limit` streams, ordered by producer and starting after the producer `after`."""
-    require_role(caller, Role.DEVICE, Role.CONSUMER)
     if caller.role is Role.DEVICE:
         own = caller.device or ""
         return [await read_stream(database, caller, project, own)] if after < own else []
-    require_project(caller, project)
     return await database.transact(
         lambda connection: streams.page(connection, caller.tenant, project, after=after, rows=limit),
         tenant=caller.tenant,
@@ -43,10 +40,8 @@ async def read_streams(
 
 async def read_stream(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
     """Return one stream with its cursor."""
-    require_role(caller, Role.DEVICE, Role.CONSUMER)
     if caller.role is Role.DEVICE and producer != caller.device:
-        raise _not_found()
-    require_project(caller, project)
+        raise out_of_scope()
     return await database.transact(
         lambda connection: _find(connection, caller, project, producer), tenant=caller.tenant
     )
@@ -65,12 +60,12 @@ class EnvelopeRow:
     signature: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
-class ClosedRange:
-    """An inclusive range of sequences that will never arrive, because the replay floor was raised over them."""
+class ClosedRange(Struct, frozen=True):
+    """An inclusive range of missing sequences that the replay floor has closed for good."""
 
-    first: int
-    last: int
+    first: int = field(name="from")
+    last: int = field(name="to")
+    closed: Literal[True] = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +105,6 @@ async def read_page(
     database: Database, caller: VerifiedIdentity, project: str, producer: str, *, after: int, limit: int
 ) -> Page:
     """Return up to `limit` items that follow the sequence `after`."""
-    require_role(caller, Role.CONSUMER)
-    require_project(caller, project)
 
     async def work(connection: Connection) -> Page:
         stream = await _find(connection, caller, project, producer)
@@ -169,8 +162,6 @@ ORDER BY k.registered_at, k.keyid
 
 async def read_keys(database: Database, caller: VerifiedIdentity, project: str, producer: str) -> list[ProducerKey]:
     """Return the public keys that verify a producer's envelopes, including tombstones, oldest first."""
-    require_role(caller, Role.CONSUMER)
-    require_project(caller, project)
 
     async def work(connection: Connection) -> list[ProducerKey]:
         await _find(connection, caller, project, producer)
@@ -193,15 +184,5 @@ async def read_keys(database: Database, caller: VerifiedIdentity, project: str, 
 async def _find(connection: Connection, caller: VerifiedIdentity, project: str, producer: str) -> Stream:
     stream = await streams.find(connection, caller.tenant, project, producer)
     if stream is None:
-        raise _not_found()
+        raise out_of_scope()
     return stream
-
-
-def require_project(caller: VerifiedIdentity, project: str) -> None:
-    """Raise `not_found` unless the project is one of the caller's."""
-    if project not in caller.projects:
-        raise _not_found()
-
-
-def _not_found() -> Refused:
-    return Refused(Reason.NOT_FOUND, "not found in the projects of this credential")

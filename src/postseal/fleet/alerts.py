@@ -9,8 +9,8 @@ The webhook is an ordinary push destination. Feed entries are enqueued with idem
 
 import asyncio
 import time
-from collections.abc import Callable, Generator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
 
@@ -23,8 +23,7 @@ from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued
 from postseal.errors import AdminError, Reason, Refused
 from postseal.fleet import health
 from postseal.fleet.health import DeviceStatus
-from postseal.logs import where
-from postseal.periodic import repeating
+from postseal.logs import logging_errors
 from postseal.registry import signing_keys
 from postseal.registry.operation import (
     DEFAULT_LIMIT,
@@ -39,6 +38,7 @@ from postseal.registry.operation import (
     operation,
 )
 from postseal.rules.delivery import EnqueueCode
+from postseal.tasks import repeating
 from postseal.wire.envelope import MAX_INTEGER
 
 EVALUATE_EVERY_S: Final = 60.0
@@ -298,9 +298,9 @@ class Evaluator:
         while tenant := await self._operator.transact(_claim_tenant, tenant):
             operator, started_s = self._operator.for_tenant(tenant), time.monotonic()
             for rule in RULES:
-                with _logging_errors(tenant=tenant, kind=rule.kind):
+                with logging_errors("alerts_not_evaluated", tenant=tenant, kind=rule.kind):
                     await operator.transact(self._apply, rule)
-            with _logging_errors(tenant=tenant):
+            with logging_errors("alerts_not_evaluated", tenant=tenant):
                 await self._push(operator)
                 await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
             await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
@@ -349,14 +349,6 @@ def _request(webhook: _Webhook, entry: AlertEntry) -> DeliveryRequest:
     } | ({"project": entry.project} if entry.project else {})
     key = f"alert:{entry.incident}:{entry.state}"
     return DeliveryRequest(destination=webhook.destination, data=data, idempotency_key=key)
-
-
-@contextmanager
-def _logging_errors(**context: str) -> Generator[None]:
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - one rule or tenant must not stop the others
-        _log.warning("alerts_not_evaluated", error=type(error).__name__, at=where(error), **context)
 
 
 # Operations

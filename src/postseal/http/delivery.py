@@ -16,20 +16,12 @@ from postseal.correlation import new_correlation_id
 from postseal.database.pool import POOL_SIZE, POOL_WAIT_S, TENANT_SHARES, Shares
 from postseal.delivery import broadcasts, commands, deliveries
 from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceList
-from postseal.delivery.commands import Command, CommandList, CommandsQuery, ExpiresIn, ReplaceKey, SentCommand
-from postseal.delivery.deliveries import (
-    AttemptLimit,
-    DeliveriesQuery,
-    Delivery,
-    DeliveryList,
-    IdempotencyKey,
-    NextSequence,
-)
+from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentCommand
+from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
 from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
-from postseal.feed.streams import require_project
 from postseal.http import responses
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import (
@@ -51,7 +43,6 @@ from postseal.http.routing import (
 )
 from postseal.limits import TimeSlice
 from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
-from postseal.registry.feed import FeedKey
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
@@ -153,7 +144,7 @@ EnqueueRequest = ApiRequest[EnvelopeOptions, NewDelivery | NewDeliveries | bytes
 
 
 class SenderEndpoints:
-    """The API for senders."""
+    """The API for senders, apart from the operations that declare `for_senders`."""
 
     def __init__(self, service: Service, refusals: Refusals) -> None:
         self._service = service
@@ -165,7 +156,6 @@ class SenderEndpoints:
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
         path, senders = "/v1/projects/{project}/deliveries", (Role.SENDER,)
-        next_sequence = "/v1/projects/{project}/destinations/{destination}/next-sequence"
         broadcast = "/v1/projects/{project}/broadcasts"
         command = "/v1/projects/{project}/commands"
         bodies: list[Body[Any]] = [
@@ -205,7 +195,6 @@ class SenderEndpoints:
                 bodies=[json_body(NewCommand, MAX_BATCH_BYTES)],
                 reasons=(Reason.IDEMPOTENCY_KEY_MISSING, *commands.SEND_REASONS),
             ),
-            router.route("GET", command, self.list_commands, senders, {200: CommandList}, query=CommandsQuery),
             router.route("GET", command + "/{command}", self.show_command, senders, {200: Command}, query=CommandWait),
             router.route(
                 "POST",
@@ -215,17 +204,12 @@ class SenderEndpoints:
                 {200: Command},
                 reasons=(Reason.CONFLICT,),
             ),
-            router.route("GET", next_sequence, self.next_sequence, senders, {200: NextSequence}),
-            router.route("GET", path, self.list_page, senders, {200: DeliveryList}, query=DeliveriesQuery),
             router.route("GET", path + "/{delivery}", self.show, senders, {200: Delivery}),
-            router.route(
-                "POST", path + "/{delivery}/cancel", self.cancel, senders, {204: None}, reasons=(Reason.CONFLICT,)
-            ),
         ]
 
     async def enqueue(self, request: EnqueueRequest) -> Response:
         """Enqueue one delivery, up to 100 deliveries, or one envelope that the sender has signed."""
-        caller, project, body = request.caller, _require_project(request), request.body
+        caller, project, body = request.caller, request.project, request.body
         if isinstance(body, bytes):
             self._service.authenticator.charge_caller(caller, 1)
             limit, expiry = _or_none(request.query.attempt_limit), _or_none(request.query.expires_at_ms)
@@ -237,20 +221,13 @@ class SenderEndpoints:
         elif isinstance(body, NewDeliveries):
             return json_response(await self._enqueue_batch(request, project, body.deliveries))
         else:
-            result = await self._enqueue_single(request, project, body)
+            result = await self._enqueue_single(request, body)
         return json_response(_describe_enqueued(result), 201 if result.new else 200)
 
     async def send_command(self, request: ApiRequest[Nothing, NewCommand]) -> Response:
         """Send a command to a device."""
-        result = await self._enqueue_single(request, _require_project(request), request.body)
+        result = await self._enqueue_single(request, request.body)
         return json_response(SentCommand.of(result), 201 if result.new else 200)
-
-    async def list_commands(self, request: ApiRequest[CommandsQuery, Nothing]) -> CommandList:
-        """List commands with their results, by device and oldest first."""
-        tenant, project = request.caller.tenant, _require_project(request)
-        return await self._service.admin.transact(
-            lambda connection: commands.find_page(connection, tenant, project, request.query), tenant=tenant
-        )
 
     async def show_command(self, request: ApiRequest[CommandWait, Nothing]) -> Command:
         """Get a command's state and the device's result. Set `wait` to long-poll."""
@@ -258,23 +235,19 @@ class SenderEndpoints:
         command = await self._find_command(request)
         if command.done or not request.query.wait:
             return command
-        # No event announces an expiry or a cancellation, so this method polls the database. It registers for a position
-        # that no feed reaches, so that the request counts as a long poll and ends at shutdown.
-        with self._service.waiting.register(
-            FeedKey(request.caller.tenant, request.path["project"]), MAX_INTEGER
-        ) as poll:
-            while poll and not command.done and (remaining_s := deadline_s - time.monotonic()) > 0:
-                if await poll.wait(min(pause_s, remaining_s)):
+        # No event announces an expiry or a cancellation, so this method polls the database.
+        with self._service.waiting.waiters.register(request.caller.tenant, command.command) as waiter:
+            while waiter.may_wait and not command.done and (remaining_s := deadline_s - time.monotonic()) > 0:
+                if await waiter.wait(min(pause_s, remaining_s)):
                     break
                 self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
                 command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
-        caller, _ = await request.authenticate()  # The credential may have been revoked or changed during the wait.
-        require_project(caller, request.path["project"])
+        await request.authenticate()  # The credential may have been revoked or changed during the wait.
         return command
 
     async def cancel_command(self, request: ApiRequest[Nothing, Nothing]) -> Command:
         """Cancel a pending command."""
-        caller, project, command = request.caller, _require_project(request), request.path["command"]
+        caller, project, command = request.caller, request.project, request.path["command"]
         await self._service.admin.transact(
             lambda connection: commands.cancel_as(connection, caller.account, caller.tenant, project, command),
             tenant=caller.tenant,
@@ -282,14 +255,14 @@ class SenderEndpoints:
         return await self._find_command(request)
 
     async def _find_command(self, request: ApiRequest[Any, Nothing]) -> Command:
-        tenant, project, command = request.caller.tenant, _require_project(request), request.path["command"]
+        tenant, project, command = request.caller.tenant, request.project, request.path["command"]
         return await self._service.admin.transact(
             lambda connection: commands.find_command(connection, tenant, project, command), tenant=tenant
         )
 
     async def broadcast(self, request: ApiRequest[Nothing, NewBroadcast]) -> Response:
         """Send one command to many devices."""
-        caller, project, body = request.caller, _require_project(request), request.body
+        caller, project, body = request.caller, request.project, request.body
         devices = None if body.devices == "all" else body.devices
         async with self._batches.permit(caller.tenant):
             parsed = self._parse(caller, body, _require_key(request))
@@ -299,43 +272,23 @@ class SenderEndpoints:
 
     async def show_broadcast(self, request: ApiRequest[Nothing, Nothing]) -> Broadcast:
         """Get the progress of a broadcast."""
-        tenant, project, broadcast = request.caller.tenant, _require_project(request), request.path["broadcast"]
+        tenant, project, broadcast = request.caller.tenant, request.project, request.path["broadcast"]
         result = await self._service.admin.transact(
             lambda connection: broadcasts.describe(connection, tenant, project, broadcast), tenant=tenant
         )
         self._service.authenticator.charge_caller(request.caller, result.devices // DEVICES_PER_PERMIT)
         return result
 
-    async def next_sequence(self, request: ApiRequest[Nothing, Nothing]) -> NextSequence:
-        """Get the sequence for the next envelope that the sender signs itself."""
-        project, destination = _require_project(request), request.path["destination"]
-        return NextSequence(destination, await self._outbox.next_sequence(request.caller.tenant, project, destination))
-
-    async def list_page(self, request: ApiRequest[DeliveriesQuery, Nothing]) -> DeliveryList:
-        """List deliveries by destination, oldest first."""
-        tenant, project = request.caller.tenant, _require_project(request)
-        return await self._service.admin.transact(
-            lambda connection: deliveries.find_page(connection, tenant, project, request.query), tenant=tenant
-        )
-
     async def show(self, request: ApiRequest[Nothing, Nothing]) -> Delivery:
         """Get a delivery's state, its failed attempts, and the reason why it is still waiting."""
-        tenant, project, delivery = request.caller.tenant, _require_project(request), UUID(request.path["delivery"])
+        tenant, project, delivery = request.caller.tenant, request.project, UUID(request.path["delivery"])
         return await self._service.admin.transact(
             lambda connection: deliveries.show_in(connection, tenant, project, delivery), tenant=tenant
         )
 
-    async def cancel(self, request: ApiRequest[Nothing, Nothing]) -> None:
-        """Cancel a pending delivery."""
-        caller, project, delivery = request.caller, _require_project(request), UUID(request.path["delivery"])
-        await self._service.admin.transact(
-            lambda connection: deliveries.cancel_as(connection, caller.account, caller.tenant, project, delivery),
-            tenant=caller.tenant,
-        )
-
-    async def _enqueue_single(self, request: ApiRequest[Any, Any], project: str, item: DeliveryContent) -> Enqueued:
+    async def _enqueue_single(self, request: ApiRequest[Any, Any], item: DeliveryContent) -> Enqueued:
         [result] = await self._enqueue(
-            request.caller, project, [self._parse(request.caller, item, _require_key(request))]
+            request.caller, request.project, [self._parse(request.caller, item, _require_key(request))]
         )
         if isinstance(result, Enqueued):
             return result
@@ -419,13 +372,6 @@ def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:
     if _BATCH_START.match(raw):
         return decode_body(raw, NewDeliveries)
     return decode_body(raw, NewDelivery)
-
-
-def _require_project(request: ApiRequest[Any, Any]) -> str:
-    project = request.path["project"]
-    if project not in request.caller.projects:
-        raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential")
-    return project
 
 
 def _require_key(request: ApiRequest[Any, Any]) -> str:

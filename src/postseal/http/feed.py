@@ -22,11 +22,9 @@ from postseal.feed.events import (
     Selection,
     encode_cloudevents,
 )
-from postseal.feed.streams import require_project
 from postseal.feed.subscriptions import Partition, PartitionClaim, Subscription, SubscriptionSettings
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.http.routing import (
-    AUTHENTICATE_EVERY_S,
     JSON,
     ApiRequest,
     Content,
@@ -39,7 +37,7 @@ from postseal.http.routing import (
 )
 from postseal.registry.authentication import CALL_PERMITS, RateLimited, Role
 from postseal.registry.feed import FeedKey
-from postseal.registry.operation import DEFAULT_LIMIT, TENANT_HEADER, DeviceFilter, Limit, Request, Result, Uuid, doc
+from postseal.registry.operation import DEFAULT_LIMIT, DeviceFilter, Limit, Request, Result, Uuid, doc
 from postseal.service.compose import Service
 
 REREAD_S = 0.02
@@ -212,21 +210,17 @@ class FeedEndpoints:
         page = await read(after, query.check)
         if page.items or not query.wait:
             return page
-        with waiting.register(feed, page.next) as poll:
-            while poll and not page.items and page.next == page.head and time.monotonic() < deadline_s:
+        with waiting.register(feed, page.next) as waiter:
+            while waiter.may_wait and not page.items and page.next == page.head:
                 await asyncio.sleep(REREAD_S)
-                has_advanced = await poll.wait(min(AUTHENTICATE_EVERY_S, deadline_s - time.monotonic()))
-                if waiting.ended:
+                if not await request.wait_for_more(waiter, deadline_s):
                     break
-                caller, _ = await request.authenticate()
-                require_project(caller, feed.project)
-                if has_advanced:
-                    try:
-                        authenticator.take_permits(caller, CALL_PERMITS)
-                    except RateLimited:
-                        break  # The empty page tells the reader how far the search has come.
-                    page = await read(page.next, page.check)
-                    poll.after = page.next
+                try:
+                    authenticator.take_permits(request.caller, CALL_PERMITS)
+                except RateLimited:
+                    break  # The empty page tells the reader how far the search has come.
+                page = await read(page.next, page.check)
+                waiter.after = page.next
         return page
 
     def _respond(self, request: ApiRequest[Any, Nothing], page: FeedPage) -> Response:
@@ -239,10 +233,7 @@ class FeedEndpoints:
 
 
 def _feed(request: ApiRequest[Any, Any]) -> FeedKey:
-    if request.headers.get(TENANT_HEADER) not in (None, request.caller.tenant):
-        raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
-    require_project(request.caller, request.path["project"])
-    return FeedKey(request.caller.tenant, request.path["project"])
+    return FeedKey(request.caller.tenant, request.project)
 
 
 def _partition(request: ApiRequest[Any, Any], name: str) -> Partition:

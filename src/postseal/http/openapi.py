@@ -19,6 +19,7 @@ from postseal.http.request import Request
 from postseal.http.responses import Problem, Response, from_content, status_of
 from postseal.http.routing import JSON, PATH_TYPES, SCHEMAS, Content, Route, public_route
 from postseal.http.streams import ITEM_TYPES
+from postseal.registry.operation import Id
 from postseal.wire.payload import Kinds, envelope_schema, payload_schema
 
 Json = dict[str, Any]
@@ -126,7 +127,7 @@ def _operation(route: Route) -> Json:
 
 def _parameters(route: Route) -> Iterator[Json]:
     for name in re.findall(r"\{([a-z]+)\}", route.path):
-        yield {"name": name, "in": "path", "required": True, "schema": msgspec.json.schema(PATH_TYPES[name])}
+        yield {"name": name, "in": "path", "required": True, "schema": msgspec.json.schema(PATH_TYPES.get(name, Id))}
     for location, struct in (("query", route.query), ("header", route.headers)):
         definitions = msgspec.json.schema(struct)["$defs"]
         schema = definitions[struct.__name__]

@@ -1,9 +1,10 @@
 """Routes, and the checks that run before a handler. A Route also holds everything that /openapi.json says about it.
 
-The first check that fails decides the response: credential, rate limit, role, path, query, body, signature. The admin
-API has one route for each path of each operation.
+The first check that fails decides the response: credential, rate limit, role, path, query, body, tenant, project,
+signature. The admin API has one route for each path of each operation.
 """
 
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -28,8 +29,18 @@ from postseal.registry.authentication import (
     require_role,
     verify,
 )
-from postseal.registry.operation import TENANT_HEADER, Id, Keyid, Operation, Uuid, fields_of, load_operations
+from postseal.registry.operation import (
+    TENANT_HEADER,
+    Id,
+    Keyid,
+    Operation,
+    Uuid,
+    fields_of,
+    load_operations,
+    out_of_scope,
+)
 from postseal.service.compose import Service
+from postseal.tasks import Waiter
 
 JSON: Final = "application/json"
 SCHEMAS: Final = "#/components/schemas/"
@@ -37,20 +48,13 @@ ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
-    "project": Id,
-    "producer": Id,
-    "device": Id,
-    "destination": Id,
     "keyid": Keyid,
     "credential": Uuid,
     "delivery": Uuid,
     "broadcast": Uuid,
     "command": Uuid,
-    "fleet": Id,
-    "hold": Id,
-    "subscription": Id,
-    "kind": Id,
 }
+"""The path parameters that are not an `Id`."""
 
 Q = TypeVar("Q", bound=Struct)
 B = TypeVar("B")
@@ -121,8 +125,27 @@ class ApiRequest(Generic[Q, B]):
     body: B = field(repr=False)
     signer: str
     """The id of the device key that signed the request. Empty unless the route requires a signature."""
-    authenticate: Callable[[], Awaitable[tuple[VerifiedIdentity, str]]] = field(repr=False)
-    """Verifies and returns the caller and the signer again, for use after a wait. Raises Refused and Unavailable."""
+    authenticate: Callable[[], Awaitable[object]] = field(repr=False)
+    """Repeats the checks of the caller and the signer, for use after a wait. Raises Refused and Unavailable."""
+
+    @property
+    def project(self) -> str:
+        """The project in the path, which is one of the caller's."""
+        return self.path["project"]
+
+    async def wait_for_more(self, waiter: Waiter, deadline_s: float) -> bool:
+        """Return True when a long poll should read again, and False when it should respond.
+
+        `deadline_s` is a monotonic time. Raises like `authenticate` if the caller loses access during the wait.
+        """
+        while waiter.may_wait and (remaining_s := deadline_s - time.monotonic()) > 0:
+            is_woken = await waiter.wait(min(AUTHENTICATE_EVERY_S, remaining_s))
+            if not waiter.may_wait:
+                break
+            await self.authenticate()
+            if is_woken:
+                return True
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,21 +207,31 @@ class Router:
         require_role(caller, *roles)
         path, query = _read_path(request), _read_query(request, query_type)
 
-        async def authenticate() -> tuple[VerifiedIdentity, str]:
+        async def authenticate() -> str:
             current = await self.authenticator.identify(request.peer, request.credential)
+            require_role(current, *roles)
+            _require_scope(current, path, headers)
             if signed_path is None:
-                return current, ""
-            signer = await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
-            return current, signer
+                return ""
+            return await verify(self.database, caller, method="POST", path=signed_path, body=raw, headers=headers)
 
         if body is None:
+            _require_scope(caller, path, headers)
             return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
         decoded = body.decode(raw)
-        _, signer = await authenticate()  # The credential may have been revoked while the body arrived.
+        signer = await authenticate()  # The credential may have been revoked while the body arrived.
         return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
+
+
+def _require_scope(caller: VerifiedIdentity, path: Mapping[str, str], headers: Headers) -> None:
+    """Raise `not_found` if the request names a tenant or a project that is not the caller's."""
+    if TENANT_HEADER in headers and read_headers(headers, OperatorHeaders).tenant != caller.tenant:
+        raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
+    if "project" in path and path["project"] not in caller.projects:
+        raise out_of_scope()
 
 
 def public_route(path: str, handler: Handler, *contents: Content) -> Route:
@@ -248,9 +281,9 @@ def read_headers(headers: Headers, schema: type[Q]) -> Q:
 
 def _read_path(request: Request) -> dict[str, str]:
     try:
-        return {name: msgspec.convert(value, PATH_TYPES[name]) for name, value in request.path.items()}
+        return {name: msgspec.convert(value, PATH_TYPES.get(name, Id)) for name, value in request.path.items()}
     except msgspec.ValidationError:
-        raise Refused(Reason.NOT_FOUND, "not found in the projects of this credential") from None
+        raise out_of_scope() from None
 
 
 def _read_query(request: Request, schema: type[Q]) -> Q:
@@ -300,7 +333,11 @@ def operation_routes(service: Service, router: Router) -> list[Route]:
     for operation in load_operations():
         key = (operation.method, operation.request_type, frozenset(operation.path_fields))
         parameters = types.setdefault(key, _without_path_fields(operation))
-        routes += [_route(service, router, operation, path, parameters) for path in operation.paths]
+        for path in operation.paths:
+            routes.append(_route(service, router, operation, path, parameters, role=Role.OPERATOR))
+            if operation.for_senders:
+                public = path.replace("/v1/admin/", "/v1/")
+                routes.append(_route(service, router, operation, public, parameters, role=Role.SENDER))
     return routes
 
 
@@ -331,14 +368,12 @@ def _without_none(annotation: Any) -> Any:
 
 
 def _route(
-    service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct]
+    service: Service, router: Router, operation: Operation[Any, Any], path: str, parameters: type[Struct], *, role: Role
 ) -> Route:
     query, body = (parameters, Nothing) if operation.method == "GET" else (Nothing, parameters)
 
     async def run(request: ApiRequest[Any, Any]) -> Struct | None:
         caller = request.caller
-        if read_headers(request.headers, OperatorHeaders).tenant not in (UNSET, caller.tenant):
-            raise Refused(Reason.NOT_FOUND, "the credential is for another tenant")
         values = msgspec.structs.asdict(request.query) | msgspec.structs.asdict(request.body) | request.path
         try:
             arguments = operation.request_type(**values)
@@ -351,7 +386,7 @@ def _route(
         operation.method,
         path,
         run,
-        (Role.OPERATOR,),
+        (role,),
         {operation.status: operation.result_type} if operation.result_type else {204: None},
         query=query,
         headers=OperatorHeaders,

@@ -148,7 +148,7 @@ async def listening(
         if acceptor:
             await acceptor.close()
         server.should_exit = True
-        service.waiting.end()
+        service.waiting.waiters.end()
         service.pulling.end()
         abort = asyncio.get_running_loop().call_later(GRACE_S, guard.abort_all)
         await serving

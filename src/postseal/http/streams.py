@@ -1,24 +1,15 @@
 """Endpoints that read the stream of one device, and the keys that verify it."""
 
 import time
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct
 
-from postseal.feed import streams as read
-from postseal.feed.streams import EnvelopeRow, Page, ProducerKey, read_keys, read_page, read_stream, read_streams
-from postseal.http.routing import (
-    AUTHENTICATE_EVERY_S,
-    ApiRequest,
-    Nothing,
-    RawEnvelope,
-    Route,
-    Router,
-    WaitSeconds,
-    any_of,
-)
-from postseal.registry.authentication import Role, VerifiedIdentity
+from postseal.feed.streams import ClosedRange, EnvelopeRow, ProducerKey, read_keys, read_page, read_stream, read_streams
+from postseal.http.routing import ApiRequest, Nothing, RawEnvelope, Route, Router, WaitSeconds, any_of
+from postseal.registry.authentication import Role
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, milliseconds
 from postseal.registry.streams import StreamList, StreamStatus, describe_page
 from postseal.service.compose import Service
@@ -56,14 +47,6 @@ class ExpiredEnvelope(Struct, frozen=True, rename="camel"):
     sequence: int
     event_identity: str
     expired: Literal[True] = True
-
-
-class ClosedRange(Struct, frozen=True):
-    """An inclusive range of missing sequences that the replay floor has closed for good."""
-
-    first: int = field(name="from")
-    last: int = field(name="to")
-    closed: Literal[True] = True
 
 
 ITEM_TYPES: Final = (RetainedEnvelope, ExpiredEnvelope, ClosedRange)
@@ -104,44 +87,35 @@ class StreamEndpoints:
 
     async def list_streams(self, request: ApiRequest[StreamsQuery, Nothing]) -> StreamList:
         """List the streams of a project. A device sees only its own stream."""
-        project, query = request.path["project"], request.query
+        project, query = request.project, request.query
         streams = await read_streams(self._database, request.caller, project, after=query.after, limit=query.limit)
         return describe_page(streams, query.limit)
 
     async def get_stream(self, request: ApiRequest[Nothing, Nothing]) -> StreamStatus:
         """Get the status of a stream."""
-        stream = await read_stream(self._database, request.caller, request.path["project"], request.path["producer"])
+        stream = await read_stream(self._database, request.caller, request.project, request.path["producer"])
         return stream.status()
 
     async def list_envelopes(self, request: ApiRequest[EnvelopesQuery, Nothing]) -> EnvelopePage:
         """List the envelopes of a stream. Set `wait` to long-poll for new ones."""
-        project, producer, query = request.path["project"], request.path["producer"], request.query
-
-        async def read_as(caller: VerifiedIdentity) -> Page:
-            return await read_page(self._database, caller, project, producer, after=query.after, limit=query.limit)
-
-        deadline_s = time.monotonic() + query.wait
-        page = await read_as(request.caller)
+        query, deadline_s = request.query, time.monotonic() + request.query.wait
+        read = partial(read_page, self._database, request.caller, request.project, request.path["producer"])
+        page = await read(after=query.after, limit=query.limit)
         if query.wait and not page.items:
             with self._waiting.register(page.stream, query.after) as waiter:
-                while waiter is not None and not page.items and (remaining_s := deadline_s - time.monotonic()) > 0:
-                    has_advanced = await waiter.wait(min(AUTHENTICATE_EVERY_S, remaining_s))
-                    if self._waiting.ended:
-                        break
-                    caller, _ = await request.authenticate()
-                    if has_advanced:
-                        page = await read_as(caller)
+                while not page.items and await request.wait_for_more(waiter, deadline_s):
+                    page = await read(after=query.after, limit=query.limit)
         return EnvelopePage([_describe_item(item) for item in page.items], page.contiguous, page.next_after)
 
     async def list_keys(self, request: ApiRequest[Nothing, Nothing]) -> ProducerKeyList:
         """List the public keys that verify a producer's envelopes."""
-        keys = await read_keys(self._database, request.caller, request.path["project"], request.path["producer"])
+        keys = await read_keys(self._database, request.caller, request.project, request.path["producer"])
         return ProducerKeyList(keys)
 
 
-def _describe_item(item: EnvelopeRow | read.ClosedRange) -> Struct:
-    if isinstance(item, read.ClosedRange):
-        return ClosedRange(item.first, item.last)
+def _describe_item(item: EnvelopeRow | ClosedRange) -> Struct:
+    if isinstance(item, ClosedRange):
+        return item
     identity = item.event_identity.hex()
     if item.payload is None or item.signature is None:
         return ExpiredEnvelope(item.sequence, identity)

@@ -14,7 +14,7 @@ import psycopg
 
 from postseal.database.pool import Connection, Database
 from postseal.errors import Unavailable
-from postseal.periodic import repeating
+from postseal.tasks import repeating
 
 SAVE_EVERY_S = 10.0
 LAST_SAVE_S = 1.0

@@ -248,7 +248,7 @@ class Operator:
     def for_tenant(self, tenant: str) -> "Operator":
         """Narrow an operator of all tenants to one, in the same transaction."""
         if self.tenant_filter not in (None, tenant):
-            raise _not_found()
+            raise out_of_scope()
         narrowed = copy(self)
         narrowed.tenant_filter = tenant
         return narrowed
@@ -306,7 +306,7 @@ class Operator:
     def require_any(self, projects: Collection[str]) -> None:
         """Authorise reading an object that belongs to `projects`. Raises `not_found` if the operator has none."""
         if self.projects is not None and self.projects.isdisjoint(projects):
-            raise _not_found()
+            raise out_of_scope()
 
     def require_all(self, projects: Collection[str]) -> None:
         """Authorise changing such an object. Also raises `role_forbidden` if the operator has only some."""
@@ -344,6 +344,8 @@ class Operation(Generic[In, Out]):
     """The HTTP status of a success. It is 204 if the function returns None."""
     errors: Sequence[Reason] = ()
     """Reasons that the function raises, for the OpenAPI document."""
+    for_senders: bool = False
+    """Senders can also call the operation, at its paths without `/admin`."""
     max_body_bytes: int | None = None
     """Replaces the default limit for the HTTP body."""
 
@@ -445,7 +447,7 @@ class Operation(Generic[In, Out]):
             if not self.paths:
                 raise Refused(Reason.ROLE_FORBIDDEN, "this operation needs direct access to the database")
             if not named <= operator.projects:
-                raise _not_found()
+                raise out_of_scope()
             if not (named or self.checks_projects or await operator.covers_tenant()):
                 raise _forbidden()
         elif operator.tenant_filter is not None and not await operator.execute(
@@ -500,7 +502,8 @@ def _from_sql(value: object) -> object:
     return str(value) if isinstance(value, UUID) else value
 
 
-def _not_found() -> AdminError:
+def out_of_scope() -> AdminError:
+    """Return the error for an object that is missing or belongs to others. A caller must not learn which."""
     return AdminError(Reason.NOT_FOUND, "not found in the projects of this credential")
 
 

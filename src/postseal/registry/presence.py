@@ -19,8 +19,8 @@ from msgspec import Struct
 from postseal.database.pool import Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
-from postseal.periodic import repeating
 from postseal.registry.authentication import VerifiedIdentity
+from postseal.tasks import repeating
 from postseal.wire.report import DeviceReport
 
 FLUSH_INTERVAL_S: Final = 60.0

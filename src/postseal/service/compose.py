@@ -171,8 +171,11 @@ async def running_service(
         readiness=Readiness(list(pools.values()), committer, access.accepting, clock, check_keys),
     )
     async with AsyncExitStack() as stack:
-        for part in (_open_pools(*pools.values(), notify), waiting, committer, *([] if sender else [default_sender])):
-            await stack.enter_async_context(part)
+        await stack.enter_async_context(_open_pools(*pools.values(), notify))
+        await stack.enter_async_context(waiting.running())
+        await stack.enter_async_context(committer)
+        if sender is None:
+            await stack.enter_async_context(default_sender)
         monitor = watched_database(delivery, lease_s=settings.lease_s, on_risk=sampler.on_failover_risk)
         await stack.enter_async_context(monitor)
         await stack.enter_async_context(sampling(sampler))

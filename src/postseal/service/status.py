@@ -28,11 +28,12 @@ from postseal.feed import subscriptions
 from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
-from postseal.logs import where
+from postseal.logs import logging_errors
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
 from postseal.settings import Settings
+from postseal.tasks import repeating
 
 SAMPLE_EVERY_S = 1.0
 BACKLOG_FOR_S = 15.0
@@ -335,20 +336,13 @@ class Sampler:
 async def sampling(sampler: Sampler) -> AsyncGenerator[None]:
     """Sample every second and on exit, so that a scrape of any process sees recent values of this one."""
 
-    async def run() -> None:
-        while True:
-            try:
-                sampler.sample()
-            except Exception as fault:  # noqa: BLE001 - sampling must continue after a failure
-                _log.warning("not_sampled", error=type(fault).__name__, at=where(fault))
-            await asyncio.sleep(SAMPLE_EVERY_S)
+    async def sample() -> None:
+        with logging_errors("not_sampled"):
+            sampler.sample()
 
-    task = asyncio.create_task(run())
-    try:
+    await sample()
+    async with repeating("metrics", sample, every_s=SAMPLE_EVERY_S, on_exit_s=SAMPLE_EVERY_S):
         yield
-    finally:
-        task.cancel()
-        sampler.sample()
 
 
 PROBE_DEADLINE_S = 3.0

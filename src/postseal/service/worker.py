@@ -19,6 +19,7 @@ from postseal.feed.pusher import Pusher
 from postseal.limits import Rate
 from postseal.registry.signing_keys import SigningKeys
 from postseal.settings import Settings
+from postseal.tasks import in_background
 
 MAX_WORKER_CONNECTIONS = 10
 SPARE_FILES = 256  # for the database, DNS lookups, draining responses and logs
@@ -89,25 +90,17 @@ async def running_worker(
 ) -> AsyncGenerator[Delivery]:
     """Run the relay and the worker until the block exits or `stop` is set. In-flight pushes then get `stop_grace_s`."""
     stop = stop or asyncio.Event()
-    async with composed_worker(
-        settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys
-    ) as delivery:
-        relaying = asyncio.create_task(delivery.relay.run(stop))
-        pushing = asyncio.create_task(delivery.pusher.run(stop))
-        stopping = asyncio.create_task(_stop_with(stop, delivery.worker))
+    async with (
+        composed_worker(settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys) as delivery,
+        in_background(
+            delivery.relay.run(stop), delivery.pusher.run(stop), _stop_with(stop, delivery.worker), stop=stop
+        ),
+        delivery.worker,
+    ):
         try:
-            async with delivery.worker:
-                try:
-                    yield delivery
-                finally:
-                    stop.set()
+            yield delivery
         finally:
-            try:
-                await asyncio.wait({relaying, pushing})
-            finally:
-                relaying.cancel()  # The wait itself may have been cancelled.
-                pushing.cancel()
-                stopping.cancel()
+            stop.set()  # The relay and the pusher stop during the worker's grace period, not after it.
 
 
 async def _stop_with(stop: asyncio.Event, worker: Worker) -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from postseal.periodic import repeating
+from postseal.tasks import repeating
 from until import until_async
 
 pytestmark = pytest.mark.anyio

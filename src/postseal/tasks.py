@@ -1,0 +1,131 @@
+"""Background tasks, and waiting for events."""
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+
+from postseal.logs import logging_errors
+
+
+async def wait_until_set(event: asyncio.Event, timeout_s: float) -> bool:
+    """Wait up to `timeout_s` seconds for the event, and return whether it is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
+
+
+@asynccontextmanager
+async def in_background(
+    *loops: Coroutine[object, object, None], stop: asyncio.Event | None = None
+) -> AsyncGenerator[None]:
+    """Run coroutines during the block. Leaving the block cancels them and waits for their end.
+
+    With `stop`, leaving the block sets that event instead. The coroutines are then cancelled only if the wait is.
+    """
+    tasks = [asyncio.create_task(loop) for loop in loops]
+    try:
+        yield
+    finally:
+        try:
+            if stop:
+                stop.set()
+                await asyncio.wait(tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+        await asyncio.wait(tasks)
+
+
+@asynccontextmanager
+async def repeating(
+    name: str, step: Callable[[], Awaitable[object]], *, every_s: float, on_exit_s: float = 0.0
+) -> AsyncGenerator[None]:
+    """Call `step` during the block, with a pause of `every_s` seconds before each call. Errors are logged.
+
+    Leaving the block cancels a running call. With `on_exit_s`, one last call follows and gets that many seconds.
+    """
+
+    async def call() -> None:
+        with logging_errors("task_failed", task=name):
+            await step()
+
+    async def repeat() -> None:
+        while True:
+            await asyncio.sleep(every_s)
+            await call()
+
+    try:
+        async with in_background(repeat()):
+            yield
+    finally:
+        if on_exit_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(on_exit_s):
+                    await call()
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    """A request that waits for its topic to pass the position `after`."""
+
+    after: int
+    may_wait: bool
+    """False if a limit is reached or the service is stopping. The request must then respond without waiting."""
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def wait(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` seconds. Return whether the waiter was woken since the previous call."""
+        is_woken = await wait_until_set(self.woken, timeout_s)
+        self.woken.clear()
+        return is_woken
+
+
+class Waiters:
+    """Long polls by topic: at most `limit` in total, half of that per tenant, and `per_topic` for each topic."""
+
+    def __init__(self, limit: int, *, per_topic: float = math.inf) -> None:
+        self.by_topic: dict[str, set[Waiter]] = {}
+        self.by_tenant = Counter[str]()
+        self.has_ended = False
+        self._limit = limit
+        self._per_topic = per_topic
+
+    @contextmanager
+    def register(self, tenant: str, topic: str, after: int = 0) -> Generator[Waiter]:
+        """Count a waiter until the block ends. Topics must be unique across tenants."""
+        if (
+            self.has_ended
+            or self.by_tenant.total() >= self._limit
+            or self.by_tenant[tenant] >= max(1, self._limit // 2)
+            or len(self.by_topic.get(topic, ())) >= self._per_topic
+        ):
+            yield Waiter(after, may_wait=False)
+            return
+        waiter = Waiter(after, may_wait=True)
+        self.by_topic.setdefault(topic, set()).add(waiter)
+        self.by_tenant[tenant] += 1
+        try:
+            yield waiter
+        finally:
+            self.by_tenant[tenant] -= 1
+            self.by_topic[topic].remove(waiter)
+            if not self.by_topic[topic]:
+                del self.by_topic[topic]
+
+    def wake(self, topic: str, position: float = math.inf) -> None:
+        """Wake the topic's waiters that are behind `position`."""
+        for waiter in self.by_topic.get(topic, ()):
+            if waiter.after < position:
+                waiter.woken.set()
+
+    def end(self) -> None:
+        """Make all current and future waiters respond without waiting."""
+        self.has_ended = True
+        for waiters in self.by_topic.values():
+            for waiter in waiters:
+                waiter.may_wait = False
+                waiter.woken.set()
