@@ -3,8 +3,7 @@
 from http.client import responses
 from typing import Final
 
-from postseal.delivery.destinations import ADVICE
-from postseal.rules.delivery import Code, EnqueueCode
+from postseal.rules.delivery import ADVICE, Code, EnqueueCode
 
 BY_CODE: Final[dict[str, str]] = ADVICE | {
     Code.DNS_FAILED: "the host name was not found: check the URL, and DNS on the sending machine",

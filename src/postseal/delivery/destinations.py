@@ -45,7 +45,7 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import ADVICE, AttemptResult, Code
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import ID
 
@@ -565,23 +565,6 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
     )
     return NewSecrets(secrets)
 
-
-ADVICE: Final[dict[str, str]] = {
-    Code.DNS_FAILED: "check the host name in its URL, and DNS on the sending machine",
-    Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
-    Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
-    Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
-    Code.TLS_FAILED: "check the receiver's certificate; set ca_file for a private CA",
-    Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
-    Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
-    Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",
-    Code.STATUS_5XX: "the receiver failed: see its own log",
-    Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
-    Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
-    Code.ANSWER_INVALID: "the response is not HTTP: check the URL and its port",
-    Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
-    Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
-}
 
 _running_tests: list[str] = []  # The tenant of each test.
 

@@ -59,11 +59,15 @@ async def list_holds(operator: Operator, _: Request) -> HoldList:
     return HoldList(await operator.fetch(Hold, LIST_HOLDS))
 
 
-class NewHold(Request):
-    """A legal hold to place."""
+class HoldChange(Request):
+    """A legal hold, and the reason for placing or releasing it."""
 
     hold: Annotated[Id, doc("The name of the legal hold.")]
     reason: AuditReason
+
+
+class NewHold(HoldChange):
+    """A legal hold to place."""
 
 
 class ChangedHold(Result):
@@ -98,7 +102,7 @@ async def place_hold(operator: Operator, request: NewHold) -> ChangedHold:
     return ChangedHold(request.hold)
 
 
-class Release(NewHold):
+class Release(HoldChange):
     """A legal hold to release."""
 
 

@@ -3,7 +3,7 @@
 from enum import StrEnum
 from http import HTTPStatus
 from math import inf
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -44,6 +44,24 @@ class Code(StrEnum):
     SECRET_UNUSABLE = "secret_unusable"  # noqa: S105 - a reason, not a secret
     SENDER_FAILED = "sender_failed"  # an internal error
 
+
+ADVICE: Final[dict[str, str]] = {
+    Code.DNS_FAILED: "check the host name in its URL, and DNS on the sending machine",
+    Code.ADDRESS_REFUSED: "its address is not allowed; if the address is correct, add it to allowed_cidrs",
+    Code.CONNECT_TIMEOUT: "check its URL, the network and firewalls",
+    Code.CONNECT_FAILED: "check its URL, and whether the receiver is running",
+    Code.TLS_FAILED: "check the receiver's certificate; set ca_file for a private CA",
+    Code.SEND_TIMEOUT: "the receiver took longer than send_timeout_s: it should store the event and process it later",
+    Code.STATUS_3XX: "the receiver has moved: set its new URL with `postseal destination change`",
+    Code.STATUS_4XX: "after 401 or 403 check the receiver's secret and its clock, after 404 the URL",
+    Code.STATUS_5XX: "the receiver failed: see its own log",
+    Code.RATE_LIMITED: "the receiver is limiting requests: try again later",
+    Code.GONE: "the receiver wants no more deliveries: change the URL, or delete the destination",
+    Code.ANSWER_INVALID: "the response is not HTTP: check the URL and its port",
+    Code.ANSWER_TOO_LARGE: "the response is too large: check that the URL is the receiver's",
+    Code.SECRET_UNUSABLE: "its secret needs an earlier deployment key: run `postseal destination rotate-secret`",
+}
+"""How an operator can fix a failed push."""
 
 UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED, Code.SEND_TIMEOUT}
 """Failures that the receiver, our network or our settings may have caused."""
