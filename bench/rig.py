@@ -180,7 +180,7 @@ def serving(home: Path, settings: Mapping[str, object], processes: int = PROCESS
     try:
         assert process.stdout is not None
         line = process.stdout.readline()
-        yield Server(process, *(urlsplit(json.loads(line)[name]).port or 0 for name in ("url", "consoleUrl")))
+        yield Server(process, *(urlsplit(json.loads(line).get(name, "")).port or 0 for name in ("url", "consoleUrl")))
     finally:
         process.terminate()
         try:
