@@ -31,7 +31,7 @@ from typing import Any
 import psycopg
 
 from bench import rig
-from bench.ingest import MOST_BATCHED_A_SECOND, medians
+from bench.ingest import MAX_BATCHED_PER_S, medians
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.errors import Outcome
@@ -162,7 +162,7 @@ def compare_ingest(pairs: int) -> dict[str, Any]:
         for pair in range(1 + pairs):
             # The order flips, so that the growing database slows both sides equally.
             for side in ("off", "on") if pair % 2 else ("on", "off"):
-                shares = rig.in_order(devices, MOST_BATCHED_A_SECOND * REFRESH_S, rig.BATCH)
+                shares = rig.in_order(devices, MAX_BATCHED_PER_S * REFRESH_S, rig.BATCH)
                 tabs = watching(server.console_port, cookie) if side == "on" else None
                 rounds[side].append(sites[side].drive(shares, rig.BATCH, REFRESH_S, during=tabs))
         count_s, save_s = asyncio.run(time_counters(site.access))

@@ -26,6 +26,8 @@ def test_the_console_has_its_own_port(shared_access: Access, processes: str):
     with started("serve", "--port", "0", "--processes", processes, "--json", **on(shared_access)) as (service, out, _):
         urls = json.loads(out.next())
         assert [status_of(urls["consoleUrl"], path) for path in ("/sign-in", "/healthz")] == [200, 404]
+        with pytest.raises(OSError):  # noqa: PT011 - the error differs on a machine without IPv6
+            socket.create_server(("::1", int(urls["consoleUrl"].rpartition(":")[2])), family=socket.AF_INET6)
         assert [status_of(urls["url"], path) for path in ("/sign-in", "/healthz")] == [404, 200]
         service.terminate()
         assert service.wait(DEADLINE_S) == 0

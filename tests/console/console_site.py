@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 from uuid import uuid4
 
 from anyio.from_thread import BlockingPortal, start_blocking_portal
+from playwright.sync_api import Locator, Page
 
 from fleet import as_owner, enrol
 from outgoing import new_destination, signing_key
@@ -143,7 +144,7 @@ class Tenant:
             " WHERE tenant = (TABLE pump) AND device = 'pump'",
             rejected,
         )
-        signing_key(site.access, Path(site.service.settings.data_dir, "signing"), self.name)
+        self.signing_seed = signing_key(site.access, Path(site.service.settings.data_dir, "signing"), self.name)
         self.run("kinds.put_kind", schema=NOTE)
         self.run("webhooks.create_webhook", project="apollo", subscription="lake", url=f"https://127.0.0.1/{PRIVATE}")
         self.run("retention.place_hold", hold="case-7", reason=HOSTILE)
@@ -172,7 +173,7 @@ class Tenant:
         pages = f"""
             now devices devices/pump events events/refused events/pump/1 deliveries deliveries/{self.deliveries[0]}
             destinations destinations/orders audit audit/keys audit/credentials audit/holds projects operations
-            events/subscriptions operations/destinations.list_destinations
+            enrolment events/subscriptions operations/destinations.list_destinations
         """
         return [self.base + page for page in pages.split()]
 
@@ -202,3 +203,9 @@ class Tenant:
             "SELECT action FROM audit_events WHERE tenant = %s AND outcome = 'done' AND account <> 'os:setup'"
             " AND action !~ '^console' ORDER BY id"
         )
+
+
+def follow(page: Page, target: Locator | str) -> None:
+    """Click a link, and wait until the next page's script has run."""
+    with page.expect_event("load"):
+        (page.get_by_role("link", name=target).first if isinstance(target, str) else target).click()

@@ -18,11 +18,12 @@ RETIRE = "operations/devices.retire_device?device=pump"
 
 
 def test_every_page_needs_a_session(site: ConsoleSite, sample: Tenant):
-    pages = [*sample.pages(), sample.base + "audit/export"]
+    pages = [*sample.pages(), sample.base + "audit/export", sample.base + "audit/keys/export"]
     assert len(pages) == len(PAGES)
     unused_link = site.link().partition("#")[2]
     for cookie in ("", f"__Host-postseal={unused_link}"):
-        assert {Visitor(site.url, cookie).get(page).headers["Location"] for page in pages} == {"/sign-in"}
+        for page in pages:
+            assert Visitor(site.url, cookie).get(page).headers["Location"] == f"/sign-in#{page}"
 
 
 def test_a_link_works_once(site: ConsoleSite):
@@ -49,7 +50,7 @@ def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):
     visitor = site.sign_in()
     assert visitor.post("/sign-out", csrf="").status == 403
     assert visitor.post("/sign-out").status == 303
-    assert visitor.get("/").headers["Location"] == "/sign-in"
+    assert visitor.get("/").headers["Location"] == "/sign-in#/"
 
 
 def test_a_session_ends_with_its_credential(site: ConsoleSite, tenant: Tenant):
@@ -59,7 +60,7 @@ def test_a_session_ends_with_its_credential(site: ConsoleSite, tenant: Tenant):
     [stored] = tenant.sql("SELECT encrypted_credential FROM console_sessions WHERE tenant = %s")
     assert token.reveal().encode() not in stored
     tenant.run("credentials.revoke_credential", credential=str(token.credential_id))
-    assert visitor.get("/").headers["Location"] == "/sign-in"
+    assert visitor.get("/").headers["Location"] == "/sign-in#/"
 
 
 def test_only_operators_sign_in(site: ConsoleSite, sample: Tenant):
@@ -93,6 +94,7 @@ def test_a_session_stays_in_its_tenant(site: ConsoleSite, sample: Tenant, tenant
             assert reply.status == 200 if path == page else reply.status < 500, path
             assert not any(text in reply.text for text in (sample.name, sample.pump.keyid, *sample.deliveries))
     assert visitor.get("/-/-/operations/tenants.list_tenants").status == 403
+    assert visitor.post(tenant.base + "operations/sweep.sweep_now").status == 403
     assert visitor.post("/-/-/operations/sessions.create_link").status == 404
     assert visitor.post(tenant.base + "operations/credentials.create_credential", role="operator").status == 400
 

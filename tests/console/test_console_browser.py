@@ -4,61 +4,21 @@ Live updates are paused unless a test is about them, so that a page changes only
 """
 
 import json
-import shutil
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from importlib.resources import files
 from urllib.parse import quote
 
 import pytest
-from console_site import HOSTILE, ConsoleSite, Tenant
-from playwright.sync_api import Locator, Page, expect, sync_playwright
+from console_site import HOSTILE, ConsoleSite, Tenant, follow
+from playwright.sync_api import Locator, Page, expect
 
 from fleet import issue
 from outgoing import decision, insert_intent
-from until import WAIT_LIMIT_S
 
 AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
 RUN_AXE = """async () => (await axe.run({resultTypes: ['violations'], preload: false}))
     .violations.map((each) => `${each.id}: ${each.nodes[0].html}`)"""
-DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 320, "height": 740}
-
-
-@pytest.fixture(scope="module")
-def tab(site: ConsoleSite) -> Iterator[tuple[Page, list[str]]]:
-    """One signed-in tab, and its errors. Playwright's event loop must end before other modules run theirs."""
-    chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium")  # The shell needs less CPU time.
-    assert chromium, "These tests need Chromium: apt-get install chromium"
-    expect.set_options(timeout=WAIT_LIMIT_S * 1000)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
-        page, errors = browser.new_page(base_url=site.url, viewport=DESKTOP), list[str]()
-        page.set_default_timeout(WAIT_LIMIT_S * 1000)
-        page.add_init_script("localStorage.paused = 'yes'")
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
-        yield page, errors
-        browser.close()
-
-
-@pytest.fixture
-def page(site: ConsoleSite, tab: tuple[Page, list[str]]) -> Iterator[Page]:
-    """The tab, with a session for all tenants."""
-    page, errors = tab
-    errors.clear()
-    page.emulate_media(color_scheme="light")
-    page.set_viewport_size(DESKTOP)
-    if not page.context.cookies():
-        page.goto(site.link())
-        follow(page, page.get_by_role("button", name="Continue"))
-    yield page
-    assert errors == []
-
-
-def follow(page: Page, target: Locator | str) -> None:
-    """Click a link, and wait until the next page's script has run."""
-    with page.expect_event("load"):
-        (page.get_by_role("link", name=target).first if isinstance(target, str) else target).click()
+PHONE = {"width": 320, "height": 740}
 
 
 def open_form(page: Page, button: str, row: str = "") -> Locator:
@@ -100,7 +60,8 @@ def check_accessibility(page: Page) -> None:
 
 
 @pytest.mark.parametrize(
-    "section", ["now", "devices", "events", "deliveries", "destinations", "audit", "projects", "operations"]
+    "section",
+    ["now", "devices", "events", "deliveries", "destinations", "audit", "enrolment", "projects", "operations"],
 )
 def test_pages_are_accessible_and_hostile_strings_are_inert(page: Page, sample: Tenant, section: str):
     for path in sample.pages():
@@ -137,8 +98,13 @@ def test_find_a_silent_device_and_who_revoked_its_key(page: Page, tenant: Tenant
     page.goto(tenant.base + "devices")
     assert "--code pse_" in act(page, "Invite device", device="fan")
     assert "pse_" not in page.content()
+    follow(page, "Enrolment")
+    act(page, "Withdraw", "fan")
     tomorrow = f"{datetime.now(UTC) + timedelta(days=1):%Y-%m-%dT%H:%M}"
     assert "psf_" in act(page, "New fleet code", fleet="fans", max_devices="9", expires_at_ms=tomorrow)
+    act(page, "Revoke", "fans")
+    expect(page.locator("tbody .badge")).to_have_text("Revoked")
+    follow(page, "Devices")
     follow(page, "Silent")
     expect(page.locator("tbody .name")).to_have_text(["valve"])
     follow(page, "valve")
@@ -148,7 +114,7 @@ def test_find_a_silent_device_and_who_revoked_its_key(page: Page, tenant: Tenant
     expect(page.locator(".top .badge")).to_have_text("Retired")
     follow(page, "History")
     expect(page.locator("tr", has_text="key.revoke")).to_contain_text("os:ada")
-    assert tenant.changes()[2:] == ["key.retire", "key.revoke", "device.invite", "device.retire"]
+    assert tenant.changes()[4:] == ["key.retire", "key.revoke", "device.invite", "device.retire"]
 
 
 def test_close_gaps_and_follow_the_feed(page: Page, tenant: Tenant):
@@ -239,9 +205,9 @@ def test_manage_credentials_and_holds_and_export_the_log(page: Page, tenant: Ten
     follow(page, "Holds")
     act(page, "Place hold", hold="case-8", reason="A court order")
     act(page, "Release", "case-7", reason="Settled")
-    act(page, "Set retention", days="30")
+    act(page, "Set", days="30")
     assert tenant.changes() == ["credential.create", "credential.revoke", "hold.place", "hold.release", "retention.set"]
-    follow(page, "Log")
+    follow(page, "Audit")
     with page.expect_event("load"):
         page.get_by_label("Action").select_option("hold.release")
     with page.expect_download() as download:
@@ -341,6 +307,15 @@ def test_set_up_a_tenant(page: Page):
     act(page, "Create keys")
     act(page, "Rotate")
     expect(page.locator("tbody")).to_contain_text("Retiring")
+
+
+def test_other_ports_get_no_cookie_and_bookmarks_still_work(page: Page, site: ConsoleSite, sample: Tenant):
+    page.goto(site.url + sample.base + "devices?status=silent", wait_until="commit")
+    page.wait_for_selector("tbody")
+    page.wait_for_load_state()
+    expect(page.locator("tbody .name")).to_have_text(["valve"])
+    assert "cookie" in page.reload().request.all_headers()
+    assert "cookie" not in page.goto(site.api_url + "/healthz").request.all_headers()
 
 
 def test_sign_out_and_in_by_keyboard(page: Page, tenant: Tenant):

@@ -30,8 +30,8 @@ def test_every_operation_has_a_form(site: ConsoleSite, sample: Tenant):
 def test_buttons_name_existing_operations_and_fields():
     """A misspelt filter would be ignored, and widen a bulk change."""
     for template in (files("postseal.console") / "templates").iterdir():
-        for name, arguments in re.findall(r'ui\.action\("([\w.]+)"([^)]*)', template.read_text()):
-            assert set(re.findall(r"(\w+)=", arguments)) <= visit.operations()[name].fields.keys(), name
+        for name, arguments in re.findall(r'ui\.(?:action|report)\("([\w.]+)"([^)]*)', template.read_text()):
+            assert set(re.findall(r"(?:initial_)?(\w+)=", arguments)) <= visit.operations()[name].fields.keys(), name
 
 
 def test_a_form_never_reads_a_file(site: ConsoleSite, tenant: Tenant, tmp_path: Path):

@@ -49,6 +49,7 @@ def serve(
 ) -> None:
     """Run the service until it is stopped."""
     from postseal.cli.supervisor import Supervisor, run
+    from postseal.console.app import bind_console
     from postseal.http.server import address_of, bind
     from postseal.service.compose import connections_per_process
 
@@ -79,7 +80,7 @@ def serve(
         addresses, console = {"url": url}, None
         if settings.console:
             try:
-                console = stack.enter_context(bind(settings.console_host, settings.console_port))
+                console = stack.enter_context(bind_console(settings))
             except StartupError as error:
                 _log.warning("console_not_started", why=str(error), advice="set `console_port` to a free port")
             else:

@@ -2,11 +2,15 @@
 
 import asyncio
 import binascii
+import errno
 import hmac
 import re
-from collections.abc import Awaitable, Callable
+import socket
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final
+from urllib.parse import quote
 
 from starlette.datastructures import Headers
 from starlette.requests import cookie_parser
@@ -16,12 +20,14 @@ from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
 from postseal.correlation import new_correlation_id
-from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
+from postseal.errors import AdminError, Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
+from postseal.http.server import bind
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service
+from postseal.settings import Settings
 
 COOKIE: Final = "__Host-postseal"
 COOKIE_ATTRIBUTES: Final = "Path=/; Secure; HttpOnly; SameSite=Strict"
@@ -42,6 +48,7 @@ PAGES: Final[dict[str, PageHandler]] = {
     "now": now.page,
     "devices": devices.list_page,
     "devices/{device}": devices.device_page,
+    "enrolment": devices.enrolment_page,
     "events": events.list_page,
     "events/refused": audit.refusals_page,
     "events/subscriptions": events.subscriptions_page,
@@ -53,6 +60,7 @@ PAGES: Final[dict[str, PageHandler]] = {
     "audit": audit.log_page,
     "audit/export": audit.export,
     "audit/keys": audit.keys_page,
+    "audit/keys/export": audit.export_keys,
     "audit/credentials": audit.credentials_page,
     "audit/holds": audit.holds_page,
     "projects": projects.list_page,
@@ -60,6 +68,26 @@ PAGES: Final[dict[str, PageHandler]] = {
     "operations/{operation}": forms.form_page,
 }
 """The pages below /{tenant}/{project}/."""
+
+
+def has_private_host(settings: Settings) -> bool:
+    """Whether the sign-in page moves the browser to a random name below `localhost`. See `console.js`."""
+    return settings.console_host == "127.0.0.1" and settings.console_url is None
+
+
+@contextmanager
+def bind_console(settings: Settings) -> Generator[socket.socket]:
+    """Yield the console's listening socket. Raises StartupError."""
+    with bind(settings.console_host, settings.console_port) as listener, ExitStack() as stack:
+        if has_private_host(settings):
+            # Browsers try ::1 first for such a name. A socket that does not listen keeps other programs away from it.
+            port = listener.getsockname()[1]
+            try:
+                stack.enter_context(socket.socket(socket.AF_INET6)).bind(("::1", port))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:  # Other errors mean that the machine has no IPv6.
+                    raise StartupError(f"another program uses port {port} of ::1") from None
+        yield listener
 
 
 class Console:
@@ -102,7 +130,8 @@ class Console:
         is_sign_in = request.scope["path"] == "/sign-in"
         page = _error_page("sign_in.html" if is_sign_in else "error.html", error)
         if page.reason is Reason.UNAUTHENTICATED and not is_sign_in:
-            return redirect("/sign-in")
+            address = f"{quote(request.scope['path'])}?{quote(request.scope['query_string'], safe='%&=+')}"
+            return redirect(f"/sign-in#{address.removesuffix('?')}")
         return self._respond(request, page, visit)
 
     def _respond(self, request: Request, page: Page | Response, visit: Visit | None) -> Response:
@@ -152,7 +181,7 @@ class Console:
 
     async def _sign_in(self, request: Request) -> Response:
         if request.scope["method"] != "POST":
-            return render(Page("sign_in.html"))
+            return render(Page("sign_in.html", has_private_host=has_private_host(self._service.settings)))
         try:
             form = await self._read_form(request, None, MAX_SIGN_IN_BYTES)
             secret = form.get("secret", "").strip().rpartition("/sign-in#")[2]

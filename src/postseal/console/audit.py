@@ -8,6 +8,7 @@ from msgspec import Struct, structs
 from postseal.console.rendering import HEADERS
 from postseal.console.visit import PAGE_ROWS, Page, Visit
 from postseal.errors import REASONS_OF_ENVELOPES
+from postseal.http.device import read_public_keys
 from postseal.http.responses import NO_STORE, Response, from_content
 from postseal.ingest.store import ENVELOPE
 from postseal.registry.audit import EventQuery, list_events
@@ -16,6 +17,7 @@ from postseal.registry.keys import KeysQuery, list_keys
 from postseal.registry.operation import Operator, Request
 from postseal.registry.retention import list_holds, show_retention
 from postseal.registry.signing_keys import list_signing_keys
+from postseal.registry.tenants import list_logins
 
 EXPORT_PAGES: Final = 10
 EXPORT_PAGE_ROWS = 1000
@@ -81,10 +83,18 @@ async def keys_page(visit: Visit, query: KeysQuery) -> Page:
     return Page("keys.html", rows=page.items, next=page.next, signing=signing)
 
 
+async def export_keys(visit: Visit, _: Request) -> Response:
+    """Download the public keys for a receiver, as `GET /v1/keys` returns them."""
+    body = msgspec.json.encode(await read_public_keys(visit.service, visit.operator.tenant))
+    download = (b"content-disposition", b'attachment; filename="keys.json"')
+    return from_content(body, "application/json", download, NO_STORE, *HEADERS)
+
+
 async def credentials_page(visit: Visit, query: CredentialQuery) -> Page:
-    """List credentials."""
+    """List credentials, and for a session of all tenants also the database logins."""
     page = await visit.run(list_credentials, structs.replace(query, limit=PAGE_ROWS))
-    return Page("credentials.html", rows=page.items, next=page.next)
+    logins = (await visit.run(list_logins, Request())).items if visit.operator.is_local else None
+    return Page("credentials.html", rows=page.items, next=page.next, logins=logins)
 
 
 async def holds_page(visit: Visit, request: Request) -> Page:

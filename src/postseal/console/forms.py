@@ -9,12 +9,46 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
+from postseal.console.sweep import sweep_now
 from postseal.console.visit import NONE, AnyOperation, Page, Visit, names_tenant, operations
 from postseal.errors import AdminError, Reason, Refused, broken_rule
-from postseal.registry.operation import Document, Field, In, Request, SecretResult, Table, View, fields_of, parse_time
+from postseal.registry.kinds import list_kinds
+from postseal.registry.operation import (
+    Document,
+    Field,
+    In,
+    Operator,
+    Request,
+    SecretResult,
+    Table,
+    View,
+    fields_of,
+    parse_time,
+)
 
-DESTRUCTIVE: Final = {"cancel", "delete", "dismiss", "raise-floor", "release", "remove", "retire", "revoke", "skip"}
+DESTRUCTIVE: Final = {
+    "cancel",
+    "delete",
+    "dismiss",
+    "raise-floor",
+    "release",
+    "remove",
+    "retire",
+    "revoke",
+    "skip",
+    "--once",
+}
 """The commands whose buttons are red."""
+BUTTONS: Final = {
+    "--once": "sweep",
+    "raise-floor": "close gaps",
+    "cancel": "confirm",
+    "silence": "confirm",
+    "webhook": "confirm",
+}
+"""The submit buttons that are not named after their command."""
+INITIAL: Final = "initial_"
+"""The query parameter `days` fixes a field, and `initial_days` only fills it in."""
 CURSORS: Final = {"after", "before", "limit"}
 
 _fields_of = cache(fields_of)
@@ -116,17 +150,25 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     if not visit.may_run(name.operation):
         raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
     visit.require_tenant(operation)
-    if names_tenant(operation):
+    if names_tenant(operation) or operation is sweep_now:
         visit = replace(visit, tenant=NONE, project=NONE)
 
     is_read, is_submitted = operation.method == "GET", visit.form is not None
     project = {} if visit.project == NONE else {"project": visit.project}
-    texts = {"projects": project.get("project", ""), **project, **visit.query, **(visit.form or {})}
+    query = {name.removeprefix(INITIAL): text for name, text in visit.query.items()}
+    texts = {"projects": project.get("project", ""), **project, **query, **(visit.form or {})}
     fields = [field for field in operation.fields.values() if not (is_read and field.name in CURSORS)]
     inputs = [_input(visit, operation, field, texts.get(field.name, "")) for field in fields]
-    is_destructive = operation.command.split()[1] in DESTRUCTIVE
+    verb = operation.command.split()[1]
     tenant = None if names_tenant(operation) else visit.operator.tenant_filter or "All tenants"
-    form = {"operation": operation, "tenant": tenant, "inputs": inputs, "is_destructive": is_destructive}
+    form = {
+        "operation": operation,
+        "tenant": tenant,
+        "inputs": inputs,
+        "button": BUTTONS.get(verb, verb),
+        "is_destructive": verb in DESTRUCTIVE,
+        "kinds": await _suggest_kinds(visit) if {"kind", "data"} <= operation.fields.keys() else [],
+    }
     try:
         request = operation.validate(read_request(operation.request_type, texts))
     except AdminError as error:
@@ -159,6 +201,12 @@ def _input(visit: Visit, operation: AnyOperation, field: Field, text: str) -> In
     is_fixed = operation.method == "POST" and bool(text) and (is_this_project or field.name in visit.query)
     is_folded = bool(operation.confirm) and not (text or is_fixed or field.is_required)
     return Input(field, control_of(field), text, is_fixed, is_folded)
+
+
+async def _suggest_kinds(visit: Visit) -> list[str]:
+    if not await visit.operator.transact(Operator.covers_tenant):
+        return []
+    return [each.kind for each in (await visit.run(list_kinds, Request())).items]
 
 
 async def _preview(visit: Visit, operation: AnyOperation, request: Request) -> Document:

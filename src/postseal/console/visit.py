@@ -9,6 +9,7 @@ from urllib.parse import urlencode, urlsplit
 from msgspec import Meta, Struct, structs
 
 from postseal.console.sessions import Grant
+from postseal.console.sweep import sweep_now
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
@@ -42,7 +43,7 @@ def operations() -> dict[str, AnyOperation]:
     """Return the operations by names such as `devices.retire_device`. A session cannot create its own successor."""
     return {
         f"{each.function.__module__.rpartition('.')[2]}.{each.function.__name__}": each
-        for each in load_operations()
+        for each in [*load_operations(), sweep_now]
         if each.command and not each.command.startswith("console ")
     }
 

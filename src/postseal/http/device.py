@@ -290,9 +290,7 @@ class DeviceEndpoints:
 
     async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""
-        database, tenant = self._service.delivery, request.caller.tenant
-        keys = await database.transact(lambda connection: list_verifying(connection, tenant), tenant=tenant)
-        return SigningKeySet([SigningKey(key.keyid, to_base64url(key.public_key), key.state) for key in keys])
+        return await read_public_keys(self._service, request.caller.tenant)
 
     async def get_keyset(self, request: ApiRequest[Nothing, Nothing]) -> SignedKeyset:
         """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
@@ -310,3 +308,9 @@ def decode_base64url(text: str, name: str) -> bytes:
         return from_base64url(text)
     except ValueError:
         raise Refused(Reason.REQUEST_INVALID, f"{name} must be in base64url without padding") from None
+
+
+async def read_public_keys(service: Service, tenant: str) -> SigningKeySet:
+    """Return the keys that verify a tenant's deliveries. Raises Unavailable."""
+    keys = await service.delivery.transact(lambda connection: list_verifying(connection, tenant), tenant=tenant)
+    return SigningKeySet([SigningKey(key.keyid, to_base64url(key.public_key), key.state) for key in keys])

@@ -206,6 +206,7 @@ class Operator:
         delivery_database: Database | None = None,
         sender: Any = None,
         outbox: Any = None,
+        access: Any = None,
     ) -> None:
         self.database = database
         self.settings = settings
@@ -218,6 +219,8 @@ class Operator:
         """The service's shared push sender. A command has none."""
         self.outbox = outbox
         """The service's outbox. A command has none."""
+        self.access = access
+        """The service's logins for the other database roles. A command has none."""
         self.operation_name = ""
         """The running operation. Readiness counts failures by this name, because operations share steps."""
         self.audited: list[str] = []

@@ -77,6 +77,7 @@ class Service:
             delivery_database=self.delivery,
             sender=self.sender,
             outbox=self.outbox,
+            access=self.sampler.access,
         )
 
 

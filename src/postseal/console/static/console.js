@@ -8,7 +8,6 @@ const dialog = $("dialog");
 const liveButton = $("#live");
 let hasChanged = false;
 let latestRefresh = 0;
-let toastTimer;
 
 async function load(url, options) {
   const response = await fetch(url, options);
@@ -18,8 +17,7 @@ async function load(url, options) {
 
 function toast(text) {
   $("#toast").textContent = text;
-  clearTimeout(toastTimer);
-  toastTimer = setTimeout(() => $("#toast").replaceChildren(), TOAST_MS);
+  $("#toast").animate({ opacity: [1, 0] }, { delay: TOAST_MS, fill: "both" });
 }
 
 async function openDialog(url, options) {
@@ -32,7 +30,7 @@ async function openDialog(url, options) {
     }
     dialog.replaceChildren(panel);
     if (!dialog.open) dialog.showModal();
-    ($("form > .field [id^=field-]", dialog) ?? $("[data-close]", dialog)).focus();
+    ($("form[method=POST] > .field [id^=field-]", dialog) ?? $("[data-close]", dialog)).focus();
   } catch {
     dialog.close();
     toast("The service did not respond. Check the state before you try again.");
@@ -70,7 +68,7 @@ function setPaused(isPaused) {
 document.addEventListener("click", (event) => {
   const target = event.target.closest("a, button");
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
-  if (target.matches("[data-dialog]")) {
+  if (target.matches("[data-dialog], [data-report]")) {
     event.preventDefault();
     target.closest("details")?.removeAttribute("open");
     openDialog(target.href);
@@ -125,14 +123,29 @@ if (liveButton) {
   setTimeout(keepCurrent, REFRESH_MS);
 }
 
-// Signing in takes a click, so that a chat program's link preview cannot use up the link.
-function takeLink() {
-  if (!$("#secret") || !location.hash) return;
-  $("#secret").value = location.hash.slice(1);
-  history.replaceState(null, "", location.pathname);
-  $("#with-credential").hidden = true;
-  $("#with-link").hidden = false;
-  $("button[type=submit]").focus();
+// The fragment of the sign-in page is a one-time link's token, or the path of the page that needed a session.
+async function prepareSignIn() {
+  const fragment = location.hash.slice(1);
+  if ($("[data-private-host]") && ["127.0.0.1", "localhost"].includes(location.hostname)) {
+    // A browser sends a cookie to every port of its host, so the session gets a host name that only this port knows.
+    localStorage.host ||= `${crypto.randomUUID().slice(-12)}.localhost`;
+    location.replace(location.href.replace(location.hostname, localStorage.host));
+  } else if (fragment.startsWith("psl_")) {
+    // Signing in takes a click, so that a chat program's link preview cannot use up the link.
+    $("#secret").value = fragment;
+    history.replaceState(null, "", location.pathname);
+    $("#with-credential").hidden = true;
+    $("#with-link").hidden = false;
+    $("button[type=submit]").focus();
+  } else if (fragment.startsWith("/")) {
+    // A bookmark of 127.0.0.1 arrives here without the cookie, even if the session is valid.
+    history.replaceState(null, "", location.pathname);
+    const hasSession = $("[data-private-host]") && (await fetch("/-/-/projects", { redirect: "manual" })).ok;
+    if (hasSession) location.replace(location.origin + fragment);
+  }
 }
-addEventListener("hashchange", takeLink);
-takeLink();
+
+if ($("#secret")) {
+  addEventListener("hashchange", prepareSignIn);
+  prepareSignIn();
+}
