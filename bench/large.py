@@ -206,7 +206,7 @@ class Bench:
 
 
 def sixteen(access: Access, name: str) -> list[Device]:
-    """As many devices as there are connections."""
+    """Enrol one device per connection."""
     return enrolled(access, [f"{name}-{number}" for number in range(BATCH_CONNECTIONS)])
 
 

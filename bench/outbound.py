@@ -110,7 +110,7 @@ def receiving(folder: Path) -> Generator[Receiver]:
 
 @contextmanager
 def fresh(access: Access, name: str) -> Generator[Access]:
-    """An empty database on the same server, dropped in the end."""
+    """Create a temporary database on the same server."""
     with psycopg.connect(access.owner, autocommit=True) as owner:
         owner.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
         try:

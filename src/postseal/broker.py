@@ -31,7 +31,7 @@ async def connect(url: str) -> "Client":
 
     class TolerantClient(Client):
         async def _process_headers(self, headers: Any) -> dict[str, str] | None:
-            # The server forwards malformed headers, and the library would stop reading for good.
+            # The server forwards malformed headers, and the library would stop reading permanently.
             with suppress(ValueError, IndexError):
                 return await super()._process_headers(headers)  # pyright: ignore[reportUnknownMemberType]
 

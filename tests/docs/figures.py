@@ -16,7 +16,7 @@ Results = Mapping[str, Any]
 
 
 def ingest(found: Results) -> str:
-    """What `make bench` measured."""
+    """Format the results of `make bench`."""
     half = found["half_of_top_rate"]
     lines = [
         row("pgbench, SQL only, one transaction per envelope", found["pgbench_tps"], "1"),
@@ -40,7 +40,7 @@ def ingest(found: Results) -> str:
 
 
 def feed(found: Results) -> str:
-    """What `make bench-feed` measured."""
+    """Format the results of `make bench-feed`."""
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
         "| processes | requests | envelopes/s | with a reader | delay at the end | median delay at half load |\n"
@@ -56,7 +56,7 @@ def feed(found: Results) -> str:
 
 
 def large(found: Results) -> str:
-    """What `make bench-large` measured."""
+    """Format the results of `make bench-large`."""
     pairs = (
         ("ten thousand identities", "small", f"{found['identities']:,} identities", "large"),
         ("no gaps", "no_gaps", "every second sequence missing", "gaps"),
@@ -74,7 +74,7 @@ def large(found: Results) -> str:
 
 
 def sweep(found: Results) -> str:
-    """What `make bench-sweep` measured."""
+    """Format the results of `make bench-sweep`."""
     loads = sorted(each["load_average"] for side in found["rounds"].values() for each in side)
     return (
         f"`{found['command']}`, {found['cpus']} cores, other work on the machine (load average {loads[0]:.1f} to "
@@ -88,7 +88,7 @@ def sweep(found: Results) -> str:
 
 
 def parts(found: Results) -> str:
-    """What `make bench-parts` measured."""
+    """Format the results of `make bench-parts`."""
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
         "| step | µs per envelope |\n|---|---|\n"
@@ -102,7 +102,7 @@ def parts(found: Results) -> str:
 
 
 def outbox(found: Results) -> str:
-    """What `make bench-outbox` measured."""
+    """Format the results of `make bench-outbox`."""
     ours = found["ours"]
     names = ("enqueue_single", "enqueue_batch", "claim_settle")
     everybody = {"postseal": ours, **found["peers"]}
@@ -120,7 +120,7 @@ def outbox(found: Results) -> str:
 
 
 def device(found: Results) -> str:
-    """What `make bench-device` measured."""
+    """Format the results of `make bench-device`."""
     send, sync, month = found["send"], found["sync"], found["month"]
     return (
         f"`{found['command']}`, {found['cpus']} cores:\n\n"
@@ -137,7 +137,7 @@ def device(found: Results) -> str:
 
 
 def payloads(found: Results) -> str:
-    """What `make bench` measured with `--payload-bytes`."""
+    """Format the results of `make bench` with `--payload-bytes`."""
     lines = [
         f"`{found['command']}`:\n",
         "| | small, per second | large | ratio | CPU per envelope |",

@@ -26,7 +26,7 @@ from postseal.wire.keyset import KeysetRefused, verify_update
 pytestmark = pytest.mark.anyio
 
 HOUR_S = 3_600
-"""Of every overlap here."""
+"""The rotation overlap in these tests."""
 
 
 class Signing:
@@ -49,7 +49,7 @@ class Signing:
         return seed
 
     async def served(self) -> bytes:
-        """What a device gets that asks now."""
+        """Return the current key set."""
         return msgspec.json.encode(await Keysets(self.database, PemFolder(self.folder)).of("acme"))
 
 

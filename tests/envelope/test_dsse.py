@@ -76,7 +76,7 @@ def test_payload_bounds_are_inclusive(length: int):
 
 
 def test_securesystemslib_reads_and_verifies_us():
-    """What we emit is DSSE to another library: same PAE, valid signature; a changed payload fails."""
+    """Another DSSE library computes the same PAE, accepts our signature and rejects a changed payload."""
     theirs = DsseEnvelope.from_dict(json.loads(BODY))  # pyright: ignore[reportUnknownMemberType]  # bare dict
     key = SSlibKey(SIGNED.keyid, "ed25519", "ed25519", {"public": PUBLIC.hex()})
     assert theirs.pae() == SIGNED.signed_bytes

@@ -35,7 +35,7 @@ EVENT_3 = "00000000-0000-4000-8000-000000000003"
 NAMES_OF_3: dict[str, Any] = {"eventId": EVENT_3, "idempotencyKey": f"key:{EVENT_3}"}
 WINDOW = Settings().window
 PAYLOAD = frozenset({"route", "event", "idempotency", "sequence", "version", "data"})
-"""What a payload that is another one altogether takes away from other faults."""
+"""The parts that other faults cannot change once the whole payload is replaced."""
 
 
 @dataclass

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 
 POOL_WAIT_S = 0.5
 DEADLINE_S = 0.5
-"""Of an exchange during the outage; before and after it they have their usual time."""
+"""The timeout of a database exchange, during the outage only."""
 CONNECT_TIMEOUT_S = 2
 """The least that libpq knows."""
 BOUND_S = 20.0

@@ -29,7 +29,7 @@ from until import until, waits_for_lock
 
 ADMIN = "/v1/admin"
 MARK = "foreign"
-"""Stands in texts that only others have."""
+"""Appears only in the data of other tenants and projects."""
 DEVICES = ("device-01", "shared", "elsewhere")
 WHY = {"reason": "x"}
 BODIES: dict[str, list[dict[str, Any]]] = {
@@ -77,7 +77,7 @@ BODIES: dict[str, list[dict[str, Any]]] = {
     },
 }
 OF_TENANT = ("alert_feeds", "tenants", "kinds", "holds", "signing_keys", "keysets")
-"""What no operator of one project alone may change."""
+"""Tables that an operator of a single project must not change."""
 TABLES = "SELECT relname FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r'"
 
 Row = dict[str, Any]

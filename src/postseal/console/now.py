@@ -28,7 +28,7 @@ ATTEMPTS = (
 ALERT_KINDS = [kind.value for kind in AlertKind if kind is not AlertKind.DEAD_LETTERS]
 """The page counts dead letters itself."""
 # A few of each kind, so that a thousand silent devices do not hide a full disk. An alert stays open for some minutes
-# after its problem has ended, but needs nobody then.
+# after its problem has ended, but needs no action then.
 FIRING: LiteralString = """
 SELECT a.* FROM unnest(%(kinds)s::text[]) AS k (kind)
 CROSS JOIN LATERAL (

@@ -39,7 +39,7 @@ WORDS: Final = {"id": "ID", "keyid": "key ID", "url": "URL", "ms": "", "s": "(se
 
 
 class StaticFile(NamedTuple):
-    """A file whose path contains its hash, so that browsers can keep it for good."""
+    """A file whose path contains its hash, so that browsers can keep it permanently."""
 
     path: str
     response: Response

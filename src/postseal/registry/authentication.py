@@ -39,7 +39,7 @@ BYTES_A_PERMIT = 4096
 
 
 class Role(StrEnum):
-    """What a credential is for."""
+    """The role of a credential."""
 
     DEVICE = "device"
     CONSUMER = "consumer"
