@@ -1,9 +1,20 @@
-"""Durable, owner-only (0600) files for keys and passwords. All functions except `close_to_group` can raise OSError."""
+"""Durable, owner-only (0600) files for keys and passwords. All functions except `close_to_group` can raise OSError.
+
+Windows has no modes. There, a file inherits the access list of its folder, and this module does not check that list.
+"""
 
 import os
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
+
+if sys.platform == "win32":
+    _READ_FLAGS = _WRITE_FLAGS = os.O_BINARY
+else:
+    _READ_FLAGS, _WRITE_FLAGS = os.O_NONBLOCK, os.O_NOFOLLOW  # Do not block on a pipe, or write through a link.
+if sys.platform == "darwin":
+    import fcntl
 
 
 class NotPrivate(ValueError):
@@ -16,11 +27,13 @@ def read_private(file: Path, max_bytes: int) -> bytes:
     Kubernetes mounts a Secret as a link to a group-readable file owned by root. Root may also read files that belong to
     the directory's owner.
     """
-    descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # Do not block on a pipe.
+    descriptor = os.open(file, os.O_RDONLY | _READ_FLAGS)
     with os.fdopen(descriptor, "rb") as opened:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             raise NotPrivate("it is not a regular file")
+        if sys.platform == "win32":
+            return opened.read(max_bytes)
         owners = {0, os.geteuid()} if os.geteuid() else {0, file.parent.stat().st_uid}
         if status.st_uid not in owners:
             raise NotPrivate(f"it belongs to user id {status.st_uid}: change its owner to {os.geteuid()}")
@@ -41,7 +54,7 @@ def close_to_group(path: Path) -> None:
 
 def open_private(file: Path, flags: int = 0) -> int:
     """Open or create a private file for reading and writing, and return its descriptor."""
-    descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC | flags, 0o600)
+    descriptor = os.open(file, os.O_RDWR | os.O_CREAT | _WRITE_FLAGS | flags, 0o600)
     try:
         _give_to_owner(descriptor, file.parent)
     except OSError:
@@ -55,6 +68,8 @@ def make_private_folder(folder: Path) -> None:
     if folder.is_dir():
         return
     folder.mkdir(mode=0o700, exist_ok=True)  # Another process may create it first.
+    if sys.platform == "win32":
+        return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         _give_to_owner(descriptor, folder.parent)
@@ -64,7 +79,7 @@ def make_private_folder(folder: Path) -> None:
 
 def _give_to_owner(descriptor: int, folder: Path) -> None:
     """Give a file created under `sudo` to the directory's owner, so that the service can still use it."""
-    if os.geteuid() == 0:
+    if sys.platform != "win32" and os.geteuid() == 0:
         status, owner = os.fstat(descriptor), folder.stat()
         is_linked = stat.S_ISREG(status.st_mode) and status.st_nlink > 1  # It may be a hard link to a system file.
         if status.st_uid == 0 != owner.st_uid and not is_linked:
@@ -78,7 +93,7 @@ def write_private(file: Path, content: bytes) -> None:
         with os.fdopen(descriptor, "wb") as opened:
             opened.write(content)
             opened.flush()
-            os.fsync(descriptor)
+            _sync(descriptor)
         sync_folder(file.parent)
     except OSError:
         file.unlink()
@@ -90,14 +105,23 @@ def replace_private(file: Path, content: bytes) -> None:
     unfinished = file.with_name(file.name + ".new")
     unfinished.unlink(missing_ok=True)
     write_private(unfinished, content)
-    unfinished.rename(file)
+    unfinished.replace(file)
     sync_folder(file.parent)
 
 
 def sync_folder(folder: Path) -> None:
-    """Flush a directory's entries to disk."""
+    """Flush a directory's entries to disk. Windows cannot open a directory as a file, and NTFS journals them."""
+    if sys.platform == "win32":
+        return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        _sync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _sync(descriptor: int) -> None:
+    os.fsync(descriptor)
+    if sys.platform == "darwin":  # There, fsync leaves the data in the drive's cache.
+        with suppress(OSError):  # Some file systems do not support this call.
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)

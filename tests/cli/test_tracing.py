@@ -146,7 +146,7 @@ def test_traces_lead_from_the_sender_to_the_receiver_across_processes(
         assert server.wait(DEADLINE_S) == 0
 
     exported = str(collector.spans.copy())
-    assert [word for word in ("hidden", "broadcasts", "ps_", "whsec_", code, boot_id) if word in exported] == []
+    assert [word for word in ("hidden", "broadcasts", credential, "Bearer", code, boot_id) if word in exported] == []
 
 
 def test_a_caller_cannot_force_sampling_by_its_flag_or_trace_id():

@@ -3,6 +3,8 @@
 Scripts start a process per event, so this module uses argparse and imports nothing from the server.
 """
 
+import errno
+import io
 import json
 import logging
 import os
@@ -40,11 +42,15 @@ from postseal.private_files import open_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 
 CODE_VARIABLE = "POSTSEAL_DEVICE_CODE"
+REJECT_EXIT_CODE = 65  # EX_DATAERR
 CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock that was not set yet.
 
 
 def run(words: Sequence[str]) -> None:
     """Run the command that follows `postseal device`."""
+    for stream, encoding in ((sys.stdin, "utf-8-sig"), (sys.stdout, "utf-8")):
+        if sys.platform == "win32" and isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding=encoding)  # A pipe would use the system's code page.
     args = parser().parse_args(words)
     logging.basicConfig(level=logging.INFO, handlers=[_StderrHandler()])
     if not getattr(args, "follow", False):
@@ -223,14 +229,15 @@ def _print_received(args: Namespace, event: Command) -> None:
     data = json.dumps(event.data, separators=(",", ":"))
     try:
         _print(args, record(event), f"{event.project}  {event.sequence}  {event.kind}  {data}")
-    except BrokenPipeError:
-        signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming commands.
+    except OSError as error:
+        if error.errno in (errno.EPIPE, errno.EINVAL):  # Windows reports a closed pipe as EINVAL.
+            signal.raise_signal(signal.SIGINT)  # The reader is gone, so stop claiming commands.
         raise
 
 
 def _program_handler(line: str) -> Handler:
     try:
-        program = shlex.split(line)
+        program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
     except ValueError as error:
         raise DeviceError(f"--exec is not a valid command line: {error}") from None
     if not program or shutil.which(program[0]) is None:
@@ -242,9 +249,9 @@ def _program_handler(line: str) -> Handler:
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
             done = subprocess.run(program, input=json.dumps(record(command)), text=True, check=False, env=env)
-            answer = file.read_text(errors="replace").strip() if file.exists() else ""
-        if done.returncode == os.EX_DATAERR:
-            raise Reject(*(answer or f"the program exited with code {os.EX_DATAERR}").split(": ", 1))
+            answer = file.read_text("utf-8-sig", errors="replace").strip() if file.exists() else ""
+        if done.returncode == REJECT_EXIT_CODE:
+            raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
         done.check_returncode()
         try:
             return json.loads(answer or "null")

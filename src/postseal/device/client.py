@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from weakref import WeakSet
 
 from postseal import tracing
+from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.home import Condition, Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
@@ -228,7 +229,7 @@ class Device:
 
 _devices_lock: Final = threading.RLock()
 _devices: Final = WeakSet[Device]()
-os.register_at_fork(
+system.register_at_fork(
     before=Device.before_fork,
     after_in_parent=partial(Device.after_fork, in_child=False),
     after_in_child=partial(Device.after_fork, in_child=True),

@@ -1,9 +1,9 @@
 """The device's home directory: its files, the locks between its processes, and its current conditions."""
 
 import errno
-import fcntl
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Generator, Mapping
@@ -13,6 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from postseal.device import system
 from postseal.errors import Busy, DeviceError, HomeUnusable, Unreachable
 from postseal.private_files import close_to_group, make_private_folder, open_private
 
@@ -35,12 +36,14 @@ DISK_ADVICE: Final = {
 
 condition_log: Final = logging.getLogger("postseal.device.conditions")
 _thread_locks: Final = dict[Path, threading.Lock]()
-os.register_at_fork(after_in_child=_thread_locks.clear)
+system.register_at_fork(after_in_child=_thread_locks.clear)
 
 
 def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     """Build the error "<file> cannot be <action>", with advice for the error number."""
     advice = DISK_ADVICE.get(error.errno or 0, "")
+    if sys.platform == "win32" and isinstance(error, PermissionError):
+        advice = "Stop other programs that have this file open, and check its permissions."
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
 
 
@@ -49,13 +52,13 @@ class Home:
 
     def __init__(self, folder: Path | str | None = None, environment: Mapping[str, str] = os.environ) -> None:
         if folder is None:
-            state = environment.get("XDG_STATE_HOME") or "~/.local/state"
-            folder = environment.get(HOME_VARIABLE) or Path(state) / "postseal" / "device"
+            folder = environment.get(HOME_VARIABLE) or system.state_folder(environment) / "postseal" / "device"
         try:
             self.root = Path(folder).expanduser()
         except RuntimeError:
             advice = f"Set {HOME_VARIABLE} to a writable folder."
-            raise HomeUnusable(f"user id {os.geteuid()} has no home folder", advice) from None
+            user = "this user" if sys.platform == "win32" else f"user id {os.geteuid()}"
+            raise HomeUnusable(f"{user} has no home folder", advice) from None
         self.database = self.root / "device.db"
         self.keys = self.root / "keys"
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
@@ -77,7 +80,7 @@ class Home:
             make_private_folder(self.root)
             if not self.is_new():
                 close_to_group(self.root)
-            if self.root.stat().st_mode & 0o077:
+            if sys.platform != "win32" and self.root.stat().st_mode & 0o077:
                 advice = f"Run `chmod 700` on it, or choose a separate folder such as {self.root / 'device'}."
                 raise HomeUnusable(f"other users can access {self.root}", advice)
         except OSError as error:
@@ -115,7 +118,7 @@ class Home:
 class FileLock:
     """A lock between processes and threads.
 
-    It uses a POSIX record lock because, unlike flock(2), a forked child does not inherit it. Record locks do not
+    On POSIX it is a record lock because, unlike flock(2), a forked child does not inherit it. Record locks do not
     exclude threads of the same process, so a thread takes an in-process lock first.
     """
 
@@ -145,18 +148,16 @@ class FileLock:
         stack.callback(thread_lock.release)
         descriptor = open_private(self._file)
         stack.callback(os.close, descriptor)
-        try:
-            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not system.try_lock(descriptor, stack):
             # Read the file only here: closing it without the thread lock could release this process's record lock.
             self.holder_pid = 0
             with suppress(ValueError):
-                self.holder_pid, self.held_since_s = map(int, os.pread(descriptor, 100, 0).split())
+                self.holder_pid, self.held_since_s = map(int, os.read(descriptor, 100).split())
             return False
         if self._records_holder:
             with suppress(OSError):  # The lock also works on a full disk.
                 os.ftruncate(descriptor, 0)
-                os.pwrite(descriptor, f"{os.getpid()} {time.monotonic():.0f}".encode(), 0)
+                os.write(descriptor, f"{os.getpid()} {time.monotonic():.0f}".encode())
         return True
 
 
@@ -251,7 +252,7 @@ class Conditions:
             self.clear(subject)
             for other in ("sending", "receiving"):
                 # The service is reachable, and a process that has exited cannot clear its own condition.
-                if (stale := self.get(other)) and stale.code not in KEY_CODES and not _is_running(stale.pid):
+                if (stale := self.get(other)) and stale.code not in KEY_CODES and not system.is_running(stale.pid):
                     self.clear(other)
 
     def _log_once(self, subject: str, line: str) -> None:
@@ -261,11 +262,3 @@ class Conditions:
 
     def _file(self, subject: str) -> Path:
         return self._folder / f"condition.{subject}"
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return not isinstance(error, ProcessLookupError)  # Any other error means that another user owns the process.
-    return True

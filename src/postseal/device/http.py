@@ -8,9 +8,10 @@ import base64
 import http.client
 import os
 import random
-import select
+import selectors
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -305,10 +306,10 @@ class HttpClient:
 
     def _connect(self, url: str) -> http.client.HTTPConnection:
         if self._connection is not None and self._url == url:
-            poller = select.poll()
-            poller.register(self._connection.sock, select.POLLIN)
-            if not poller.poll(0):  # An idle connection is readable only if the peer has closed it.
-                return self._connection
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._connection.sock, selectors.EVENT_READ)
+                if not selector.select(0):  # An idle connection is readable only if the peer has closed it.
+                    return self._connection
         self._disconnect()
         target = urlsplit(url)
         host, is_https = target.hostname or "", target.scheme == "https"
@@ -334,7 +335,8 @@ class HttpClient:
             self._socket = sock = socket.create_connection((host, port), CONNECT_TIMEOUT_S)
         finally:
             self.is_connecting = False
-        sock.settimeout(None)  # `_deadline` takes over.
+        # `_deadline` takes over. On Windows, its shutdown may not wake a thread that waits for a silent peer.
+        sock.settimeout(3 * RESPONSE_TIMEOUT_S if sys.platform == "win32" else None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return sock
 

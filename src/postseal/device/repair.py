@@ -104,7 +104,7 @@ def rebuild(file: Path, create_empty: Callable[[Path], None]) -> Condition:
             report = _reconcile(database)
             database.execute("COMMIT")
         replace_private(folder / "report.json", msgspec.json.encode(report))
-        rebuilt.rename(file)
+        rebuilt.replace(file)
         sync_folder(file.parent)
     number = 1
     while (final := file.with_name(f"damaged-{number}")).exists():
@@ -122,7 +122,7 @@ def _move_aside(file: Path, damaged: Path) -> None:
         os.close(open_private(damaged))
     for suffix in SIDECARS:
         with suppress(FileNotFoundError):
-            Path(f"{file}{suffix}").rename(f"{damaged}{suffix}")
+            Path(f"{file}{suffix}").replace(f"{damaged}{suffix}")
     sync_folder(file.parent)
     with suppress(FileNotFoundError):
         wal = Path(f"{damaged}-wal").read_bytes()
@@ -247,7 +247,8 @@ def _read_records(file: int) -> Iterator[tuple[int, list[Any]]]:
 
 def _read_page(file: int, number: int) -> bytes:
     with suppress(OSError):  # A bad sector.
-        return os.pread(file, PAGE, (number - 1) * PAGE)
+        os.lseek(file, (number - 1) * PAGE, os.SEEK_SET)
+        return os.read(file, PAGE)
     return b""
 
 

@@ -6,14 +6,15 @@ import math
 import os
 import random
 import sqlite3
+import sys
 import threading
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
-from postseal.device import repair
+from postseal.device import repair, system
 from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
@@ -228,10 +229,9 @@ class Store:
     def spare_bytes(self) -> float:
         """Free disk space beyond the reserve. Infinite if the file system reports no size."""
         with suppress(OSError):
-            disk = os.statvfs(self._file.parent)
-            if disk.f_blocks:
-                free = disk.f_bavail if os.geteuid() else disk.f_bfree
-                return free * disk.f_frsize - min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 4)
+            total, free = system.disk_bytes(self._file.parent)
+            if total:
+                return free - min(RESERVE_BYTES, total // 4)
         return math.inf
 
     def require_writable(self) -> None:
@@ -315,7 +315,6 @@ class Store:
             raise HomeUnusable(problem, "Use that release, or another home.")
         if snapshot is not None and _is_behind(self._connection, snapshot):
             raise Damaged
-        self._connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
         self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
         return self._connection
 
@@ -358,6 +357,10 @@ class Store:
         if not repair.can_repair(self._file):
             raise HomeUnusable(f"{self._file} is missing", "Mount its disk, restore it, or ask an operator for a code.")
         try:
+            if sys.platform == "win32":
+                # Windows neither renames nor deletes an open file. The database must be closed, and its WAL must stay.
+                with self._wal.open("rb") if self._wal.exists() else nullcontext():
+                    self._disconnect()
             result = repair.rebuild(self._file, create)
         except OSError as error:
             if error.errno in NO_SPACE:
@@ -393,7 +396,9 @@ def create(file: Path) -> None:
 def _connect(file: Path, options: str = "") -> sqlite3.Connection:
     # Without mode=rw, SQLite would create a missing database, and the streams would restart at 1.
     uri = f"{file.absolute().as_uri()}?mode=rw{options}"
-    return sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    connection = sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    connection.execute("PRAGMA fullfsync = ON")  # Otherwise macOS leaves commits in the drive's cache.
+    return connection
 
 
 def _inode(file: Path) -> Inode:
@@ -434,7 +439,7 @@ def _disk_full(file: Path) -> OutboxFull:
 
 def _database_error(file: Path, code: int) -> HomeUnusable:
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
-        is_read_only = os.statvfs(file.parent).f_flag & os.ST_RDONLY
+        is_read_only = system.is_read_only(file.parent)
         if not is_read_only and not os.access(file, os.R_OK | os.W_OK):
             return file_error(file, "used", PermissionError(errno.EACCES, os.strerror(errno.EACCES)))
     problem, advice = MESSAGES[code]

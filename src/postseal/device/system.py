@@ -1,0 +1,78 @@
+"""The calls of the device client that differ between POSIX and Windows. `private_files` has those for keys."""
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+
+if sys.platform == "win32":
+    import _winapi
+    import msvcrt
+else:
+    import fcntl
+
+LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
+
+
+def state_folder(environment: Mapping[str, str]) -> Path:
+    """Return the user's folder for application state. On Windows it is local, because roaming would clone a device."""
+    if sys.platform == "win32":
+        return Path(environment.get("LOCALAPPDATA") or "~/AppData/Local")
+    return Path(environment.get("XDG_STATE_HOME") or "~/.local/state")
+
+
+def register_at_fork(**hooks: Callable[[], object]) -> None:
+    """Call `os.register_at_fork` if the system can fork."""
+    if sys.platform != "win32":
+        os.register_at_fork(**hooks)
+
+
+def try_lock(descriptor: int, stack: ExitStack) -> bool:
+    """Lock a file until `stack` closes it, or return False if another process has the lock. Raises OSError."""
+    try:
+        if sys.platform == "win32":
+
+            def set_lock(mode: int) -> None:
+                os.lseek(descriptor, LOCKED_BYTE, os.SEEK_SET)
+                try:
+                    msvcrt.locking(descriptor, mode, 1)
+                finally:
+                    os.lseek(descriptor, 0, os.SEEK_SET)
+
+            set_lock(msvcrt.LK_NBLCK)
+            stack.callback(set_lock, msvcrt.LK_UNLCK)  # Closing the file may release the lock only later.
+        else:
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def is_running(pid: int) -> bool:
+    """Whether a process of any user has this id."""
+    try:
+        if sys.platform == "win32":  # There, signal 0 is Ctrl-C.
+            process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)  # noqa: FBT003 - it has no keywords
+            try:
+                return _winapi.WaitForSingleObject(process, 0) == _winapi.WAIT_TIMEOUT
+            finally:
+                _winapi.CloseHandle(process)
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return True
+
+
+def disk_bytes(folder: Path) -> tuple[int, int]:
+    """Return the size of a folder's disk, and the space that this user can still fill. Raises OSError."""
+    disk = shutil.disk_usage(folder)
+    if sys.platform != "win32" and os.geteuid() == 0:
+        return disk.total, disk.total - disk.used  # Root may use the reserved blocks.
+    return disk.total, disk.free
+
+
+def is_read_only(folder: Path) -> bool:
+    """Whether a folder's disk is known to be mounted read-only. Raises OSError."""
+    return sys.platform != "win32" and bool(os.statvfs(folder).f_flag & os.ST_RDONLY)
