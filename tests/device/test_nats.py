@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import msgspec
@@ -36,6 +37,7 @@ from postseal.device import Device
 from postseal.device import nats as device_nats
 from postseal.errors import AdminError, DeviceError, StartupError
 from postseal.http import nats as inbound
+from postseal.http.app import App
 from postseal.registry.operation import Operator
 from postseal.rules.delivery import Code
 from postseal.service.worker import running_worker
@@ -182,12 +184,35 @@ async def test_failed_commit_frees_its_place_in_the_queue(plane: Plane, client: 
     assert (await acknowledgements.next_msg(WAIT_LIMIT_S)).data == b"+TERM"
 
 
+async def test_flood_of_one_tenant_does_not_delay_another(
+    plane: Plane, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    loud, quiet = fleet.enrol(plane.access), fleet.enrol(plane.access, tenant="other")
+    for sensor in (loud, quiet):
+        assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
+    respond = App.respond
+
+    async def stall_the_flood(app: App, request: Any) -> Any:
+        if request.credential != quiet.token.reveal():
+            await asyncio.Event().wait()
+        return await respond(app, request)
+
+    monkeypatch.setattr(App, "respond", stall_the_flood)
+    for credential in (loud.token.reveal(), "forged"):
+        message = Exchange.start(key.public).encrypt_batch(f"Bearer {credential}".encode(), b"flood")
+        for _ in range(600):
+            await client.publish(SUBJECT, message)
+    assert await ask(client, key, quiet.token.reveal(), quiet.envelope(2)) == ["accepted"]
+    assert await ask(client, key, loud.token.reveal(), loud.envelope(2)) == ["unavailable"]
+
+
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
     await jetstream.add_stream(name=inbound.STREAM, subjects=[SUBJECT])
     await inbound.ensure_consumer(client)
-    requests, stored = await client.subscribe(purge), await client.subscribe(inbound.CONSUMER_SUBJECT, inbound.CONSUMER)
+    requests, stored = await client.subscribe(purge), await client.subscribe("stored")
+    await client.publish(inbound.PULL_SUBJECT, b"2", reply="stored")
     async with await connections.connect(broker.device_url) as attacker:
         for _ in range(2):
             await attacker.publish(SUBJECT, b"x", reply=purge)
@@ -217,7 +242,8 @@ async def test_device_uses_http_if_its_broker_leads_to_another_cell(
 
 async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
     victim = await client.subscribe("victim")
-    await client.publish(inbound.CONSUMER_SUBJECT, b"", reply="victim")
+    pulls = await client.subscribe(inbound.PULL_SUBJECT)
+    await client.publish((await pulls.next_msg(PATIENCE_S)).reply, b"", reply="victim", headers={"Status": "408"})
     for poison in (b"", b"short", bytes(100), key.public, key.public + bytes(100), bytes(1_500_000)):
         await client.publish(SUBJECT, poison)
     with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:

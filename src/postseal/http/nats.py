@@ -2,12 +2,15 @@
 
 Each message becomes a request to the batch endpoint, so the checks, their order, the limits and the audit are HTTP's.
 Dropping a message loses nothing, because a device keeps its events until it has their verdicts.
+
+All tenants share one queue, so the consumer never waits for a tenant: it refuses the batches that exceed its share.
 """
 
 # The client library leaves some parameters untyped.
 # pyright: reportUnknownMemberType=false
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from email.utils import formatdate
@@ -21,24 +24,30 @@ from starlette.types import Message
 
 from postseal import broker
 from postseal.correlation import new_correlation_id
-from postseal.errors import Reason, Refusal
+from postseal.errors import Reason, Refusal, Unavailable
 from postseal.http.app import App
 from postseal.http.ingest import LINES
 from postseal.http.request import Request
+from postseal.http.responses import Response
 from postseal.ingest.receive import MAX_BATCH_BYTES
 from postseal.logs import where
+from postseal.registry.authentication import Authenticator
 from postseal.wire.nats import BATCH_PATH, SUBJECT, Exchange, Reply, ServiceKey
 
 if TYPE_CHECKING:
     from nats.aio.client import Client
     from nats.aio.msg import Msg
 
-STREAM, CONSUMER, CONSUMER_SUBJECT = "POSTSEAL_ENVELOPES", "postseal", "postseal.consumer"
+STREAM, CONSUMER = "POSTSEAL_ENVELOPES", "postseal"
+PULL_SUBJECT = f"$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{CONSUMER}"
+PULL_EXPIRED = "408"
 PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
 MAX_STREAM_BYTES = 256 << 20
 MAX_AGE_S = 600
-MAX_IN_FLIGHT = 100
+PULL_MESSAGES = 32  # The broker disconnects a client for which it buffers 64 MiB.
+IN_FLIGHT_BYTES = 64 << 20  # per process
+MIN_BATCH_BYTES = 64 << 10  # Smaller batches count as this size, which bounds their number.
 MAX_ATTEMPTS = 5
 ACK_WAIT_S = 10.0
 RETRY_S = 2.0
@@ -50,10 +59,11 @@ _log = structlog.get_logger("postseal.nats")
 class NatsConsumer:
     """Feeds an `App` from the stream. All processes share one durable consumer."""
 
-    def __init__(self, app: App, url: str, key: ServiceKey) -> None:
-        self._app, self._url, self._key = app, url, key
+    def __init__(self, app: App, authenticator: Authenticator, url: str, key: ServiceKey) -> None:
+        self._app, self._authenticator, self._url, self._key = app, authenticator, url, key
+        self._used_bytes = Counter[str | None]()  # by tenant; None stands for credentials that are not known yet
         self._handlers: set[asyncio.Task[None]] = set()
-        self._is_failing = False
+        self._is_connected: bool | None = None
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
@@ -71,31 +81,45 @@ class NatsConsumer:
             try:
                 await self._consume(await broker.connect(self._url))
             except Exception as error:  # noqa: BLE001 - no failure of the broker may stop HTTP
-                if not self._is_failing:
+                if self._is_connected is not False:
                     _log.warning("nats_unavailable", error=type(error).__name__, code=getattr(error, "err_code", None))
-                self._is_failing = True
+                self._is_connected = False
             await asyncio.sleep(RETRY_S)
 
     async def _consume(self, client: "Client") -> None:
-        async def on_message(message: "Msg") -> None:
+        # The library's `fetch` would take a publisher's Status header for the broker's. It also needs a pass of the
+        # event loop for each message, so a busy tenant would set the pace of the whole queue.
+        pull = msgspec.json.encode({"batch": PULL_MESSAGES, "expires": round(CHECK_EVERY_S * 1e9)})
+        inbox, arrived = client.new_inbox(), asyncio.Queue["Msg"]()
+        try:
+            await client.subscribe(inbox, cb=arrived.put)
+            await ensure_consumer(client)
+            while True:
+                await client.publish(PULL_SUBJECT, pull, reply=inbox)
+                try:
+                    async with asyncio.timeout(CHECK_EVERY_S):  # The broker does not report every expired pull.
+                        await self._start_handlers(client, arrived)
+                except TimeoutError:
+                    await ensure_consumer(client)  # The check also detects a dead connection.
+                if not self._is_connected:
+                    _log.info("nats_connected")
+                self._is_connected = True
+        finally:
+            await broker.close(client)
+
+    async def _start_handlers(self, client: "Client", arrived: asyncio.Queue["Msg"]) -> None:
+        """Take the messages of one pull, and any that an earlier pull delivered late."""
+        remaining = PULL_MESSAGES
+        while remaining > 0 or not arrived.empty():
+            message = await arrived.get()
             # Acknowledging publishes to `reply`, which the publisher chooses if a message bypasses the stream.
             if message.reply.startswith("$JS.ACK."):
-                while len(self._handlers) >= MAX_IN_FLIGHT:
-                    await asyncio.wait(self._handlers, return_when=asyncio.FIRST_COMPLETED)
                 handler = asyncio.create_task(self._handle(client, message))
                 self._handlers.add(handler)
                 handler.add_done_callback(self._on_handled)
-
-        try:
-            await client.subscribe(CONSUMER_SUBJECT, queue=CONSUMER, cb=on_message)
-            await ensure_consumer(client)
-            _log.info("nats_connected")
-            self._is_failing = False
-            while True:  # The check also detects a dead connection.
-                await asyncio.sleep(CHECK_EVERY_S)
-                await ensure_consumer(client)
-        finally:
-            await broker.close(client)
+                remaining -= 1
+            elif (message.headers or {}).get("Status") != PULL_EXPIRED:
+                raise ConnectionRefusedError("the broker refused the pull")
 
     async def _handle(self, client: "Client", message: "Msg") -> None:
         if len(message.data) > MAX_MESSAGE_BYTES:
@@ -111,8 +135,7 @@ class NatsConsumer:
         statuses = [line["status"] for line in msgspec.json.Decoder().decode_lines(reply.body)]
         is_decided = HTTPStatus.SERVICE_UNAVAILABLE not in statuses
         await client.publish(exchange.reply_subject, exchange.encrypt_reply(reply))
-        # The device retries. A message that waited here would hold one of the places that all tenants share.
-        await (message.ack() if is_decided else message.term())
+        await (message.ack() if is_decided else message.term())  # The device retries.
 
     async def _post(self, authorization: bytes, body: bytes) -> Reply:
         async def receive() -> Message:
@@ -120,9 +143,22 @@ class NatsConsumer:
 
         headers = [(b"authorization", authorization), (b"content-type", LINES.media_type.encode())]
         scope = {"method": "POST", "raw_path": BATCH_PATH.encode(), "headers": headers, "client": (PEER, 0)}
-        response = await self._app.respond(Request(scope, receive, self._app.proxies, self._app.budget, None))
+        request = Request(scope, receive, self._app.proxies, self._app.budget, None)
+        response = await self._respond_within_share(request, max(len(authorization) + len(body), MIN_BATCH_BYTES))
         fields = {name.decode(): value.decode() for name, value in response.headers}
         return Reply(response.status, fields | {"date": formatdate(usegmt=True)}, response.body.decode())
+
+    async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
+        """Let a tenant use at most as much as remains free, so that several floods still leave room for the others."""
+        tenant, used = self._authenticator.recall_tenant(request.credential), self._used_bytes
+        if used[tenant] + size_bytes > IN_FLIGHT_BYTES - used.total():
+            return self._app.refuse(request, Unavailable("Too many batches are in flight. Use HTTP, or retry later."))
+        used[tenant] += size_bytes
+        try:
+            return await self._app.respond(request)
+        finally:
+            if remaining := used.pop(tenant) - size_bytes:
+                used[tenant] = remaining
 
     async def _drop(self, message: "Msg", reason: Reason) -> None:
         self._app.refusals.note(Refusal(reason, new_correlation_id()), None, PEER)
@@ -163,9 +199,7 @@ async def ensure_consumer(client: "Client") -> None:
     await jetstream.add_consumer(
         STREAM,
         durable_name=CONSUMER,
-        deliver_subject=CONSUMER_SUBJECT,
-        deliver_group=CONSUMER,
         ack_wait=ACK_WAIT_S,
         max_deliver=MAX_ATTEMPTS,
-        max_ack_pending=MAX_IN_FLIGHT,
+        max_ack_pending=-1,  # One tenant could use up any limit.
     )

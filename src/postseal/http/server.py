@@ -142,7 +142,8 @@ async def listening(
             if serving.done():
                 serving.result()
         url, key = service.settings.nats_url, service.nats_key
-        async with NatsConsumer(app, url, key).running() if url and key and not routes else nullcontext():
+        consumer = NatsConsumer(app, service.authenticator, url, key) if url and key and not routes else None
+        async with consumer.running() if consumer else nullcontext():
             yield
     finally:
         if acceptor:

@@ -141,7 +141,7 @@ class Authenticator:
         self.calls = RateLimiter(CALLS, clock)
         self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
         self.lookups = self._verified.lookups
-        self._once_valid: Cache[bytes, bool] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
+        self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
     async def charge(self, peer: str) -> str:
@@ -181,6 +181,10 @@ class Authenticator:
         """Return a cached identity, without verifying or charging."""
         return self._verified.peek(_digest(credential))
 
+    def recall_tenant(self, credential: str | None) -> str | None:
+        """Return the tenant of a credential that was valid lately. Use it to share resources, never to authorise."""
+        return self._once_valid.peek(_digest(credential))
+
     async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
@@ -198,7 +202,7 @@ class Authenticator:
             self._once_valid.discard(digest)
             raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
         self.refund(charged)
-        self._once_valid.put(digest, value=True)
+        self._once_valid.put(digest, identity.tenant)
         self._on_verified(identity)
         # Within the cache's lifetime, a revoked operator could create credentials and keys that outlast it.
         if identity.role is not Role.OPERATOR:
