@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -17,6 +18,7 @@ from msgspec import structs
 from fleet import as_owner, enrol, local_operator
 from healthy import Healthy
 from outgoing import delivery_request, insert_intent, new_tenant
+from own_server import own_server
 from postseal.console.sessions import NewLink, Sessions, create_link
 from postseal.database.access import Access
 from postseal.database.pool import UNKNOWN_TENANT, Database, Part
@@ -196,6 +198,77 @@ async def test_a_source_that_lost_the_switch_in_a_failover_finishes_the_move(cel
     execute(cells.target, "DELETE FROM fences")
     await cells.move(abort=abort)
     assert cells.active() == [cells.target]
+
+
+async def test_an_abort_needs_the_evidence_of_the_right_target(cells: Cells, target: Access) -> None:
+    await cells.stop_at("activated")
+    execute(cells.source, "UPDATE fences SET state = 'leaving'")
+    target.migrate()
+    await number_cell(target, 2)
+    with pytest.raises(AdminError, match="in a move with cell 1"):
+        await replace(cells, target=target).move(abort=True)
+    # A restore can also bring back the fence of an earlier move that was aborted.
+    execute(cells.source, "UPDATE fences SET move = gen_random_uuid()")
+    with pytest.raises(AdminError, match="outdated here"):
+        await cells.move(abort=True)
+    assert cells.active() == [cells.target]
+
+
+async def test_an_abort_without_the_target_must_be_forced(cells: Cells) -> None:
+    await cells.stop_at("paused")
+    abort = [Path(sys.executable).with_name("postseal"), "tenant", "move", "acme", "--abort"]
+    for options, active in (([], []), (["--force"], [cells.source])):
+        subprocess.run([*abort, *options, "--database-url", cells.source.owner], check=bool(active))
+        assert cells.active() == active
+
+
+async def test_a_repeated_move_does_not_name_a_cell_that_the_tenant_has_left(cells: Cells) -> None:
+    await cells.move()
+    execute(cells.target, "INSERT INTO fences VALUES ('acme', 'moved', gen_random_uuid(), 2)")
+    with pytest.raises(AdminError, match="later move with cell 2"):
+        await cells.move()
+
+
+async def test_a_move_waits_only_for_prepared_transactions_that_may_have_its_rows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(login: str, statement: str) -> None:
+        with psycopg.connect(server.access.owner, autocommit=True) as app:
+            app.execute(f"BEGIN; {statement}; SET LOCAL ROLE {login}; PREPARE TRANSACTION '{uuid4()}'".encode())
+
+    monkeypatch.setattr(move, "DRAIN_S", 0)
+    write = "DELETE FROM postseal.intents"
+    with own_server() as server:
+        with psycopg.connect(server.access.owner, autocommit=True) as owner:
+            owner.execute("ALTER SYSTEM SET max_prepared_transactions = 3")
+            owner.execute("CREATE ROLE acme; CREATE ROLE umbra")
+        server.stop()
+        server.start()
+        for tenant in ("acme", "umbra"):
+            new_tenant(server.access, tenant)
+            execute(server.access, "INSERT INTO enqueue_logins VALUES (%s, %s, '{apollo}')", tenant, tenant)
+        async with open_cell(server.access, "acme") as source:
+            prepare("umbra", write)
+            prepare("acme", "CREATE TABLE public.orders ()")
+            await move._drain(source)
+            prepare("acme", write)
+            with pytest.raises(AdminError, match=r"prepared transaction .* of acme"):
+                await move._drain(source)
+
+
+async def test_a_refusal_that_the_target_audited_earlier_does_not_block_a_move(cells: Cells, healthy: Healthy) -> None:
+    async with running_service(cells.settings, cells.target) as service:
+        await service.inbox.receive(healthy.whole.inbound(b"{}"))
+    assert rows_of(cells.target)
+    await cells.move()
+    assert cells.active() == [cells.target]
+
+
+async def test_a_tenant_created_in_the_target_during_a_move_keeps_its_rows(cells: Cells) -> None:
+    with pytest.raises(psycopg.errors.UniqueViolation):
+        await cells.move(lambda _step: new_tenant(cells.target))
+    await cells.move(abort=True)
+    assert "projects" in rows_of(cells.target)
 
 
 async def test_a_login_of_the_same_name_in_the_target_does_not_gain_the_tenant(cells: Cells) -> None:

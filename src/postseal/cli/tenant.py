@@ -23,10 +23,11 @@ def move_tenant(
     *,
     to: Annotated[Path | None, Option(metavar="FILE", help="The settings of the target cell, in TOML.")] = None,
     abort: Annotated[bool, Option("--abort", help="Resume the tenant here, unless it has already switched.")] = False,
+    force: Annotated[bool, Option("--force", help="Abort without --to. Risks a tenant active in two cells.")] = False,
     key_store: Annotated[bool, Option("--key-store", help="Signing keys are not in files. Skip their check.")] = False,
 ) -> None:
     """Pause a tenant and move it to another cell. Repeat the command if it is interrupted."""
-    from postseal.recovery.cells import open_cell
+    from postseal.recovery.cells import conflict, open_cell
     from postseal.recovery.move import Move, resume
 
     async def resume_here(here: Access) -> int:
@@ -35,8 +36,11 @@ def move_tenant(
             return source.number
 
     async def run(here: Access, there: Access, settings: Settings) -> int:
-        if here.owner == there.owner:
-            raise BadParameter("--to names this cell's own database. Set `database_url` or `data_dir` in that file.")
+        async with open_cell(here, "") as source:
+            number = source.number
+        async with open_cell(there, "") as target:
+            if target.number == number:
+                raise conflict(f"Both ends are cell {number}. Check --to, or number it with `postseal migrate --cell`.")
         async with open_cell(here, tenant) as source, open_cell(there, tenant) as target:
             move = Move(source, target, settings, session.account, has_key_store=key_store, on_step=say)
             if not abort:
@@ -48,8 +52,15 @@ def move_tenant(
             say(f"Point the tenant's host name and its applications at cell {target.number}.")
             return target.number
 
+    if force and (to or not abort):
+        raise BadParameter("Use --force only with --abort and without --to.")
     if to is None and not abort:
         raise BadParameter("Name the target cell with --to.")
+    if to is None and not force:
+        raise BadParameter(
+            "Only the target can confirm that it does not serve the tenant. Name it with --to. If it is down, and this "
+            "cell has had no failover or restore since the move began, use --force."
+        )
     with session.access(migrates=False) as here:
         if to is None:
             cell = run_until_signal(resume_here(here))

@@ -62,12 +62,7 @@ class Move:
     async def run(self) -> None:
         """Start or continue the move. After any error or crash, run it again or abort it."""
         source, target = self.source, self.target
-        fence = await read_fence(source)
-        if fence and (fence.state == "arriving" or fence.peer != target.number):
-            raise conflict(
-                f"Tenant {source.tenant} is in state {fence.state} here, in a move with cell {fence.peer}. "
-                "Repeat or abort that move, or start from the cell where the tenant is active."
-            )
+        fence = await self._read_own_fence()
         move = fence.move if fence else uuid4()
         if not await self._has_switched(fence):
             await _check_cells(source, target)
@@ -97,15 +92,26 @@ class Move:
         async with source.transaction():
             await _delete_rows(source, keep=KEPT_TABLES)
         self.on_step("deleted")
+        if later := await read_fence(target):
+            raise conflict(
+                f"This move is complete, but the target is in a later move with cell {later.peer}. "
+                "Find the tenant's cell with `postseal tenant list`."
+            )
 
     async def abort(self) -> bool:
         """Resume the tenant in the source and discard the copy. After the switch, finish instead and return False."""
-        if await self._has_switched(await read_fence(self.source)):
+        if await self._has_switched(await self._read_own_fence()):
             await self.run()
             return False
+        copy = await read_fence(self.target)
+        is_same_tenant = await _find_tenant(self.source) == await self.target.query(FIND_TENANT)
+        if is_same_tenant and (copy is None or copy.state == "leaving"):
+            raise conflict(
+                f"The rows of tenant {self.source.tenant} may be outdated here: cell {self.target.number} owns it too. "
+                "One cell went back in time. Restore that cell from a backup taken after the last move."
+            )
         await resume(self.source, self.account)
         self.on_step("resumed")
-        copy = await read_fence(self.target)
         if copy and (copy.state, copy.peer) == ("arriving", self.source.number):
             await _check_cells(self.source, self.target)
             async with self.target.transaction():
@@ -113,9 +119,19 @@ class Move:
                 await self._set_fence(self.target, copy._replace(state="moved", move=uuid4()))
         return True
 
+    async def _read_own_fence(self) -> Fence | None:
+        """Return the source's fence. Raises AdminError unless it belongs to a move to this target."""
+        fence = await read_fence(self.source)
+        if fence and (fence.state == "arriving" or fence.peer != self.target.number):
+            raise conflict(
+                f"Tenant {self.source.tenant} is in state {fence.state} here, in a move with cell {fence.peer}. "
+                "Repeat or abort that move, or start from the cell where the tenant is active."
+            )
+        return fence
+
     async def _has_switched(self, fence: Fence | None) -> bool:
         """Whether the move is decided. A failover or a restore can undo the source's record, so ask the target too."""
-        if fence is None or fence.state == "arriving":
+        if fence is None:
             return False
         if fence.state == "moved":
             return True
@@ -123,7 +139,7 @@ class Move:
         if was_activated and await read_fence(self.target):
             raise conflict(
                 f"The rows of tenant {self.source.tenant} are outdated here: it reached the target and moved again. "
-                "Only if no other cell has the tenant, resume it with --abort and without --to."
+                "Only if no other cell has the tenant, resume it with --abort --force."
             )
         return was_activated
 
@@ -156,9 +172,9 @@ class Move:
         tables = await _list_tables(source)
         old_timeline, new_timeline = await _read_timeline(source), await _read_timeline(target)
         async with target.transaction():
-            # Without a fence, the rows would belong to a tenant that was created since the checks.
-            if await read_fence(target):
-                await _delete_rows(target)
+            # A custom credential verifier can leave audited refusals for a tenant that is not here yet. If a tenant was
+            # created since the checks, its row in `tenants` makes the copy fail, which undoes the deletion.
+            await _delete_rows(target, keep=() if await read_fence(target) else ("tenants",))
             await self._set_fence(target, Fence("arriving", move, source.number))
             async with source.transaction("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"):
                 for table in tables:
@@ -292,9 +308,22 @@ WHERE l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' AND a.datname = cur
   )
   AND a.usename NOT IN (SELECT login FROM enqueue_logins GROUP BY login HAVING bool_and(tenant <> %(tenant)s))
 """
+# A prepared transaction can write nothing more, so it counts only if it has written to our schema. Its owner is the
+# role that was current, so another tenant's login still counts if one of this tenant's logins can assume it.
 PREPARED_TRANSACTIONS: LiteralString = """
-SELECT transaction::text, format('a prepared transaction of %%s', owner)
-FROM pg_prepared_xacts WHERE database = current_database()
+WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
+SELECT p.transaction::text, format('the prepared transaction %%L of %%s', p.gid, p.owner)
+FROM pg_prepared_xacts p
+JOIN locks own ON own.transactionid = p.transaction
+JOIN locks l ON l.virtualtransaction = own.virtualtransaction AND l.mode <> 'AccessShareLock'
+JOIN pg_class c ON c.oid = l.relation AND c.relnamespace = 'postseal'::regnamespace
+WHERE p.database = current_database() AND (
+    NOT EXISTS (SELECT FROM enqueue_logins WHERE login = p.owner)
+    OR EXISTS (
+        SELECT FROM enqueue_logins JOIN pg_roles r ON r.rolname = login
+        WHERE tenant = %(tenant)s AND pg_has_role(r.oid, p.owner, 'MEMBER')
+    )
+)
 """
 
 
