@@ -122,8 +122,8 @@ build/debian:
 	mv $@.new $@
 
 lock: $(VENV)/.dev ## update the lock files (exact versions and hashes, no addresses)
-	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --group build -o requirements/server.txt pyproject.toml
-	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --group dev -o requirements/dev.txt pyproject.toml
+	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --extra s3 --group build -o requirements/server.txt pyproject.toml
+	$(BIN)/uv pip compile $(LOCK) --extra server --extra nats --extra otel --extra s3 --group dev -o requirements/dev.txt pyproject.toml
 	$(BIN)/uv pip compile $(LOCK) -o bench/peers/requirements.txt bench/peers/requirements.in
 	$(BIN)/uv pip compile $(LOCK) -o bench/ha/requirements.txt bench/ha/requirements.in
 

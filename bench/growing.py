@@ -14,6 +14,7 @@ from postseal.database.access import Access
 from postseal.recovery.archive import archive
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
+from postseal.recovery.storage import Folder
 from postseal.settings import Settings
 
 
@@ -29,7 +30,7 @@ def run(folder: Path, events: int) -> dict[str, Any]:
             with psycopg.connect(source.access.owner, autocommit=True) as owner:
                 owner.execute("TRUNCATE postseal.payloads, postseal.feed_ranges")
                 started_s = time.monotonic()
-                archived = asyncio.run(archive(source.access, folder, timedelta(0), "bench"))
+                archived = asyncio.run(archive(source.access, Folder(folder), timedelta(0), "bench"))
                 total += archived.identities
                 [[kept_bytes]] = owner.execute("SELECT pg_total_relation_size('postseal.fingerprints')")
             results[name] = {

@@ -150,6 +150,10 @@ class ArchiveError(PostsealError):
     """A backup or restore failed."""
 
 
+class StorageError(PostsealError):
+    """The folder or bucket of archive parts cannot be used."""
+
+
 class StartupError(PostsealError):
     """The service cannot start. The message is one line with the problem and its fix."""
 

@@ -9,6 +9,7 @@ from plane import Opened, Plane, send
 
 from postseal.device import Device
 from postseal.recovery.archive import archive
+from postseal.recovery.storage import Folder
 
 IS_ANSWERED = """
 SELECT c.answered_at IS NOT NULL
@@ -20,7 +21,7 @@ WHERE tenant = %s ORDER BY sequence
 def sweep_and_archive(plane: Plane, folder: Path) -> int:
     plane.query("DELETE FROM payloads WHERE tenant = %s AND delivery IS NULL")
     plane.query("DELETE FROM feed_ranges WHERE tenant = %s")
-    return asyncio.run(archive(plane.access, folder, timedelta(0), "os:ada", only=plane.tenant)).identities
+    return asyncio.run(archive(plane.access, Folder(folder), timedelta(0), "os:ada", only=plane.tenant)).identities
 
 
 def test_a_restored_device_resends_archived_events(plane: Plane, home: Path, opened: Opened, tmp_path: Path) -> None:

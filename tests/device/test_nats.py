@@ -243,7 +243,7 @@ async def test_device_uses_http_if_its_broker_leads_to_another_cell(
 async def test_poison_is_dropped_and_chooses_no_subject(plane: Plane, broker: Broker, client: Client, key: ServiceKey):
     victim = await client.subscribe("victim")
     pulls = await client.subscribe(inbound.PULL_SUBJECT)
-    await client.publish((await pulls.next_msg(PATIENCE_S)).reply, b"", reply="victim", headers={"Status": "408"})
+    await client.publish((await pulls.next_msg(WAIT_LIMIT_S)).reply, b"", reply="victim", headers={"Status": "408"})
     for poison in (b"", b"short", bytes(100), key.public, key.public + bytes(100), bytes(1_500_000)):
         await client.publish(SUBJECT, poison)
     with socket.create_connection(("127.0.0.1", broker.port)) as raw, raw.makefile("rb") as lines:

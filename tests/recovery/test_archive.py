@@ -3,21 +3,28 @@
 import asyncio
 import gzip
 import json
+import os
 import shutil
 import subprocess
 import sys
+import threading
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from inspection import contents
+from obstore.store import S3Store
+from werkzeug import Request, Response
+from werkzeug.serving import make_server
 
 from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
-from postseal.errors import Receipt
-from postseal.recovery import archive
+from postseal.errors import Receipt, StorageError
+from postseal.recovery import archive, cells, storage
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
 from postseal.recovery.verify import verify
@@ -43,6 +50,11 @@ class History:
     folder: Path
     device: Device
     sent: list[bytes]
+    url: str = ""
+
+    def open(self) -> storage.Storage:
+        """Open the bucket if there is one, or else the folder."""
+        return storage.open_storage(self.url or str(self.folder))
 
     def execute(self, statements: str) -> None:
         """Change the database as its owner."""
@@ -58,12 +70,12 @@ class History:
 
     async def archive(self, days: int = 8) -> archive.Archived:
         """Archive all tenants."""
-        return await archive.archive(self.access, self.folder, timedelta(days=days), "os:ada")
+        return await archive.archive(self.access, self.open(), timedelta(days=days), "os:ada")
 
     async def violations(self) -> str:
         """Verify the database and the files."""
         report = await verify(self.access.owner)
-        await archive.verify_parts(self.access.owner, self.folder, report)
+        await archive.verify_parts(self.access.owner, self.open(), report)
         return "\n".join(map(str, report.violations))
 
 
@@ -124,16 +136,49 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
 
     history.execute(SWEEP)
     before = contents(history.access)
-    monkeypatch.setattr(archive, "sync_folder", fail)
+    monkeypatch.setattr(storage, "sync_folder", fail)
     with pytest.raises(OSError, match="disk full"):
         await history.archive()
-    monkeypatch.setattr(archive, "sync_folder", place_hold)
+    monkeypatch.setattr(storage, "sync_folder", place_hold)
     assert (await history.archive()).skipped == ["acme"]
     history.execute("DELETE FROM holds")
     assert contents(history.access) == before
     monkeypatch.undo()
     assert (await history.archive()).identities == EVENTS - 1
     assert not await history.violations()
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "pg_advisory_lock(hashtext('postseal tenant'), hashtext('acme'))",
+        "FROM streams WHERE tenant = 'acme' FOR UPDATE",
+    ],
+)
+async def test_a_locked_tenant_does_not_end_the_run(
+    history: History, monkeypatch: pytest.MonkeyPatch, lock: str
+) -> None:
+    def open_impatiently(access: Access, tenant: str) -> Any:
+        monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10 if tenant == "acme" else 0)
+        return open_cell(access, tenant)
+
+    monkeypatch.setattr(archive, "open_cell", open_impatiently)
+    history.device = enrol(history.access, tenant="umbra")
+    await history.send([history.device.envelope(n) for n in (1, 2)])
+    history.execute(AGE + SWEEP)
+    with as_owner(history.access) as owner, owner.transaction():
+        owner.execute(f"SELECT {lock}".encode())
+        totals = await history.archive()
+    assert (totals.locked, totals.identities) == (["acme"], 1)
+    assert not await history.violations()
+
+
+async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) -> None:
+    leftover = history.folder / "acme" / "20260101T000000Z-00000000.unfinished"
+    leftover.mkdir(parents=True)
+    history.execute(SWEEP)
+    await history.archive()
+    assert not leftover.exists()
 
 
 async def test_verify_reads_the_files(history: History) -> None:
@@ -164,3 +209,104 @@ async def test_fingerprints_move_with_their_tenant(history: History, shared_acce
     history.access = shared_access
     assert await history.send(history.sent) == ["duplicate"] * EVENTS
     assert not await history.violations()
+
+
+@dataclass
+class S3:
+    """A bucket on a server whose responses `fault` can replace after a request has taken effect."""
+
+    url: str
+    objects: S3Store
+    fault: Callable[[Request], Response | None] = lambda _request: None
+
+
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
+    from moto.s3.models import s3_backends  # noqa: PLC0415
+    from moto.server import create_backend_app  # noqa: PLC0415 - only these tests pay for the import
+
+    @Request.application
+    def respond(request: Request) -> Response:
+        response = Response.from_app(app, request.environ, buffered=True)
+        return s3.fault(request) or response
+
+    app, bucket, server = create_backend_app("s3"), uuid4().hex, make_server("127.0.0.1", 0, respond)
+    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.setenv(name, "hunter2")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.port}")
+    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    app.test_client().put(f"/{bucket}")
+    s3 = S3(f"s3://{bucket}/cell/0", S3Store(bucket, prefix="cell/0"))
+    thread = threading.Thread(target=server.serve_forever, args=[0.01])
+    thread.start()
+    yield s3
+    server.shutdown()
+    thread.join()
+    for account in s3_backends.values():
+        account.reset()  # This closes the objects' temporary files.
+
+
+async def test_verify_reads_a_bucket_and_its_local_copy(history: History, s3: S3) -> None:
+    lost = iter([Response(status=500)])
+    history.url, s3.fault = s3.url, lambda request: next(lost, None) if request.method == "PUT" else None
+    history.execute(SWEEP)
+    assert (await history.archive()).identities == EVENTS - 1
+    assert not await history.violations()
+    keys = sorted(each["path"] for each in s3.objects.list().collect())
+    for key in keys:
+        (history.folder / key).parent.mkdir(parents=True, exist_ok=True)
+        (history.folder / key).write_bytes(s3.objects.get(key).bytes())
+    s3.objects.put(keys[0], b"other")
+    assert f"{s3.url}/{keys[0]} was edited or damaged" in await history.violations()
+    s3.objects.delete(keys[0])
+    assert "audit_events.copy.gz is missing" in await history.violations()
+    history.url = ""
+    assert not await history.violations()
+
+
+async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s3: S3) -> None:
+    history.url = s3.url
+    history.execute(SWEEP)
+    before = contents(history.access)
+    denied = Response("<Error><Code>ExpiredToken</Code><Token-0>hunter2</Token-0></Error>", 400)
+    for method, response, problem in (
+        ("PUT", denied, "Cannot write to .*: ExpiredToken"),
+        ("GET", denied, "Cannot read from .*: ExpiredToken"),
+        ("GET", Response(status=404), "differs from its upload"),
+        ("GET", Response("damaged", headers={"ETag": "1"}), "differs from its upload"),
+    ):
+        faults = {(method, "manifest.json"): response}
+        s3.fault = lambda request, faults=faults: faults.get((request.method, Path(request.path).name))
+        with pytest.raises(StorageError, match=problem) as raised:
+            await history.archive()
+        assert "hunter2" not in str(raised.value)
+    assert contents(history.access) == before
+
+
+def test_an_object_is_never_replaced(s3: S3) -> None:
+    s3.objects.put("acme/part/file", b"first")
+    with pytest.raises(StorageError, match="differs"), storage.open_storage(s3.url).create("acme", "part") as folder:
+        (folder / "file").write_bytes(b"second")
+    assert s3.objects.get("acme/part/file").bytes() == b"first"
+
+
+def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(location: str, problem: str) -> None:
+        with pytest.raises(StorageError, match=problem) as raised:
+            storage.open_storage(location)
+        assert "hunter2" not in str(raised.value)
+
+    for location in ("", "s3://", "s3://id:hunter2@bucket", "s3://bucket/../other", "https://host/?key=hunter2"):
+        refuse(location, "is invalid")
+    refuse("s3://missing", "NoSuchBucket")
+    monkeypatch.setattr(storage, "MAX_RETRIES", 0)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1/hunter2")
+    refuse(s3.url, "no usable response")
+    for name, value in (("AWS_ENDPOINT_URL", "hunter2:9000"), ("AWS_SESSION_TOKEN", "hunter2\n")):
+        with monkeypatch.context() as patched:
+            patched.setenv(name, value)
+            refuse(s3.url, f"^{name}")
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    refuse(s3.url, "pip install")

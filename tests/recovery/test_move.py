@@ -266,7 +266,7 @@ async def test_a_refusal_that_the_target_audited_earlier_does_not_block_a_move(c
 
 async def test_a_tenant_created_in_the_target_during_a_move_keeps_its_rows(cells: Cells) -> None:
     with pytest.raises(psycopg.errors.UniqueViolation):
-        await cells.move(lambda _step: new_tenant(cells.target))
+        await cells.move(lambda step: step == "paused" and new_tenant(cells.target))
     await cells.move(abort=True)
     assert "projects" in rows_of(cells.target)
 

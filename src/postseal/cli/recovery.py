@@ -14,7 +14,7 @@ import msgspec
 from typer import BadParameter, Exit, Option, Typer
 
 from postseal.cli.command import Session, command
-from postseal.cli.output import Record, echo, print_json, print_record, print_table, record, say, text
+from postseal.cli.output import Record, echo, fail, print_json, print_record, print_table, record, say, text
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
@@ -112,17 +112,20 @@ def restore_database(
 def archive_events(
     session: Session,
     *,
-    to: Annotated[Path, Option(metavar="FOLDER", help="An existing folder. Use the same one each time.")],
+    to: Annotated[str, Option(metavar="LOCATION", help="A folder or s3://BUCKET/PREFIX. Use the same one each time.")],
     older_than_days: Annotated[int, Option(min=1, max=36_500, metavar="DAYS", help="The minimum age.")],
     tenant: Annotated[str | None, Option(metavar="NAME", help="Only this tenant.")] = None,
 ) -> None:
     """Move the identities and audit events of old envelopes to files while the service runs."""
     from postseal.recovery.archive import archive
+    from postseal.recovery.storage import open_storage
 
-    folder, age = to.expanduser().absolute(), timedelta(days=older_than_days)
+    storage, age = open_storage(to), timedelta(days=older_than_days)
     with session.access(migrates=False) as access:
-        archived = run_until_signal(archive(access, folder, age, session.account, only=tenant))
+        archived = run_until_signal(archive(access, storage, age, session.account, only=tenant))
     session.print(record(archived))
+    if archived.locked:
+        fail(f"Other sessions hold locks on these tenants: {', '.join(archived.locked)}. Repeat the command later.")
 
 
 @command(app, "verify")
@@ -132,18 +135,22 @@ def verify_database(
     signatures: Annotated[
         Literal["all", "sample", "none"], Option(help="Signatures to check; a sample is 1%.")
     ] = "all",
-    archive: Annotated[Path | None, Option(metavar="FOLDER", help="Also check the files that `archive` wrote.")] = None,
+    archive: Annotated[
+        str | None, Option(metavar="LOCATION", help="Also check the folder or S3 URL that `archive` wrote to.")
+    ] = None,
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
     from postseal.recovery.archive import verify_parts
+    from postseal.recovery.storage import open_storage
     from postseal.recovery.verify import verify
 
+    storage = None if archive is None else open_storage(archive)
     with session.access(migrates=False) as access, _progress_bar() as progress:
         report = run_until_signal(verify(access.owner, signatures=signatures, progress=progress))
-        if report.archive_parts and archive:
-            run_until_signal(verify_parts(access.owner, archive.expanduser(), report, progress))
-    if report.archive_parts and not archive:
-        say(f"{report.archive_parts} archive parts were not read. Name their folder with --archive.")
+        if report.archive_parts and storage:
+            run_until_signal(verify_parts(access.owner, storage, report, progress))
+    if report.archive_parts and not storage:
+        say(f"{report.archive_parts} archive parts were not read. Name their location with --archive.")
     if session.as_json:
         print_json(record(report) | _findings(report))
     else:

@@ -1,6 +1,6 @@
 """Move the identities and audit events of old envelopes to files, and verify those files.
 
-    <folder>/<tenant>/<part>/    `identities` and `audit_events`, in the format of a backup
+    <storage>/<tenant>/<part>/    `identities` and `audit_events`, in the format of a backup
 
 One transaction deletes a part's rows, and commits only once the files are durable. An identity leaves together with the
 audit event of its acceptance, so the database's invariants hold without the files. Its fingerprints stay, and
@@ -18,16 +18,18 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, LiteralString
 
+from psycopg.errors import DeadlockDetected, LockNotAvailable
+
 from postseal.database.access import Access
 from postseal.database.migrate import migrations
 from postseal.database.pool import connect
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, ArchiveError, Reason
 from postseal.ingest.store import LOOK_UP_ARCHIVED
-from postseal.private_files import sync_folder
 from postseal.recovery import backup
-from postseal.recovery.cells import Cell, open_cell
+from postseal.recovery.cells import Cell, TenantLocked, open_cell
 from postseal.recovery.invariants import Invariant
+from postseal.recovery.storage import Storage
 from postseal.recovery.verify import BATCH_ROWS, Progress, Report, Violation, no_progress, open_snapshot
 from postseal.registry.operation import record_event
 
@@ -38,23 +40,24 @@ PAGE_FINGERPRINTS = 40
 
 @dataclass(slots=True)
 class Archived:
-    """The totals of a run. `skipped` lists the tenants that have a legal hold or are not active in this cell."""
+    """The totals of a run."""
 
     parts: int = 0
     identities: int = 0
     audit_events: int = 0
     size_bytes: int = 0
-    skipped: list[str] = field(default_factory=list[str])
+    skipped: list[str] = field(default_factory=list[str])  # tenants that have a legal hold or are not active here
+    locked: list[str] = field(default_factory=list[str])  # tenants left unfinished because of another session's lock
 
 
 class _Protected(Exception):
     """The tenant has a legal hold or a fence."""
 
 
-async def archive(access: Access, folder: Path, age: timedelta, account: str, *, only: str | None = None) -> Archived:
+async def archive(
+    access: Access, storage: Storage, age: timedelta, account: str, *, only: str | None = None
+) -> Archived:
     """Archive the events older than `age`, of all tenants or `only` one. After any error, it is safe to call again."""
-    if not folder.is_dir():  # noqa: ASYNC240 - a command has no other tasks
-        raise ArchiveError(f"There is no folder {folder}. Create it, or mount its disk.")
     async with open_cell(access, "") as cell:
         tenants = [
             name for (name,) in await cell.query("SELECT tenant FROM tenants ORDER BY 1") if only in (None, name)
@@ -67,9 +70,11 @@ async def archive(access: Access, folder: Path, age: timedelta, account: str, *,
     for tenant in sorted(set(tenants) - fenced):
         try:
             async with open_cell(access, tenant) as cell:
-                await _archive_tenant(cell, folder / tenant, before, account, totals)
+                await _archive_tenant(cell, storage, before, account, totals)
         except _Protected:
             totals.skipped.append(tenant)
+        except (TenantLocked, LockNotAvailable, DeadlockDetected):
+            totals.locked.append(tenant)
     return totals
 
 
@@ -187,7 +192,7 @@ SELECT 1 FROM holds WHERE tenant = %(tenant)s UNION ALL SELECT 1 FROM fences WHE
 INSERT_PART: LiteralString = "INSERT INTO archive_parts VALUES (%(tenant)s, %(part)s, %(sha256)s, %(identities)s)"
 
 
-async def _archive_tenant(cell: Cell, folder: Path, before: datetime, account: str, totals: Archived) -> None:
+async def _archive_tenant(cell: Cell, storage: Storage, before: datetime, account: str, totals: Archived) -> None:
     """Walk the audit log in windows of PART_ROWS, up to the first window without an old event."""
     if await cell.query(IS_PROTECTED):
         raise _Protected
@@ -203,17 +208,17 @@ async def _archive_tenant(cell: Cell, folder: Path, before: datetime, account: s
         after = through
         if ids is None:
             continue
-        manifest = await _move_part(cell, folder, {"streams": streams, "sequences": sequences, "ids": ids}, account)
+        manifest = await _move_part(cell, storage, {"streams": streams, "sequences": sequences, "ids": ids}, account)
         totals.parts += 1
         totals.identities += manifest.rows["identities"]
         totals.audit_events += manifest.rows["audit_events"]
         totals.size_bytes += manifest.size_bytes
 
 
-async def _move_part(cell: Cell, folder: Path, chosen: dict[str, Any], account: str) -> backup.Manifest:
+async def _move_part(cell: Cell, storage: Storage, chosen: dict[str, Any], account: str) -> backup.Manifest:
     async with cell.transaction():
         await cell.query(ADD_FINGERPRINTS, page_size=PAGE_FINGERPRINTS, **chosen)
-        part, manifest = await _remove_to_files(cell, folder, chosen)
+        part, manifest = await _remove_to_files(cell, storage, chosen)
         # The locks that others wait for come last. Placing a legal hold locks the tenant's row too.
         await cell.query("SELECT 1 FROM tenants WHERE tenant = %(tenant)s FOR NO KEY UPDATE")
         if await cell.query(IS_PROTECTED):
@@ -225,12 +230,11 @@ async def _move_part(cell: Cell, folder: Path, chosen: dict[str, Any], account: 
     return manifest
 
 
-async def _remove_to_files(cell: Cell, folder: Path, chosen: dict[str, Any]) -> tuple[str, backup.Manifest]:
+async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any]) -> tuple[str, backup.Manifest]:
     """Delete the chosen rows and write them to a new, durable part. Returns its name and manifest."""
     [[now, server]] = await cell.query("SELECT now(), split_part(current_setting('server_version'), ' ', 1)")
     part, rows = f"{now:%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}", dict[str, int]()
-    folder.mkdir(mode=0o700, exist_ok=True)  # noqa: ASYNC240 - a command has no other tasks
-    with backup.unfinished_folder(folder / part) as unfinished:
+    with storage.create(cell.tenant, part) as unfinished:
         for table, delete in REMOVE.items():
             cursor, statement = cell.connection.cursor(), f"COPY ({delete} RETURNING *) TO STDOUT (HEADER)"
             with ExitStack() as files, backup.write_rows(unfinished, table, files) as write:
@@ -248,20 +252,19 @@ async def _remove_to_files(cell: Cell, folder: Path, chosen: dict[str, Any]) -> 
             files={name: backup.hash_file(path) for name, path in backup.list_files(unfinished).items()},
         )
         backup.write_manifest(unfinished, manifest)
-        unfinished.rename(folder / part)
-    sync_folder(folder)
-    sync_folder(folder.parent)
     return part, manifest
 
 
-async def verify_parts(conninfo: str, folder: Path, report: Report, progress: Progress = no_progress) -> None:
+async def verify_parts(conninfo: str, storage: Storage, report: Report, progress: Progress = no_progress) -> None:
     """Report each recorded part that is missing or damaged, or that has an event which ingest would not recognise."""
+    files = [backup.MANIFEST, *(table + backup.ROWS_SUFFIX for table in REMOVE)]
     async with await connect(conninfo, prepare=False) as connection:
         cursor = await connection.execute("SELECT tenant, part, sha256 FROM postseal.archive_parts ORDER BY 1, 2")
         for done, (tenant, part, sha256) in enumerate(await cursor.fetchall()):
             progress("archive parts", done, cursor.rowcount)
             try:
-                await _verify_part(connection, folder / tenant / part, sha256)
+                with storage.open(tenant, part, files) as folder:
+                    await _verify_part(connection, folder, sha256)
             except ArchiveError as error:
                 report.add(Violation(Invariant.ARCHIVE_BROKEN, tenant, detail=str(error)))
 

@@ -21,6 +21,7 @@ from postseal.database.transaction import BEGIN, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
 
 CELL_BITS = 40
+LOCK_WAIT_MS = 15_000
 
 # Both ends of a copy must print values in the same way. A session may wait long for the other cell or for a disk, and
 # must end soon after its client is killed.
@@ -28,11 +29,15 @@ SESSION_SETTINGS: LiteralString = """
 SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
     ('search_path', 'postseal'), ('row_security', 'off'), ('jit', 'off'), ('work_mem', '64MB'),
     ('TimeZone', 'UTC'), ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('bytea_output', 'hex'),
-    ('client_encoding', 'UTF8'), ('lock_timeout', '15s'), ('statement_timeout', '0'), ('transaction_timeout', '0'),
+    ('client_encoding', 'UTF8'), ('lock_timeout', %s), ('statement_timeout', '0'), ('transaction_timeout', '0'),
     ('idle_in_transaction_session_timeout', '0'), ('idle_session_timeout', '0'),
     ('client_connection_check_interval', '1s')
 ) AS wanted (name, value) USING (name)
 """
+
+
+class TenantLocked(AdminError):
+    """Another session has opened the same tenant in the same cell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +74,12 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
     async with await connect(conninfo, prepare=False) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
-        await connection.execute(SESSION_SETTINGS)
+        await connection.execute(SESSION_SETTINGS, [str(LOCK_WAIT_MS)])
         try:
             await connection.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext(%s))", [tenant])
         except psycopg.errors.LockNotAvailable:
-            raise conflict(f"Another command is moving or archiving tenant {tenant}. Wait until it ends.") from None
+            problem = f"Another command is moving or archiving tenant {tenant}. Wait until it ends."
+            raise TenantLocked(Reason.CONFLICT, problem) from None
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
         yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
