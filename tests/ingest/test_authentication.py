@@ -115,6 +115,15 @@ async def test_flood_from_a_shared_address_blocks_no_known_device():
     assert reasons == [Reason.UNAUTHENTICATED, Reason.PEER_RATE_LIMITED]
 
 
+async def test_concurrent_repeats_of_a_refused_credential_leave_room_for_unknown_devices():
+    authenticator = Authenticator(Once(), Rate(per_s=20, burst=1), lambda: 0.0)
+    with pytest.raises(Refused):
+        await authenticator.identify("192.0.2.1", "revoked")
+    requests = [authenticator.identify("192.0.2.1", credential) for credential in [*["revoked"] * 100, "good"]]
+    *_, last = await asyncio.gather(*requests, return_exceptions=True)
+    assert isinstance(last, VerifiedIdentity)
+
+
 async def test_flood_from_a_shared_address_only_delays_unknown_devices():
     """No credential is cached after a start, so the device waits for a permit."""
     authenticator = Authenticator(Once(), Rate(per_s=100, burst=2), time.monotonic)

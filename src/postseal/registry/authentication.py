@@ -30,6 +30,9 @@ ONCE_VALID_TTL_S = 86_400.0
 """How long a credential that was valid is exempt from the peer limit."""
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
+REFUSED_WAIT_S = 0.5
+"""The wait for a credential that was refused before, so that its repeats leave room for the peer's other devices."""
+REFUSED_TTL_S = 600.0
 CALLS = Rate(per_s=2000, burst=20_000)
 """Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
 CALL_PERMITS = 5
@@ -142,12 +145,13 @@ class Authenticator:
         self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
         self.lookups = self._verified.lookups
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
+        self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
-    async def charge(self, peer: str) -> str:
+    async def charge(self, peer: str, *, was_refused: bool = False) -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited."""
         key = peer_key(peer)
-        quota = self.limiter.take(key, within_s=PEER_WAIT_S)
+        quota = self.limiter.take(key, within_s=REFUSED_WAIT_S if was_refused else PEER_WAIT_S)
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
         if quota.retry_after_s:
@@ -191,7 +195,8 @@ class Authenticator:
         identity = self._verified.get(digest)
         if identity is not None:
             return identity
-        charged = None if self._once_valid.peek(digest) else await self.charge(peer)
+        was_refused = bool(self._refused.peek(digest))
+        charged = None if self._once_valid.peek(digest) else await self.charge(peer, was_refused=was_refused)
         try:
             identity = await self._verify(credential, digest) if credential else None
         except Exception:
@@ -200,6 +205,7 @@ class Authenticator:
             raise
         if identity is None:
             self._once_valid.discard(digest)
+            self._refused.put(digest, value=True)
             raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
         self.refund(charged)
         self._once_valid.put(digest, identity.tenant)
