@@ -4,6 +4,7 @@ Secrets are encrypted with the deployment key and shown once, when they are crea
 fingerprint, so that a process with the wrong key file notices.
 """
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -79,7 +80,7 @@ async def load_key_at_start(settings: Settings, database: Database) -> Deploymen
 async def load_key(operator: Operator) -> DeploymentKey:
     """Load the deployment key in an operation. Raises StartupError locally, and Unavailable over HTTP."""
     try:
-        return deployment_key(operator.settings, await read_fingerprint(operator.connection))
+        return await asyncio.to_thread(deployment_key, operator.settings, await read_fingerprint(operator.connection))
     except StartupError as error:
         if operator.is_local:
             raise
