@@ -2,11 +2,12 @@
 
 import asyncio
 
+import psycopg
 import pytest
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
-from postseal.feed.polls import MAX_HINT_BYTES, listen, send_hint
+from postseal.feed.polls import MAX_HINT_BYTES, channel_of, listen, send_hint
 
 pytestmark = pytest.mark.anyio
 
@@ -40,3 +41,20 @@ async def test_hints_are_sent_only_while_there_is_a_listener(access: Access) -> 
 async def test_listening_is_disabled_behind_a_transaction_pooler(access: Access) -> None:
     async with Database(access.of(Part.INGEST), prepare=False, size=1) as database:
         await asyncio.wait_for(listen(database, pytest.fail), DEADLINE_S)
+
+
+async def test_an_applications_login_cannot_hear_hints(access: Access) -> None:
+    """It can neither derive the channel nor read it from the listener's statement."""
+    heard = asyncio.Queue[str]()
+    async with Database(access.of(Part.INGEST), prepare=True, size=1) as database:
+        listening = asyncio.create_task(listen(database, heard.put_nowait))
+        await heard.get()
+        with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
+            assert not application.execute("SELECT FROM pg_stat_activity WHERE query ^@ 'LISTEN'").rowcount
+            guess = channel_of(application.info.password)
+            application.execute(f"LISTEN {guess}".encode())
+            assert await send_hint(database, "1:1")
+            application.execute("SELECT pg_notify(%s, 'end')", [guess])
+            assert [each.payload for each in application.notifies(stop_after=1)] == ["end"]
+        listening.cancel()
+        await asyncio.wait({listening})

@@ -361,3 +361,14 @@ async def test_closing_does_not_wait_for_an_attempt_to_connect():
     silent.close()
     await until_async(lambda: asyncio.all_tasks() <= before)
     assert took_s < 4.9
+
+
+def test_a_repeated_warning_of_psycopg_is_logged_once(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(caplog.handler, "filters", [logs._ThrottleLibraries()])
+    for name in ("psycopg.pool", "other"):
+        for attempt in range(3):
+            logging.getLogger(name).warning("attempt %d failed", attempt)
+    names = [record.name for record in caplog.records if record.msg == "attempt %d failed"]
+    assert names == ["psycopg.pool", "other", "other", "other"]

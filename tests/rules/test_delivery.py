@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Decision, EnqueueCode, Verdict, decide, gives_up
+from postseal.settings import Settings
 
 BACKOFF = Backoff(base_s=5, factor=2, cap_s=3600, jitter=0.2)
 RETRIED = [code for code in Code if code not in {Code.REJECTED, Code.INVALID, Code.RATE_LIMITED}]
@@ -107,3 +108,8 @@ def test_an_intent_is_rejected_when_retrying_cannot_help(code: EnqueueCode):
     """Expiry and key conflicts reject immediately, and invalid data after three days. Other errors always retry."""
     tries = next((tries for tries in range(1, 1_000) if gives_up(code, tries)), None)
     assert tries == {"expired": 1, "idempotency_conflict": 1, "payload_invalid": 900}.get(code)
+
+
+def test_default_retries_last_three_days_even_with_the_shortest_delays():
+    delays_s = [Backoff().delay_s(attempt, random=1.0) for attempt in range(1, Settings().attempt_limit)]
+    assert sum(delays_s) >= 3 * 86_400

@@ -1,9 +1,11 @@
 """Cost-based rate limits for authenticated callers, and auditing of refusals."""
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from posting import DELIVERIES, Publisher, delivery, new_publisher, signing_site
@@ -12,6 +14,7 @@ from wire import get, request
 
 from fleet import as_owner
 from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.limits import Rate
 from postseal.registry import authentication
 from until import until
@@ -121,3 +124,22 @@ def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publis
         assert b" 100 " in client.head()
         owner.execute("UPDATE credentials SET revoked_at = now() WHERE tenant = %s", [publisher.tenant])
         assert client.ask(body).status == 401
+
+
+@pytest.mark.parametrize("role", ["operator", "consumer", "sender"])
+def test_a_read_is_cancelled_when_its_caller_leaves(
+    site: Site, publisher: Publisher, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    credential, exchange, reads = publisher.credential(role), Database.exchange, list[asyncio.Future[None]]()
+
+    async def hang(database: Database, work: Any, *, tenant: str | None, **options: Any) -> object:
+        if tenant == publisher.tenant:
+            reads.append(asyncio.Future())
+            await reads[-1]
+        return await exchange(database, work, tenant=tenant, **options)
+
+    monkeypatch.setattr(Database, "exchange", hang)
+    with site.client() as leaving:
+        leaving.send(get(CALLS[role], credential))
+        until(lambda: bool(reads))
+    until(lambda: any(read.cancelled() for read in reads))
