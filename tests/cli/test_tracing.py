@@ -48,13 +48,13 @@ class Collector(ThreadingHTTPServer):
         span = self.spans.get(span_id)
         return [*self.ancestry(span.parent_span_id.hex()), span.name] if span else []
 
-    def wait_for(self, *names: str) -> Span:
-        """Wait for a span with this ancestry."""
+    def wait_for(self, *names: str, count: int = 1) -> Span:
+        """Wait for `count` spans with this ancestry, and return the first."""
 
         def find() -> list[Span]:
             return [span for key, span in self.spans.copy().items() if self.ancestry(key) == list(names)]
 
-        until(lambda: bool(find()))
+        until(lambda: len(find()) >= count)
         return find()[0]
 
 
@@ -136,7 +136,7 @@ def test_traces_lead_from_the_sender_to_the_receiver_across_processes(
             assert post("apollo/commands", credential, device="sensor") < 300
             handle = collector.wait_for("POST /v1/projects/{project}/commands", "pull", "handle")
             assert handle.trace_id.hex() in PARENT
-            until(lambda: sum(span.name == "commit" for span in collector.spans.copy().values()) >= 2)  # The result.
+            collector.wait_for(*ingest, count=2)  # The handler's result is the second event.
 
         run(f"webhook create acme apollo billing --url {collector.url}/hidden-webhook")
         webhook = collector.wait_for(*ingest, "webhook")

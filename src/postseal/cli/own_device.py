@@ -49,7 +49,7 @@ CLOCK_SET_MS = 1_767_225_600_000  # 2026-01-01. Earlier times come from a clock 
 def run(words: Sequence[str]) -> None:
     """Run the command that follows `postseal device`."""
     for stream, encoding in ((sys.stdin, "utf-8-sig"), (sys.stdout, "utf-8")):
-        if sys.platform == "win32" and isinstance(stream, io.TextIOWrapper):
+        if isinstance(stream, io.TextIOWrapper) and sys.platform == "win32":
             stream.reconfigure(encoding=encoding)  # A pipe would use the system's code page.
     args = parser().parse_args(words)
     logging.basicConfig(level=logging.INFO, handlers=[_StderrHandler()])

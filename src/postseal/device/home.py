@@ -42,7 +42,7 @@ system.register_at_fork(after_in_child=_thread_locks.clear)
 def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     """Build the error "<file> cannot be <action>", with advice for the error number."""
     advice = DISK_ADVICE.get(error.errno or 0, "")
-    if sys.platform == "win32" and isinstance(error, PermissionError):
+    if sys.platform == "win32" and error.errno == errno.EACCES:
         advice = "Stop other programs that have this file open, and check its permissions."
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
 

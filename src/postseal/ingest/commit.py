@@ -109,7 +109,8 @@ class Committer:
         Submitted entries are committed even if the caller is cancelled. Envelopes of a locked stream are submitted
         again while the caller waits.
         """
-        if not tracing.current_traceparent():
+        # Refusals are audited by background tasks, which may have inherited the span of an unrelated request.
+        if not (tracing.current_traceparent() and any(isinstance(each, Arrival) for each in entries)):
             return await self._commit(entries)
         with tracing.span("commit"):
             own = tracing.current_traceparent()
