@@ -24,6 +24,9 @@ _DISCARDED = ("discarding closed connection", "couldn't stop task")
 """The pool's warnings about connections that we closed or abandoned. Failures are logged as `database_failed`."""
 
 
+_log = structlog.get_logger("postseal")
+
+
 class _ThrottleLibraries(logging.Filter):
     """Passes each message of psycopg and OpenTelemetry once per interval. During an outage, they log every attempt."""
 
@@ -72,7 +75,7 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - background work must outlive any error
-        structlog.get_logger("postseal").warning(event, **context, error=type(error).__name__, at=where(error))
+        _log.warning(event, **context, error=type(error).__name__, at=where(error))
 
 
 def where(error: Exception) -> list[str]:

@@ -303,7 +303,7 @@ async def test_intents_beyond_the_signing_budget_stay_due(
 
 async def test_relay_survives_database_errors(relay: Relay, other: Destination, monkeypatch: pytest.MonkeyPatch):
     log = CapturingLogger()
-    monkeypatch.setattr("postseal.delivery.relay._log", log)
+    monkeypatch.setattr("postseal.logs._log", log)
     with as_owner(other.access) as owner:
         owner.execute("ALTER TABLE intents RENAME TO hidden")
         async with run_in_background(relay):
