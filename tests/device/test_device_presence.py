@@ -247,3 +247,15 @@ def test_a_report_stays_in_its_tenant_and_project(service: Plane, opened: Opened
             await show_device(operator, DeviceName("hidden"))
 
     plane.operate(look, Request())
+
+
+def test_figures_of_a_project_end_when_the_device_leaves_it(plane: Plane, opened: Opened, tmp_path: Path):
+    plane, home = plane.with_tenant(PROJECT, "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "gemini")
+    (device := opened(home)).send("acme.unknown", {}, project="gemini")
+    device.sync()
+    assert having(plane, "refusing") == ["sensor"]
+    device.outbox.drop(1)
+    plane.enrol(home, "sensor", adds_key=True)
+    device.sync()
+    assert having(plane, "refusing") == []

@@ -61,7 +61,14 @@ WHERE p.tenant = a.tenant AND p.device = a.device AND (SELECT true FROM fences W
 
 # `instances` has the newest first. A reboot adds an instance, but only a second copy brings an earlier one back.
 # Changing a key is the remedy for a clone, so it discards the history.
+# A device no longer reports a project that it has left. The last figures would keep its alerts firing.
 WRITE_REPORT: LiteralString = """
+WITH unreported AS (
+    UPDATE presence
+    SET client_version = NULL, disk_free_bytes = NULL, waiting = NULL, rejected = NULL, rejected_events = DEFAULT,
+        blocked = NULL, oldest_waiting_at = NULL
+    WHERE tenant = %(tenant)s AND device = %(device)s AND project <> ALL (%(projects)s::text[]) AND waiting IS NOT NULL
+)
 UPDATE presence p
 SET reported_at = now(), client_version = %(version)s, disk_free_bytes = %(disk)s,
     waiting = o.waiting, rejected = o.rejected, rejected_events = o.events, blocked = o.blocked,
@@ -120,6 +127,7 @@ class Presence:
             "device": caller.device,
             "version": report.client_version,
             "instance": report.instance,
+            "projects": [outbox.project for outbox in report.outboxes],
             "disk": report.disk_free_bytes,
             "outboxes": msgspec.json.encode(outboxes).decode(),
         }
