@@ -6,7 +6,7 @@ import time
 
 def new_correlation_id() -> bytes:
     """Return a new UUID version 7 (RFC 9562) as 16 bytes: 48 bits of milliseconds and 74 random bits."""
-    raw = bytearray((time.time_ns() // 1_000_000).to_bytes(6) + os.urandom(10))
+    raw = bytearray(max(time.time_ns() // 1_000_000, 0).to_bytes(6) + os.urandom(10))
     raw[6] = raw[6] & 0x0F | 0x70  # the version
     raw[8] = raw[8] & 0x3F | 0x80  # the variant
     return bytes(raw)

@@ -163,7 +163,7 @@ def test_every_command_prints_json_without_secrets(device: Machine, decide: Deci
 def test_receive_and_status_report_an_older_key_set(device: Machine, decide: Decide):
     assert device("receive").text == ""
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
-        database.execute("UPDATE device SET keyset_version = 1 << 52")
+        database.execute("UPDATE device SET checksum = 0, keyset_version = 1 << 52")
     for output in (device("receive").err, device("status").text):
         assert re.search("key set is older.*postseal device init", output)
 
@@ -247,7 +247,7 @@ def test_delivery_is_not_acknowledged_if_printing_fails(device: Machine, operato
 
 def test_offline_device_reports_one_line_and_keeps_its_events(device: Machine):
     with closing(sqlite3.connect(device.home / "device.db")) as database, database:
-        database.execute("UPDATE device SET url = 'http://127.0.0.1:1'")
+        database.execute("UPDATE device SET checksum = 0, url = 'http://127.0.0.1:1'")
     device("send", "heartbeat", HEARTBEAT)
     assert device("sync", "--retry-for", 0).why == (
         "postseal: 127.0.0.1 cannot be reached: Connection refused; pending here: 1."
@@ -391,3 +391,9 @@ def test_healthy_device_reports_no_problems():
     """Clock rounding and events in flight must not cause warnings."""
     assert "!" not in status_text() + status_text(pending=2, contiguous=1) + status_text(skew_ms=-1_500)
     assert "has not answered yet" in status_text(contact_ms=None)
+
+
+def test_program_answers_with_a_number_and_without_a_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    handler = own_device._program_handler("sh -c 'echo 42 > $RESULT_FILE'", own_device.Home(tmp_path))
+    assert handler(own_device.Command("", "apollo", 1, "", "", "", 0, "disk.free", {})) == {"output": "42"}

@@ -99,3 +99,10 @@ def test_one_wrong_date_header_has_no_lasting_effect(device: Device, monkeypatch
     sync_in(None)
     assert abs(device.status().identity.credential_renews_ms - due_ms) < 600_000
     assert len(device.outbox.entries("acknowledged")) == 4
+
+
+def test_clock_before_1970_does_not_prevent_sending(device: Device):
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.correlation.time", SimpleNamespace(time_ns=lambda: -1))
+        send(device, 1)
+    assert device.sync().acknowledged == 1

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import re
 import signal
 import threading
@@ -176,7 +177,7 @@ def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, comman
 
 
 def test_result_waits_in_memory_while_the_disk_is_full(device: Device, commands: Commands):
-    def full(_store: Store) -> None:
+    def full(_store: Store, _reserve_bytes: int) -> None:
         raise OutboxFull("the disk is full")
 
     command = send(commands, 7)
@@ -377,6 +378,8 @@ def test_command_that_fails_verification_is_done_and_can_be_redriven(plane: Plan
     flip = "UPDATE payloads SET signature = set_bit(signature, 0, 1 - get_bit(signature, 0)) WHERE tenant = %s"
     command = send(commands)
     plane.query(flip)
+    assert device.receive(echo).deferred == 1
+    plane.make_due()
     assert device.receive(echo).rejected == 1
     with pytest.raises(CommandFailed, match="is dead: invalid"):
         commands.result(command, wait_s=0)
@@ -398,3 +401,41 @@ def test_sender_that_loses_the_project_while_waiting_is_refused(commands: Comman
     monkeypatch.setattr(Authenticator, "identify", identify_with_next_projects)
     with pytest.raises(Refused, match="not_found"):
         commands._request("GET", f"/commands/{command}", dict, query={"wait": 1}, wait_s=1)
+
+
+def test_child_of_a_handler_exits_instead_of_receiving(plane: Plane, home: Path):
+    plane.deliver("sensor")
+    code = """
+import queue
+codes = queue.Queue()
+def handle(_):
+    if not os.fork():
+        signal.alarm(30)
+        sys.exit(7)
+    codes.put(os.waitstatus_to_exitcode(os.wait()[1]))
+with Device(home).connected(handle):
+    print(codes.get())"""
+    assert run_program(home, code) == "7\n"
+
+
+def test_failing_project_delays_no_other_and_stays_in_the_status(plane: Plane, opened: Opened, tmp_path: Path):
+    plane, home = plane.with_tenant(PROJECT, "gemini"), tmp_path / "home"
+    plane.enrol(home, "sensor", PROJECT, "gemini")
+    plane.deliver("sensor", 3)
+    device = opened(home)
+    with Commands(plane.url, credential(plane, project="gemini"), "gemini") as commands:
+        failing = send(commands)
+        assert device.receive(lambda command: {PROJECT: None}[command.project]).handled == 3
+        [condition] = device.status().conditions
+        assert failing in condition.text
+        commands.cancel(failing)
+    os.utime(home / f"condition.{condition.subject}", (0, 0))
+    device.receive(echo)
+    assert device.status().conditions == []
+
+
+def test_result_may_use_the_disks_reserve(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
+    command, value = send(commands), {"log": "x" * 9_000}
+    monkeypatch.setattr(Store, "spare_bytes", lambda _, reserve_bytes=1 << 20: (1 << 20) - reserve_bytes)
+    device.receive(lambda _: value)
+    assert commands.status(command).value == value

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from hostile import answer, between, listening
 from plane import Opened, Plane, program, run_program, send, set_url
 
 from postseal.device import Command, Device, OutboxFull, Unreachable
@@ -90,7 +91,7 @@ def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: 
     def handle(_event: Command) -> None:
         if error := outcomes.pop(0):
             raise error
-        assert problems(device) == {"handler": "handler_failed"}
+        assert problems(device) == {"commands of apollo": "handler_failed"}
 
     device.receive(handle)
     assert problems(device) == {}
@@ -170,7 +171,7 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
 
     plane.deliver("sensor")
     with device.connected(handle):
-        until(lambda: problems(device) == {"handler": "handler_failed"})
+        until(lambda: problems(device) == {"commands of apollo": "handler_failed"})
     assert plane.states("sensor") == ["pending"]
     assert "asyncio.run" in caplog.text
 
@@ -277,4 +278,19 @@ def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
     plane.enrol(home, "sensor", adds_key=True)
     with Device(home) as restarted:
         restarted.receive(print)
+    assert problems(device) == {}
+
+
+def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device):
+    device.send("acme.unknown", {})
+    device.sync()
+    with listening(between(plane.url, lambda request: answer("403 No") if b"/kinds " in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync()
+    assert problems(device)["retrying unknown kinds"] == "not_the_service"
+
+
+def test_full_disk_of_an_ended_receiver_leaves_the_status(home: Path, device: Device):
+    (home / "condition.receiving").touch()
+    device.sync()
     assert problems(device) == {}

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
-from hostile import answer, listening, problem, read_request, responding
+from hostile import answer, between, listening, problem, read_request, responding
 from plane import Plane, beat, send, set_url
 
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
@@ -209,3 +210,23 @@ def test_responses_from_other_servers_do_not_use_up_an_enrolment_code(plane: Pla
         with listening(responding(response)) as port, pytest.raises(Unreachable):
             enrol(Home(tmp_path / "home"), url=f"http://127.0.0.1:{port}", **target)
     enrol(Home(tmp_path / "home"), url=plane.url, **target)
+
+
+def test_event_that_was_damaged_in_transit_is_sent_again(plane: Plane, device: Device):
+    refusals = [answer("200 OK", problem("signature_invalid"))]
+    proxy = between(plane.url, lambda request: refusals.pop() if refusals and BATCH.encode() in request else None)
+    send(device, 1)
+    with listening(proxy) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync()
+    assert plane.numbers("sensor") == [1]
+
+
+def test_cached_claim_is_reported(plane: Plane, device: Device):
+    """The device claimed again without a pause, and never got its next command."""
+    lease = {"delivery": str(uuid4()), "project": "apollo", "sequence": 1, "attempt": 2, "token": str(uuid4())}
+    cached = answer("200 OK", json.dumps({"items": [lease | {"envelope": {}, "ordered": True}], "leaseS": 60}).encode())
+    with listening(between(plane.url, lambda request: cached if CLAIM.encode() in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable, match="caching proxy"):
+            device.receive(print)

@@ -235,6 +235,8 @@ def test_misaddressed_tampered_or_untrusted_envelopes_are_not_handled(
         stranger = ed25519.thumbprint(ed25519.public_key(ed25519.generate()))
         owner.execute("UPDATE payloads SET keyid = %s WHERE tenant = %s AND sequence = 3", [stranger, plane.tenant])
     kept: list[Command] = []
+    assert device.receive(kept.append).deferred == 3
+    plane.make_due()
     report = device.receive(kept.append)
     assert [event.sequence for event in kept] == [4]
     assert (report.rejected, report.deferred) == (2, 1)

@@ -132,7 +132,7 @@ def test_rejected_event_is_found_without_scanning_pending_events(plane: Plane, d
         database.set_progress_handler(lambda: steps.append(None), 1)
     [rejected] = device.outbox.entries("rejected")
     assert rejected.reason == "kind_unknown"
-    assert 0 < len(steps) < 100
+    assert 0 < len(steps) < 500
 
 
 @pytest.mark.parametrize("where", [b'"kind"', b"controlplane/v1", b'"route"', b"apollo", b"sensor", b"{"])

@@ -510,3 +510,33 @@ def test_a_damaged_note_of_an_enrolment_is_ignored(plane: Plane, home: Path):
     (home / "enrolling").touch()
     plane.enrol(home, "sensor", adds_key=True)
     assert not (home / "enrolling").exists()
+
+
+@pytest.mark.parametrize(
+    ("page", "before", "after"),
+    [
+        pytest.param(0, b"pst0", b"pst1", id="application id"),
+        pytest.param(0, b"is_filler", b"is_filles", id="schema"),
+        pytest.param(0, b"overtaken", b"overtakem", id="column of the snapshot"),
+        pytest.param(0, b"sequence)", b"se\xf1uence)", id="schema is not UTF-8"),
+        pytest.param(1, b"ps_", b"pr_", id="credential"),
+        pytest.param(1, b'{"', b'z"', id="trusted keys"),
+        pytest.param(2, b"apollo", b"apollm", id="project"),
+        pytest.param(3, b"apollo", b"apollm", id="index of projects"),
+        pytest.param(4, b'"data":', b'"data";', id="payload"),
+        pytest.param(5, b"apollo\x02", b"apollo\x03", id="index of events"),
+    ],
+)
+def test_a_flipped_bit_is_repaired(plane: Plane, home: Path, page: int, before: bytes, after: bytes):
+    """SQLite does not report this damage, which stopped the device permanently."""
+    with Device(home) as device:
+        send(device, 1, idempotency_key="1")
+        send(device, 2, idempotency_key="2")
+    file = home / "device.db"
+    scribble(file, page, file.read_bytes()[page * 4096 :][:4096].replace(before, after))
+    with Device(home) as device:
+        for number in (1, 2, 3):
+            send(device, number, idempotency_key=str(number))
+        device.sync(retry_for_s=0)
+        assert [condition.code for condition in device.status().conditions] == ["database_repaired"]
+    assert list(filter(None, plane.numbers("sensor"))) == [1, 2, 3]

@@ -209,7 +209,7 @@ def _sync(args: Namespace) -> None:
 
 @tracing.enabled("postseal-device")
 def _receive(args: Namespace) -> None:
-    handler = _program_handler(args.exec) if args.exec else partial(_print_received, args)
+    handler = _program_handler(args.exec, Home(args.home)) if args.exec else partial(_print_received, args)
     with Device(args.home) as device:
         if args.follow:
             _stay_connected(device, handler)
@@ -235,7 +235,7 @@ def _print_received(args: Namespace, event: Command) -> None:
         raise
 
 
-def _program_handler(line: str) -> Handler:
+def _program_handler(line: str, home: Home) -> Handler:
     try:
         program = shlex.split(line.replace("\\", "\\\\") if sys.platform == "win32" else line)
     except ValueError as error:
@@ -245,7 +245,11 @@ def _program_handler(line: str) -> Handler:
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.
-        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        try:
+            temporary = TemporaryDirectory(ignore_cleanup_errors=True)
+        except OSError:  # The system's temporary folder is full or read-only.
+            temporary = TemporaryDirectory(dir=home.root.absolute(), ignore_cleanup_errors=True)
+        with temporary as folder:
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
             done = subprocess.run(program, input=json.dumps(record(command)), text=True, check=False, env=env)
@@ -253,10 +257,10 @@ def _program_handler(line: str) -> Handler:
         if done.returncode == REJECT_EXIT_CODE:
             raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
         done.check_returncode()
-        try:
-            return json.loads(answer or "null")
-        except (ValueError, RecursionError):
-            return {"output": answer}
+        if answer.startswith("{"):
+            with suppress(ValueError, RecursionError):
+                return json.loads(answer)
+        return {"output": answer} if answer else None
 
     return handle
 

@@ -2,9 +2,12 @@
 
 import hashlib
 import logging
+import os
+import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -62,7 +65,22 @@ def dispatch(handlers: Handlers, command: Command) -> object:
     handler = handlers if callable(handlers) else handlers.get(command.kind)
     if handler is None:
         raise Reject("unknown_kind", f"this device has no handler for {command.kind}")
-    return handler(command)
+    pid = os.getpid()
+    try:
+        return handler(command)
+    finally:
+        if os.getpid() != pid:
+            _exit_child(sys.exception())
+
+
+def _exit_child(error: BaseException | None) -> NoReturn:
+    """End a process that the handler forked. It would otherwise answer its parent's command, and claim others."""
+    outcome = (error.code if isinstance(error, SystemExit) else error) or 0
+    if not isinstance(outcome, int):
+        _log.error("a process that the handler forked has failed", exc_info=error)
+    with suppress(Exception):
+        sys.stdout.flush()
+    os._exit(outcome if isinstance(outcome, int) else 1)
 
 
 def run_handler(handlers: Handlers, command: Command) -> Event:

@@ -231,6 +231,12 @@ class Conditions:
             condition_log.info("%s works again", subject)
         self._logged.pop(subject, None)
 
+    def expire(self, subject: str, age_s: float) -> None:
+        """Remove the subject's condition if it has not changed for `age_s` seconds."""
+        with suppress(OSError):
+            if abs(time.time() - self._file(subject).stat().st_mtime) > age_s:
+                self.clear(subject)
+
     @contextmanager
     def watch(self, subject: str, stop: threading.Event) -> Generator[None]:
         """Report the block's error, or clear the condition on success. After `stop` the result proves nothing."""
@@ -252,7 +258,8 @@ class Conditions:
             self.clear(subject)
             for other in ("sending", "receiving"):
                 # The service is reachable, and a process that has exited cannot clear its own condition.
-                if (stale := self.get(other)) and stale.code not in KEY_CODES and not system.is_running(stale.pid):
+                stale = self.get(other)  # A full disk leaves no process id.
+                if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
                     self.clear(other)
 
     def _log_once(self, subject: str, line: str) -> None:

@@ -225,7 +225,8 @@ class HttpClient:
                 return response
             refused.append(credential)
             self._session.switch_credential(credential)
-        raise NotEnrolled("the service does not accept this device's credential", NEW_CODE, code="credential_refused")
+        advice = f"Check that no proxy changes the Authorization header. Otherwise: {NEW_CODE}"
+        raise NotEnrolled("the service does not accept this device's credential", advice, code="credential_refused")
 
     def post_anonymously(self, path: str, document: Mapping[str, Any]) -> Response:
         """POST a JSON document without a credential or a request signature."""

@@ -24,7 +24,7 @@ import msgspec
 from postseal.correlation import new_correlation_id
 from postseal.device.identity import NO_DEVICE, KeyStore
 from postseal.device.repair import PAGE
-from postseal.device.store import Damaged, Store, retry_repaired
+from postseal.device.store import RESERVE_BYTES, Damaged, Store, retry_repaired
 from postseal.errors import (
     PATTERNS,
     DeviceError,
@@ -204,7 +204,7 @@ class Outbox:
     def adding_result(self, result: Event) -> Generator[sqlite3.Connection]:
         """Store a command's result in one transaction with the block. `max_pending` does not apply."""
         self._make_room(_estimate_pages(result))
-        with self._store.growing() as database:
+        with self._store.growing(RESERVE_BYTES // 8) as database:  # Unlike a send, a result cannot be repeated.
             with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
                 _Writer(database, self._keys).add(result, sys.maxsize)
             yield database
@@ -271,11 +271,13 @@ class Outbox:
             "SELECT id, project, sequence, keyid, payload, signature FROM events WHERE id = ? AND state = 'pending'"
         )
         with self._store.reading() as database:
-            return [
-                PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
-                for wanted in numbers
-                for number, project, sequence, keyid, payload, signature in database.execute(select, [wanted])
-            ]
+            rows = [row for number in numbers for row in database.execute(select, [number])]
+            if any(list(map(type, row)) != [int, str, int, str, bytes, bytes] for row in rows):
+                raise Damaged
+        return [
+            PendingEvent(number, project, sequence, keyid, wrap(payload, keyid, signature))
+            for number, project, sequence, keyid, payload, signature in rows
+        ]
 
     def settle(
         self, verdicts: Sequence[tuple[PendingEvent, Refused | None]], now_ms: int
@@ -393,12 +395,16 @@ class _Writer:
         if (row := self.row(select, project, key)) is None:
             return None
         sequence, state, reason, raw = row
-        stored = decode_payload(raw)
-        if not is_canonical(canonical_json(stored["data"]), {**event.data, "kind": event.kind}):
+        try:
+            stored = decode_payload(raw)
+            data, event_id = stored["data"], stored["eventId"]
+        except (ValueError, KeyError):
+            raise Damaged from None
+        if not is_canonical(canonical_json(data), {**event.data, "kind": event.kind}):
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
         if state == "rejected" and reason != Reason.KIND_UNKNOWN:
             raise EventConflict(f"this event was rejected before ({reason}): retry or drop it in the outbox")
-        return Sent(project, sequence, stored["eventId"], again=True)
+        return Sent(project, sequence, event_id, again=True)
 
     def _next_sequence(self, project: str) -> int:
         [sequence] = self.row("SELECT next FROM streams WHERE project = ?", project)

@@ -38,7 +38,7 @@ from postseal.errors import (
 )
 from postseal.wire import ed25519, keyset
 from postseal.wire.envelope import MAX_INTEGER, unwrap
-from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, open_delivery
+from postseal.wire.payload import OUTBOX_RETRY, RESULT_KEY_PREFIX, Id, open_delivery
 
 FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within their lease.
 MAX_CLAIM_SIZE: Final = 20
@@ -47,6 +47,7 @@ MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one comman
 MAX_UNSAVED_RESULTS: Final = 1_000
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
+RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
@@ -76,7 +77,7 @@ class ReceiveReport:
 
 class _Delivery(msgspec.Struct, frozen=True):
     delivery: UUID
-    project: str
+    project: Id
     sequence: int
     attempt: int
     token: str
@@ -136,6 +137,7 @@ class Receiver:
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number = 0
+        self._last_tokens: set[str] = set()
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: list[dict[str, object]] = []
         self._unsaved = deque[tuple[_Handled, Event]](maxlen=MAX_UNSAVED_RESULTS)  # Results that the disk has refused.
@@ -162,13 +164,23 @@ class Receiver:
         """Claim again for as long as a settlement may have freed the next command."""
         for _ in range(MAX_CLAIMS):
             claim, received_s = self._claim(0 if report.claimed else wait_s)
-            if claim.items:
-                self._handle_claim(claim, received_s, handler, report, stop)
-            elif self._home.idle_s("handling") > 2 * claim.lease_s:  # The crashed process's delivery is over.
-                self._end_handling()
-            if stop.is_set() or report.deferred or not any(item.ordered for item in claim.items):
+            if not claim.items:
+                self._forget_ended_commands(claim.lease_s)
+                return
+            deferred_before = report.deferred
+            self._handle_claim(claim, received_s, handler, report, stop)
+            is_stuck = report.deferred - deferred_before == len(claim.items)
+            if stop.is_set() or is_stuck or not any(item.ordered for item in claim.items):
                 return
             self._refresh_keyset(KEYSET_MAX_AGE_S)
+
+    def _forget_ended_commands(self, lease_s: float) -> None:
+        """Clear the conditions about commands that the service no longer offers."""
+        if self._home.idle_s("handling") > 2 * lease_s:
+            self._end_handling()
+        for condition in self._conditions.current():
+            if condition.subject.startswith("commands of "):
+                self._conditions.expire(condition.subject, RETRY_OVERDUE_S)
 
     def _refresh_keyset(self, max_age_s: float) -> None:
         if time.monotonic() - self._keyset_fetched_s < max_age_s:
@@ -209,6 +221,11 @@ class Receiver:
         except RequestLost:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
+        tokens = {item.token for item in claim.items}
+        if tokens & self._last_tokens:
+            problem = "the response repeats an earlier one"
+            raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
+        self._last_tokens = tokens
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
         if claim.disabled:
             problem = f"deliveries to this device are disabled in {', '.join(claim.disabled)}"
@@ -296,17 +313,7 @@ class Receiver:
         try:
             command = self._verify(delivery)
         except Refused as refused:
-            _log.warning("command %s failed verification: %s", delivery.delivery, refused)
-            if refused.reason is not Reason.KEY_UNKNOWN:
-                report.rejected += 1
-                return "invalid"
-            if not self._conditions.get("signing keys"):  # That condition has the better advice.
-                problem = "a command is signed by a key that this device does not trust"
-                advice = "If the key was revoked, ask an operator to cancel the command and send it again."
-                self._conditions.report("delivery", "delivery_untrusted", problem, advice)
-            report.deferred += 1  # A later key set may include the key.
-            return "untrusted"
-        self._conditions.clear("delivery")
+            return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         key = (command.project, command.sequence, identity, digest)
         select = "SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?"
@@ -329,10 +336,10 @@ class Receiver:
             _log.exception("command %s failed and will be retried", command.id)
             problem = f"the application's handler fails ({type(error).__name__})"
             advice = "The service retries the command. See the application's log."
-            self._conditions.report("handler", "handler_failed", problem, advice)
+            self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
-        self._conditions.clear("handler")
+        self._conditions.clear(f"commands of {delivery.project}")
         is_rejected = result.data["status"] == "rejected"
         self._unsaved.append(((*key, is_rejected), result))
         self._save_results()
@@ -343,12 +350,34 @@ class Receiver:
         report.handled += not is_rejected
         return "reject" if is_rejected else "delivered"
 
+    def _refuse(self, delivery: _Delivery, refused: Refused, report: ReceiveReport) -> str:
+        """Return the verdict for a delivery that failed verification."""
+        _log.warning("command %s failed verification: %s", delivery.delivery, refused)
+        if refused.reason is Reason.KEY_UNKNOWN:
+            if not self._conditions.get("signing keys"):  # That condition has the better advice.
+                problem = "a command is signed by a key that this device does not trust"
+                advice = "If the key was revoked, ask an operator to cancel the command and send it again."
+                self._report_failure(delivery, "delivery_untrusted", problem, advice)
+            report.deferred += 1  # A later key set may include the key.
+            return "untrusted"
+        if delivery.attempt == 1:  # A proxy may have damaged the envelope.
+            report.deferred += 1
+            return "retry"
+        report.rejected += 1
+        return "invalid"
+
+    def _report_failure(self, delivery: _Delivery, code: str, problem: str, advice: str) -> None:
+        """Each project has its own condition, so that a success in another project does not hide the failure."""
+        text = f"{problem}: attempt {delivery.attempt} of {delivery.delivery} in {delivery.project}"
+        self._conditions.report(f"commands of {delivery.project}", code, text, advice)
+
     def _copy_result(self, command: Command, original: bytes, *, is_rejected: bool) -> Event:
         """Answer a command that was handled under the event identity `original`."""
         result = {"status": "rejected" if is_rejected else "succeeded", "code": "result_lost"}
         select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
         if rows := retry_repaired(self._store.query)(select, command.project, RESULT_KEY_PREFIX + original.hex()):
-            result = decode_payload(rows[0][0])["data"]
+            with suppress(ValueError, KeyError):  # The payload may be damaged.
+                result = decode_payload(rows[0][0])["data"]
         return result_event(command, result)
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:

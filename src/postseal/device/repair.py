@@ -178,6 +178,10 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) 
             if table == "streams":
                 row["next"] = max(row["next"], next_sequences.get(row["project"], 1))
             _insert(database, table, row, "REPLACE")
+    if snapshot:  # An unknown name is damaged. `_reconcile` adds the project again if it has events.
+        unknown = next_sequences.keys() - {row["project"] for row in snapshot["streams"]}
+        database.executemany("DELETE FROM streams WHERE project = ?", [[project] for project in unknown])
+    database.execute("UPDATE device SET checksum = 0")
 
 
 def _match_row(columns: list[Any], rowid: int, values: list[Any]) -> Row | None:
@@ -204,9 +208,11 @@ def _insert(database: sqlite3.Connection, table: str, row: Row, on_conflict: str
 def _is_intact(event: Row) -> bool:
     try:
         payload = msgspec.json.decode(event["payload"], type=Row)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+        signed = (payload["route"]["project"], payload["sequence"], payload["idempotencyKey"])
+    except (ValueError, LookupError, TypeError):
         return False
-    return (payload.get("sequence"), payload.get("idempotencyKey")) == (event["sequence"], event["idempotency_key"])
+    stored = (event["project"], event["sequence"], event["idempotency_key"])
+    return signed == stored and payload.keys() >= {"data", "eventId"}
 
 
 def _reconcile(database: sqlite3.Connection) -> _Report:

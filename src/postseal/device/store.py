@@ -8,6 +8,7 @@ import random
 import sqlite3
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
@@ -20,7 +21,7 @@ from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 4
+VERSION: Final = 5
 BUSY_TIMEOUT_S: Final = 30.0
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
@@ -54,7 +55,8 @@ CREATE TABLE device (
     trusted text NOT NULL,
     keyset_version integer NOT NULL,
     contact_ms integer,
-    skew_ms integer
+    skew_ms integer,
+    checksum integer NOT NULL DEFAULT 0  -- See `_read_checksums`. It is 0 until the first write after a repair.
 );
 
 CREATE TABLE streams (
@@ -187,7 +189,11 @@ class Store:
                     connection.execute("PRAGMA wal_checkpoint").fetchall()
             try:
                 connection.execute("BEGIN IMMEDIATE")
+                _verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
                 yield connection
+                stored, actual = _read_checksums(connection)
+                if stored != actual:
+                    connection.execute("UPDATE device SET checksum = ?", [actual])
                 connection.execute("COMMIT")
                 if durable:
                     with suppress(OSError, sqlite3.Error):  # The commit has already succeeded.
@@ -201,19 +207,20 @@ class Store:
         with self._repair_on_damage(), self._connected() as connection:
             try:
                 connection.execute("BEGIN")
+                _verify_checksum(connection)
                 yield connection
             finally:
                 connection.rollback()
 
     @contextmanager
-    def growing(self) -> Generator[sqlite3.Connection]:
+    def growing(self, reserve_bytes: int = RESERVE_BYTES) -> Generator[sqlite3.Connection]:
         """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
         with self.transaction() as database:
             [before] = database.execute("PRAGMA page_count").fetchone()
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
             # Each new page is written twice: to the WAL and to the database.
-            if after > before and 2 * (after - before) * repair.PAGE > self.spare_bytes():
+            if after > before and 2 * (after - before) * repair.PAGE > self.spare_bytes(reserve_bytes):
                 raise _disk_full(self._file)
 
     def query(self, statement: str, *values: object) -> list[Any]:
@@ -226,12 +233,12 @@ class Store:
         with self.transaction(durable=durable) as database:
             return database.execute(statement, values).rowcount
 
-    def spare_bytes(self) -> float:
+    def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES) -> float:
         """Free disk space beyond the reserve. Infinite if the file system reports no size."""
         with suppress(OSError):
             total, free = system.disk_bytes(self._file.parent)
             if total:
-                return free - min(RESERVE_BYTES, total // 4)
+                return free - min(reserve_bytes, total // 4)
         return math.inf
 
     def require_writable(self) -> None:
@@ -266,15 +273,15 @@ class Store:
                 try:
                     connection = self._connection or self._connect()
                 except sqlite3.OperationalError as error:
-                    if _is_damage(error):
+                    if _is_damage(error, self._connection):
                         raise
                     self._disconnect()
                     if _code(error) & 0xFF not in WAL_INDEX_ERRORS:
                         raise
                     connection = stack.enter_context(closing(self._connect_without_wal_index()))
                 yield connection
-            except (sqlite3.DatabaseError, Damaged) as error:
-                if isinstance(error, Damaged) or _is_damage(error):
+            except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
+                if isinstance(error, Damaged) or _is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
                 raise
 
@@ -307,6 +314,8 @@ class Store:
         self._connection = _connect(self._file)
         [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
+        if application_id != APPLICATION_ID and version == VERSION and snapshot is not None:
+            raise Damaged
         if application_id != APPLICATION_ID or version != VERSION:
             self._disconnect()
             if application_id != APPLICATION_ID:
@@ -414,10 +423,29 @@ def _inode(file: Path) -> Inode:
 def _is_behind(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
     """Whether the database lacks sequences that were assigned. SQLite silently ignores a damaged WAL."""
     names = [(row["tenant"], row["device"]) for row in snapshot["device"]]
-    if database.execute("SELECT tenant, device FROM device").fetchall() != names:
-        return False
-    next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
+    if (stored := database.execute("SELECT tenant, device FROM device").fetchall()) != names:
+        return not stored
+    next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
     return any(row["next"] > next_sequences.get(row["project"], 0) for row in snapshot["streams"])
+
+
+def _read_checksums(database: sqlite3.Connection) -> tuple[int, int]:
+    """Return the stored and the actual checksum of the identity and the projects. SQLite misses a changed value.
+
+    Counters contribute only their type, so that a send writes no extra page.
+    """
+    device, streams = database.execute("SELECT * FROM device"), database.execute("SELECT * FROM streams")
+    *identity, stored = device.fetchone() or [0]
+    projects = [(project, is_open, [type(n) is int for n in counters]) for project, *counters, _, is_open in streams]
+    index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
+    names = [column[0] for column in device.description + streams.description]
+    return stored, zlib.crc32(ascii([names, identity, projects, index]).encode())
+
+
+def _verify_checksum(database: sqlite3.Connection) -> None:
+    stored, actual = _read_checksums(database)
+    if stored not in (0, actual):
+        raise Damaged
 
 
 @contextmanager
@@ -446,12 +474,25 @@ def _database_error(file: Path, code: int) -> HomeUnusable:
     return HomeUnusable(f"{file} {problem}", advice)
 
 
-def _is_damage(error: sqlite3.Error) -> bool:
+def _is_intact(database: sqlite3.Connection) -> bool:
+    """Check the schema and the indexes. This reads the whole file."""
+    try:
+        statements = database.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL").fetchall()
+        [result] = database.execute("PRAGMA integrity_check(1)").fetchone()
+    except (sqlite3.DatabaseError, UnicodeDecodeError):
+        return False
+    return result == "ok" and all(str(statement) in SCHEMA for [statement] in statements)
+
+
+def _is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:
+    # The cause of these errors is either damage or a bug. SQLite's message can quote a schema that is not UTF-8.
+    if isinstance(error, UnicodeError) or _code(error) & 0xFF in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT):
+        return database is not None and not _is_intact(database)
     if str(error).startswith("Could not decode to UTF-8"):  # Python's own error has no code, and quotes the value.
         return True
     return _code(error) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or _code(error) in READ_ERRORS
 
 
-def _code(error: sqlite3.Error) -> int:
+def _code(error: Exception) -> int:
     """SQLite's extended result code, or 0. The low byte is the primary code."""
     return getattr(error, "sqlite_errorcode", 0)

@@ -47,6 +47,8 @@ RECONCILE_INTERVAL_S: Final = 600.0
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
 MAX_DETAIL_CHARS: Final = 200
+# The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
+UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
 EVENTS_LOST: Final = "%d events are lost: neither the service nor this device has them. Heartbeats fill the gaps"
 BLOCKED: Final = {
     "sequence_conflict": (
@@ -326,7 +328,7 @@ class Syncer:
         if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
             self._reconciled_inode = self._store.inode
             self._reconciled_s.clear()
-        self._retry_known_kinds()
+        self._retry_known_kinds(stop)
         self.batcher.begin_round()
         unchecked = {each.project: each for each in self._outbox.streams() if each.project not in self.batcher.skipped}
         active, failed, stalled = list(unchecked), dict[str, Unreachable](), 0
@@ -351,12 +353,17 @@ class Syncer:
             self._outbox.prune(stream.project, now_ms)
         self.batcher.end_round(failed if stop.is_set() else failed | dict.fromkeys(active, deferred))
 
-    def _retry_known_kinds(self) -> None:
+    def _retry_known_kinds(self, stop: threading.Event) -> None:
         """Queue the events whose kind the service has learned. Asking first saves a filler for each failed retry."""
-        if time.monotonic() < self._kinds_due_s or not (awaited := self._outbox.unknown_kinds()):
+        conditions, subject = self._home.conditions, "retrying unknown kinds"
+        if time.monotonic() < self._kinds_due_s:
+            return
+        if not (awaited := self._outbox.unknown_kinds()):
+            conditions.clear(subject)
             return
         self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
-        with suppress(Unreachable, OutboxFull, KeyUnusable):  # The other events must still be sent.
+        # After a failure, the other events must still be sent.
+        with suppress(Unreachable, OutboxFull, KeyUnusable), conditions.watch(subject, stop):
             for kind in sorted(awaited & self._http.get("/v1/device/kinds").read(_Kinds).kinds):
                 self._outbox.retry_kind(kind)
 
@@ -390,7 +397,9 @@ class Syncer:
     def _send_batch(self, project: str, report: SyncReport) -> _Step:
         if not (events := self.batcher.next(project)):
             return _Step.DONE
-        if not (result := self._post(events)):
+        if (result := self._post(events)) and any(verdict.reason in UNVERIFIED for verdict in result[0]):
+            result = self._post(events)
+        if not result:
             return _Step.SHRINK
         verdicts, now_ms = result
         refusals = [verdict.refusal() for verdict in verdicts]
