@@ -14,6 +14,8 @@ from playwright.sync_api import Locator, Page, expect
 
 from fleet import issue
 from outgoing import decision, insert_intent
+from postseal.wire import ed25519
+from postseal.wire.envelope import to_base64url
 
 AXE = (files("axe_playwright_python") / "axe.min.js").read_text()
 RUN_AXE = """async () => (await axe.run({resultTypes: ['violations'], preload: false}))
@@ -243,6 +245,20 @@ def test_retry_from_rows_and_from_a_destination(page: Page, tenant: Tenant):
     expect(open_form(page, "Retry", "a.b").locator("dt:text-is('Number') + dd")).to_have_text("1")
     submit(page)
     expect(page.locator(".timeline")).to_contain_text("Command #1")
+
+
+def test_register_a_key_disallow_a_login_and_dismiss_from_a_menu(page: Page, tenant: Tenant):
+    tenant.run("tenants.allow_login", login="billing", projects=["apollo"])
+    page.goto(tenant.base + "devices/pump")
+    act(page, "Register a public key", public_key=to_base64url(ed25519.public_key(ed25519.generate())))
+    follow(page, "Credentials")
+    act(page, "Disallow")
+    page.goto(tenant.base + "destinations/orders")
+    page.locator(".menu summary").click()
+    page.locator("h1").click()
+    expect(page.locator(".menu[open]")).to_have_count(0)
+    act(page, "Dismiss dead letters")
+    assert tenant.changes() == ["key.register", "login.disallow", "dead-letter.dismiss"]
 
 
 def test_leave_a_form_and_copy_a_result(page: Page, tenant: Tenant):

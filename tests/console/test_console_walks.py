@@ -274,7 +274,7 @@ def sweep(mouse: Mouse, tenant: Tenant):
     for each in (tenant, held):
         each.sql("UPDATE payloads SET expires_at = '2000-01-01' WHERE tenant = %s AND delivery IS NULL")
     mouse.click("Holds", "Sweep now")
-    mouse.read("All tenants", "Delete 3 expired payloads?")
+    mouse.read("All tenants", "expired: 3.")
     mouse.change(shows="3 deleted")
     assert held.sql("SELECT count(*) FROM payloads WHERE tenant = %s AND delivery IS NULL") == [3]
 

@@ -56,13 +56,19 @@ class DeliveryRow(Struct):
     cursor: str
     matches: bool | None
     ordinal: int
+    stream: int
     status: int | None
 
 
 # The last scanned row is returned even if it does not match, to say where the next page begins. Nested loops keep the
 # order of the scan, so the statement stops as soon as the page is full.
 _PAGE: LiteralString = """
-SELECT * FROM (
+SELECT *, (
+    SELECT CASE WHEN a.code = scanned.code THEN a.status END FROM attempts a
+    WHERE a.tenant = %(tenant)s AND a.stream = scanned.stream AND a.sequence = scanned.sequence
+    ORDER BY a.attempt DESC LIMIT 1
+) AS status
+FROM (
     SELECT v.delivery, d.destination, w.sequence, v.idempotency_key, {state} AS state, coalesce(s.code, q.code) AS code,
            coalesce(s.attempt, q.attempt) AS attempt, coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
            v.signed_at AS created_at,
@@ -73,12 +79,7 @@ SELECT * FROM (
            AND (%(state)s::text IS NULL OR replace({state}, 'delivering', 'pending') = %(state)s)
            AND (%(code)s::text IS NULL OR coalesce(s.code, q.code) = %(code)s)
            AND (%(search)s::text IS NULL OR v.idempotency_key = %(search)s) AS matches,
-           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS ordinal,
-           CASE WHEN coalesce(s.code, q.code) LIKE 'status%%' THEN (
-               SELECT CASE WHEN a.code = coalesce(s.code, q.code) THEN a.status END FROM attempts a
-               WHERE a.tenant = %(tenant)s AND a.stream = w.stream AND a.sequence = w.sequence
-               ORDER BY a.attempt DESC LIMIT 1
-           ) END AS status
+           row_number() OVER (ROWS UNBOUNDED PRECEDING) AS ordinal, w.stream
     FROM ({scan} LIMIT %(max_scanned)s) AS w (stream, sequence, at)
     CROSS JOIN LATERAL (SELECT * FROM destinations WHERE {same_stream}) AS d
     CROSS JOIN LATERAL (SELECT * FROM deliveries WHERE {same_delivery}) AS v

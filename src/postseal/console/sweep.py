@@ -38,7 +38,7 @@ def _view(result: Document) -> str:
     atomic=False,
     command="sweep --once",
     preview=count_deletable,
-    confirm="Delete {expired:,} expired payloads?",
+    confirm="Payloads known to have expired: {expired:,}. Delete them, and any others that the sweep finds expired?",
     show=_view,
 )
 async def sweep_now(operator: Operator, _: Request) -> Deleted:

@@ -487,7 +487,7 @@ def _show_check(check: Document) -> View:
 
 @operation("GET", command="key remove TENANT KEYID --dry-run", show=_show_check)
 async def check_removal(operator: Operator, request: KeyName) -> RemovalCheck:
-    """Only show why the key cannot be removed, and until when."""
+    """Show what blocks the removal of a key. Nothing is removed."""
     key = await _require_key(operator, request.keyid)
     if key.state is KeyState.REMOVED:
         raise AdminError(Reason.CONFLICT, "the key is removed already")

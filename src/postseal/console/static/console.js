@@ -60,17 +60,21 @@ async function keepCurrent() {
   setTimeout(keepCurrent, REFRESH_MS);
 }
 
+function closeMenu() {
+  $(".menu[open]")?.removeAttribute("open");
+}
+
 function setPaused(isPaused) {
   localStorage.paused = isPaused ? "yes" : "";
   liveButton.ariaPressed = String(!isPaused);
 }
 
 document.addEventListener("click", (event) => {
+  if (!event.target.closest(".menu summary")) closeMenu();
   const target = event.target.closest("a, button");
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   if (target.matches("[data-dialog], [data-report]")) {
     event.preventDefault();
-    target.closest("details")?.removeAttribute("open");
     openDialog(target.href);
   } else if (target.matches("dialog [data-close]")) {
     event.preventDefault();
@@ -94,6 +98,7 @@ document.addEventListener("change", ({ target }) => {
 });
 
 document.addEventListener("keydown", (event) => {
+  if (event.key === "Escape") closeMenu();
   if (event.key === "/" && !event.target.closest("input, textarea, dialog") && $(".filters input[type=search]")) {
     event.preventDefault();
     $(".filters input[type=search]").focus();
