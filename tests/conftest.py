@@ -85,6 +85,9 @@ def pytest_configure(config: pytest.Config) -> None:
         # takes longer than most tests. Tests that need a CA specify it.
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
         os.environ["SSL_CERT_FILE"] = os.devnull
+        # A CI runner's own tracing settings would apply to every process under test.
+        for name in [name for name in os.environ if name.startswith("OTEL_")]:
+            del os.environ[name]
 
 
 def _quick_place() -> Path:

@@ -366,6 +366,7 @@ async def test_closing_does_not_wait_for_an_attempt_to_connect():
 def test_a_repeated_warning_of_psycopg_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
+    caplog.set_level(logging.WARNING)
     monkeypatch.setattr(caplog.handler, "filters", [logs._ThrottleLibraries()])
     for name in ("psycopg.pool", "other"):
         for attempt in range(3):
