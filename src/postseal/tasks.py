@@ -25,8 +25,11 @@ async def in_background(
     """Run coroutines during the block. Leaving the block cancels them and waits for their end.
 
     With `stop`, leaving the block sets that event instead. The coroutines are then cancelled only if the wait is.
+    A coroutine that raises is logged and not restarted.
     """
-    tasks = [asyncio.create_task(loop) for loop in loops]
+    tasks = [asyncio.create_task(loop, name=loop.__qualname__) for loop in loops]
+    for task in tasks:
+        task.add_done_callback(_log_crash)
     try:
         yield
     finally:
@@ -38,6 +41,12 @@ async def in_background(
             for task in tasks:
                 task.cancel()
         await asyncio.wait(tasks)
+
+
+def _log_crash(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        with logging_errors("task_crashed", task=task.get_name()):
+            task.result()
 
 
 @asynccontextmanager

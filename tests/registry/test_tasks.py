@@ -1,10 +1,11 @@
-"""Periodic background tasks."""
+"""Background tasks."""
 
 import asyncio
 
 import pytest
+from structlog.testing import CapturingLogger
 
-from postseal.tasks import repeating
+from postseal.tasks import in_background, repeating
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -31,3 +32,15 @@ async def test_a_last_call_that_hangs_does_not_block_the_exit():
     async with repeating("test", hang, every_s=3600, on_exit_s=0.01):
         assert not started.is_set()
     assert started.is_set()
+
+
+async def test_a_crash_is_logged_at_once_and_a_cancellation_is_not(monkeypatch: pytest.MonkeyPatch):
+    log = CapturingLogger()
+    monkeypatch.setattr("postseal.logs._log", log)
+
+    async def crash() -> None:
+        raise KeyError
+
+    async with in_background(crash(), asyncio.sleep(3600)):
+        await until_async(lambda: any(call.args == ("task_crashed",) for call in log.calls))
+    assert [call.kwargs["error"] for call in log.calls if call.args == ("task_crashed",)] == ["KeyError"]

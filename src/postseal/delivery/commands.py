@@ -96,7 +96,7 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {stat
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1
        ) IS TRUE AS is_replaced,
-       s.settled_at < statement_timestamp() - interval '10 seconds' IS TRUE AS is_result_overdue
+       (s.settled_at < statement_timestamp() - interval '10 seconds') IS TRUE AS is_result_overdue
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command

@@ -430,9 +430,9 @@ def _is_behind(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
 
 
 def _read_checksums(database: sqlite3.Connection) -> tuple[int, int]:
-    """Return the stored and the actual checksum of the identity and the projects. SQLite misses a changed value.
+    """Return the stored and the actual checksum of the identity and the projects.
 
-    Counters contribute only their type, so that a send writes no extra page.
+    SQLite cannot detect a damaged value. Counters contribute only their type, so that a send writes no extra page.
     """
     device, streams = database.execute("SELECT * FROM device"), database.execute("SELECT * FROM streams")
     *identity, stored = device.fetchone() or [0]

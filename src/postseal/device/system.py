@@ -1,4 +1,4 @@
-"""The calls of the device client that differ between POSIX and Windows. `private_files` has those for keys."""
+"""The device client's system calls that differ between POSIX and Windows. See also `private_files`."""
 
 import os
 import shutil

@@ -274,7 +274,7 @@ class CommitConnection:
                     return await self._commit_separately(entries)
                 if isinstance(error, psycopg.errors.LockNotAvailable) and lock_retries:
                     lock_retries -= 1
-                    # Only for a while: PostgreSQL's lock queue is faster and fairer when processes share a stream.
+                    # Skipping is temporary: PostgreSQL's lock queue is faster and fairer for a shared stream.
                     self._skips_locked = True
                     self._stalled_feeds = StalledFeeds()
                     self._skip_locked_until_s = time.monotonic() + SKIP_LOCKED_FOR_S
