@@ -105,6 +105,20 @@ groups:
         annotations:
           summary: Deliveries have failed permanently. Run `postseal dead-letter list`, then redrive or dismiss them.
 
+      - alert: PostsealSubscriptionBehind
+        expr: max without (instance) (postseal_subscription_lag_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A subscription is an hour behind. Run `postseal subscription list`, then start its reader or delete it.
+
+      - alert: PostsealWebhookFailing
+        expr: max without (instance) (postseal_failing_webhooks) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Events do not reach a webhook. Run `postseal webhook list`, and repair the receiver.
+
       - alert: PostsealStreamGaps
         expr: max without (instance) (postseal_streams_with_gaps) > 0
         for: 1h

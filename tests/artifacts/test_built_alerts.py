@@ -26,6 +26,8 @@ CASES = {
     "DeliveriesOverdue": ("postseal_overdue_seconds", "200+0", "400+0"),
     "IntentsOverdue": ("postseal_intent_age_seconds", "200+0", "400+0"),
     "DeadLetters": ("postseal_dead_letters", "0+0", "1+0"),
+    "SubscriptionBehind": ("postseal_subscription_lag_seconds", "3000+0", "4000+0"),
+    "WebhookFailing": ("postseal_failing_webhooks", "0+0x60 1+0", "1+0"),
     "StreamGaps": ("postseal_streams_with_gaps", "0+0x30 1+0", "1+0"),
     "SweepBehind": ("postseal_expired_payload_age_seconds", "3000+0", "4000+0"),
     "BackupMissing": ('node_textfile_mtime_seconds{file="postseal-backup.prom"}', "-86400+0", "-93600+0"),
