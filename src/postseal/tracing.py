@@ -63,7 +63,7 @@ def _provider_from_environment(service_name: str) -> "TracerProvider | None":
         provider.sampler = sampling.ParentBased(provider.sampler)  # A trace is sampled once, where it enters.
         provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))
     except ImportError:
-        _warn("OpenTelemetry is missing. Install the extra `postseal[otel]`.")
+        _warn("OpenTelemetry is missing. Run `pip install '.[otel]'` in postseal's repository.")
         return None
     except Exception as error:  # noqa: BLE001 - the message is left out, because it may quote the collector's token
         _warn(f"OpenTelemetry failed to start ({type(error).__name__}). Check the OTEL_ variables.")

@@ -13,22 +13,29 @@ from pathlib import Path
 import pytest
 from built import BUILD, DIST, read_steps, run, running, wait_for
 
-NAMES = "DOMAIN=localhost ALERT_URL=http://127.0.0.1:9999/"
-WEBHOOK = """
-import http.server, pathlib
+STEPS = read_steps("production.md")
+NAMES = "DOMAIN=localhost ALERT_URL=http://127.0.0.1:9999/alerts COLLECTOR_URL=http://127.0.0.1:9999"
+RECEIVER = """
+import http.server
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
-        pathlib.Path("/run/alerts").write_bytes(self.rfile.read(int(self.headers["Content-Length"])))
+        with open("/run/" + self.path.split("/")[-1], "ab") as file:
+            file.write(self.rfile.read(int(self.headers["Content-Length"])))
         self.send_response(200)
         self.end_headers()
 http.server.HTTPServer(("127.0.0.1", 9999), Handler).serve_forever()
 """
-# These commands stand in for the outside world: a trusted authority, the alert's receiver, and a loss of keys.
+LOSE_DATA = """
+systemctl stop postseal postgresql
+rm -r /var/lib/postseal/*
+pg_dropcluster --stop 15 main
+pg_createcluster --start 15 main
+"""
+# These commands stand in for the outside world: the receiver of alerts and traces, and the loss of the server.
 AFTER_STEP = {
-    "tls": "ready http://localhost:2019/pki/ca/local; caddy trust",
-    "monitor": f"systemd-run python3 -c {shlex.quote(WEBHOOK)}",
+    "monitor": f"systemd-run python3 -c {shlex.quote(RECEIVER)}",
     "alert": "until grep -s 'firing.*PostsealDown' /run/alerts; do sleep 1; done",
-    "update": "rm -r /var/lib/postseal/{deployment.key,signing}",
+    "update": LOSE_DATA + STEPS["database"],
 }
 # Debian's nginx serves the shipped file on another port, with Caddy's certificate.
 START_NGINX = """
@@ -90,7 +97,7 @@ def bare_server() -> Iterator[Server]:
 def server(bare_server: Server) -> Server:
     """The server after every step of the page."""
     began_s = time.monotonic()
-    for name, commands in (read_steps("production.md") | {"names": NAMES}).items():
+    for name, commands in (STEPS | {"names": NAMES}).items():
         try:
             bare_server.shell(commands + AFTER_STEP.get(name, ""), is_online=name.startswith("install"))
         except AssertionError as error:
@@ -136,7 +143,7 @@ def test_only_the_proxy_listens_beyond_loopback(server: Server):
     assert public - {8443} == {80, 443}
 
 
-def test_old_archives_are_deleted_only_after_a_successful_backup(server: Server):
+def test_old_backups_are_deleted_only_after_a_successful_backup(server: Server):
     server.shell("""
         cd /var/backups/postseal
         install -d -o postseal 20200101T000000Z 20200103T000000Z by-hand
@@ -149,6 +156,28 @@ def test_old_archives_are_deleted_only_after_a_successful_backup(server: Server)
         systemctl start postseal-backup
     """)
     assert server.shell("cd /var/backups/postseal; echo 2020* by-*").split() == ["20200103T000000Z", "by-hand"]
+
+
+def test_service_and_device_export_traces(server: Server):
+    server.shell("""
+        cp -r /etc/systemd/system/postseal{,-device}.service.d
+        systemctl daemon-reload
+        systemctl restart postseal-device
+    """)
+    wait_for(
+        lambda: {"sync", "http.route"} <= set(server.shell("grep -aoE 'sync|http.route' /run/traces || :").split())
+    )
+
+
+def test_archive_reaches_a_bucket_with_the_variables_in_owner_env(server: Server):
+    with running("nsenter", "--target", server.pid, "--net", "moto_server", "--port", "5555"):
+        server.shell("""
+            ready http://127.0.0.1:5555
+            curl -fsS -X PUT http://127.0.0.1:5555/bucket
+            printf 'AWS_%s\\n' ACCESS_KEY_ID=a SECRET_ACCESS_KEY=b ALLOW_HTTP=true ENDPOINT_URL=http://127.0.0.1:5555 \\
+                >> /etc/postseal/owner.env
+            postseal archive --to s3://bucket --older-than-days 180
+        """)
 
 
 def test_dashboard_queries_return_data_and_the_alerts_clear(server: Server):
