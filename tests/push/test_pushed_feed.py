@@ -267,3 +267,14 @@ def test_busy_and_failing_tenants_leave_room_for_others():
     quiet = DueWebhook("quiet", 999, is_failing=False)
     assert [len(choose(due, [])) for due in (busy, busy[:10], failing, failing[:10])] == [64, 4, 32, 2]
     assert choose([*busy, quiet], choose(busy, [])[:-1]) == [quiet]
+
+
+async def test_repeated_timeouts_shrink_the_batch(project: Project):
+    """A receiver that was too slow for a full batch got that batch for ever."""
+    await project.send(4)
+    async with receiving(response(504), response(504), response(408), NO_CONTENT) as receiver:
+        await project.create(receiver)
+        for _ in range(4):
+            project.pass_time(10)
+            await project.drain()
+    assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], [1, 2], [1], [2, 3], [4]]

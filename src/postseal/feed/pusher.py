@@ -36,6 +36,7 @@ DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
 MAX_RETRY_AFTER_S: Final = 3600.0
+TIMEOUT_STATUSES: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT)
 
 _log = structlog.get_logger("postseal.pusher")
 
@@ -244,7 +245,7 @@ async def claim(connection: Connection, webhook: DueWebhook, lease_s: float) -> 
     return WebhookLease(*row) if row else None
 
 
-# A batch size that a 413 has reduced grows again by a tenth with each full batch.
+# A reduced batch size grows again by a tenth with each full batch.
 ADVANCE: LiteralString = """
 WITH released AS (
     UPDATE webhooks
@@ -264,7 +265,8 @@ WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 BACK_OFF: LiteralString = """
 UPDATE webhooks
 SET leased_until = NULL, failures = failures + 1, failing_since = coalesce(failing_since, now()), last_code = %(code)s,
-    last_status = %(status)s, retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END
+    last_status = %(status)s, retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,
+    batch_items = CASE WHEN %(is_too_slow)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
 
@@ -279,4 +281,6 @@ async def settle(connection: Connection, lease: WebhookLease, result: AttemptRes
     else:
         delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
         requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
-        await connection.execute(BACK_OFF, values | {"delay_s": max(delay_s, requested_s)})
+        # A receiver may never finish a full batch in time. The first retry keeps its size, and so its `webhook-id`.
+        is_too_slow = lease.failures > 0 and (result.code is Code.SEND_TIMEOUT or result.status in TIMEOUT_STATUSES)
+        await connection.execute(BACK_OFF, values | {"delay_s": max(delay_s, requested_s), "is_too_slow": is_too_slow})

@@ -92,7 +92,7 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
 class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
-    `batchItems` is below `maxItems` after a 413. `failures` counts the attempts since the last success.
+    `batchItems` is below `maxItems` after a 413 or timeouts. `failures` counts the attempts since the last success.
     """
 
     project: str
