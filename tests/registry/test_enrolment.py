@@ -9,7 +9,7 @@ from effects import counts, execute, scalar, trail
 
 from fleet import as_owner, local_operator
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import UNKNOWN_TENANT, Database, Part
 from postseal.errors import Reason, Refused
 from postseal.registry.authentication import Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.devices import DeviceName, NewInvitation, invite_device, withdraw_invitations
@@ -20,6 +20,7 @@ from postseal.rules.keys import MAX_KEYS
 from postseal.settings import Settings
 from postseal.wire import ed25519
 from postseal.wire.identity import sign_proof
+from until import until_async, waits_for_lock
 
 pytestmark = pytest.mark.anyio
 
@@ -229,3 +230,16 @@ async def test_a_withdrawn_code_is_refused(applicant: Applicant, operator: Opera
     await withdraw_invitations(Operator(operator.database, Settings(), "ops", "acme", ["apollo"]), DeviceName("d1"))
     await applicant.assert_refused(code)
     assert (await applicant.send(other)).device == "d1"
+
+
+async def test_a_blocked_enrolment_leaves_the_connections_of_unauthenticated_callers(applicant: Applicant):
+    """A lock of one tenant stopped the enrolments and console pages of all tenants."""
+    code = await invited(applicant)
+    async with Database(applicant.access.of(Part.ADMIN), prepare=True, size=2) as database:
+        applicant.operator = local_operator(database)
+        with as_owner(applicant.access) as owner, owner.transaction():
+            owner.execute("SELECT FROM invitations FOR UPDATE")
+            blocked = asyncio.create_task(applicant.send(code))
+            await until_async(lambda: blocked.done() or waits_for_lock(applicant.access))
+            assert UNKNOWN_TENANT not in database._shares._semaphores
+        await asyncio.gather(blocked, return_exceptions=True)

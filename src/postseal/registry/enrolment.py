@@ -51,6 +51,11 @@ class Invitation:
     credential_id: UUID | None
 
 
+FIND_TENANT: LiteralString = """
+SELECT tenant FROM invitations WHERE code_hash = %(hash)s AND clock_timestamp() < expires_at
+UNION ALL
+SELECT tenant FROM fleet_codes WHERE code_hash = %(hash)s AND clock_timestamp() < expires_at AND revoked_at IS NULL
+"""
 LOCK_INVITATION: LiteralString = """
 SELECT tenant, device, account, projects, adds_key, reach, keyid, proof_hash, credential_id
 FROM invitations
@@ -109,6 +114,10 @@ async def enrol(
         _refuse()
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
+    async def find_tenant(connection: Connection) -> str:
+        [tenant] = await (await connection.execute(FIND_TENANT, {"hash": hash_of_code})).fetchone() or _refuse()
+        return tenant
+
     async def work(connection: Connection) -> Enrolled:
         invitation_hash = hash_of_code
         if name and code.startswith(FLEET_CODE_PREFIX):
@@ -120,7 +129,6 @@ async def enrol(
         tenant, device, projects = invitation.tenant, invitation.device, invitation.projects
         if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
             _refuse()
-        await require_active(connection, tenant)
         is_repeat = invitation.keyid is not None
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
@@ -138,7 +146,8 @@ async def enrol(
         await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
-    return await database.transact(work, tenant=UNKNOWN_TENANT)
+    # Waiting for one tenant's locks must not use the connections that all unauthenticated callers share.
+    return await database.transact(work, tenant=await database.transact(find_tenant, tenant=UNKNOWN_TENANT))
 
 
 async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:
@@ -286,12 +295,13 @@ async def recover_credential(
     if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
         _refuse()
 
-    async def work(connection: Connection) -> datetime:
+    async def require_key(connection: Connection) -> None:
         await require_active(connection, tenant)
-        # The key is looked up first, so that a stranger cannot lock the device.
-        if not (
-            await keys.find(connection, tenant, device, keyid) and await _lock_if_active(connection, tenant, device)
-        ):
+        if not await keys.find(connection, tenant, device, keyid):
+            _refuse()
+
+    async def work(connection: Connection) -> datetime:
+        if not await _lock_if_active(connection, tenant, device):
             _refuse()
         await _require_active_key(connection, tenant, device, keyid)
         if expires_at := await credentials.find_expiry(connection, tenant, device, new_id):
@@ -304,7 +314,9 @@ async def recover_credential(
         await _audit(connection, identity, "device.recover-credential", **detail)
         return expires_at
 
-    return await database.transact(work, tenant=UNKNOWN_TENANT)
+    # The key is looked up first, so that a stranger can neither lock the device nor use the tenant's connections.
+    await database.transact(require_key, tenant=UNKNOWN_TENANT)
+    return await database.transact(work, tenant=tenant)
 
 
 async def _lock_if_active(connection: Connection, tenant: str, device: str) -> bool:
