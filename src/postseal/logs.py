@@ -4,11 +4,13 @@ Records from libraries get the same format. No event contains a credential, code
 """
 
 import logging
+import select
 import sys
 import time
 import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import TextIO
 
 import structlog
 
@@ -20,6 +22,7 @@ _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
 
 TRACED_FRAMES = 5
 REPEAT_INTERVAL_S = 60.0
+WRITE_WAIT_S = 0.1
 _DISCARDED = ("discarding closed connection", "couldn't stop task")
 """The pool's warnings about connections that we closed or abandoned. Failures are logged as `database_failed`."""
 
@@ -45,6 +48,30 @@ class _ThrottleLibraries(logging.Filter):
         return True
 
 
+class _DroppingHandler(logging.StreamHandler[TextIO]):
+    """Drops lines while the reader of a pipe or socket is stalled. A blocked write would stop the event loop."""
+
+    _dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write the record if the stream has room, and report the lines that were dropped before it."""
+        if not self._has_room():
+            self._dropped += 1
+            return
+        super().emit(record)
+        if dropped := self._dropped:
+            self._dropped = 0
+            structlog.get_logger("postseal").error("log_lines_dropped", lines=dropped)
+            if self._dropped:  # The report did not fit.
+                self._dropped = dropped
+
+    def _has_room(self) -> bool:
+        try:
+            return bool(select.select([], [self.stream], [], 0 if self._dropped else WRITE_WAIT_S)[1])
+        except (OSError, TypeError, ValueError):  # The stream has no descriptor that `select` supports.
+            return True
+
+
 def configure(level: str) -> None:
     """Log events at `level` (debug, info, warning or error) and above."""
     threshold = logging.getLevelNamesMapping()[level.upper()]
@@ -59,7 +86,7 @@ def configure(level: str) -> None:
         renderers += [structlog.dev.ConsoleRenderer(repr_native_str=True)]  # `repr` escapes control characters.
     else:
         renderers += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _DroppingHandler(sys.stderr)
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=_PRE_CHAIN, processors=renderers))
     # psycopg's logger sets its own level, so the handler must filter too.
     handler.setLevel(threshold)
