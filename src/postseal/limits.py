@@ -3,14 +3,17 @@
 import asyncio
 import ipaddress
 import time
+import types
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
+from collections.abc import Awaitable, Callable, Generator, Hashable
+from contextvars import Context
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
+T = TypeVar("T")
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 MAX_KEYS = 100_000
@@ -18,6 +21,11 @@ MAX_KEYS = 100_000
 
 TIME_SLICE_S = 0.005
 """A tenant's time slice in one pass of the event loop."""
+LONG_STEP_S = 0.01
+"""Work that takes more CPU time without yielding pauses its tenant for the same time, if other tenants are active."""
+MAX_PAUSE_S = 1.0
+ACTIVE_S = 60.0
+"""How long a tenant counts as active after its first request."""
 
 
 class _LoopShare:
@@ -27,6 +35,21 @@ class _LoopShare:
         self.used_s = 0.0
         self.next = asyncio.Lock()
         """Held by the request that runs next. The others wait behind it, first come, first served."""
+        self.paused_until_s = 0.0
+        self.resuming = asyncio.Lock()
+        """Keeps the paused requests in order."""
+        asyncio.get_running_loop().call_later(ACTIVE_S, lambda: self, context=Context())  # Keeps the share alive.
+
+    def pause(self, began_s: float) -> None:
+        now_s = time.monotonic()
+        remaining_s = max(0.0, self.paused_until_s - began_s)  # The step itself was no pause.
+        self.paused_until_s = now_s + min(remaining_s + now_s - began_s, MAX_PAUSE_S)
+
+    async def wait_if_paused(self) -> None:
+        if time.monotonic() < self.paused_until_s:
+            async with self.resuming:
+                while (remaining_s := self.paused_until_s - time.monotonic()) > 0:  # noqa: ASYNC110 - it can grow
+                    await asyncio.sleep(remaining_s)
 
     def add(self, used_s: float) -> None:
         if not self.used_s:
@@ -38,7 +61,41 @@ class _LoopShare:
 
 
 _loop_shares: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _LoopShare] = WeakValueDictionary()
-"""By event loop and tenant, while the tenant has requests."""
+"""By event loop and tenant, while the tenant is active or has requests."""
+
+
+def _share_of(tenant: str) -> _LoopShare:
+    key = asyncio.get_running_loop(), tenant
+    return _loop_shares.get(key) or _loop_shares.setdefault(key, _LoopShare())
+
+
+@types.coroutine
+def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generator[Any, None, T]:
+    """Await `work`, and pause its tenant after each long step. A step is the code between two suspensions."""
+    steps, share = work.__await__(), None
+    thrown: list[BaseException] = []
+    while True:
+        began_s, cpu_s = time.monotonic(), time.thread_time()
+        try:
+            awaited = steps.throw(thrown.pop()) if thrown else next(steps)
+        except StopIteration as end:
+            return end.value
+        finally:
+            if share is None and (tenant := get_tenant()):
+                share = _share_of(tenant)
+            if share and len(_loop_shares) > 1 and time.thread_time() - cpu_s > LONG_STEP_S:
+                share.pause(began_s)
+        try:
+            yield awaited
+        except BaseException as error:  # noqa: BLE001 - the next step raises it in `work`
+            thrown.append(error)
+        del awaited  # A failed future would form a reference cycle with this frame.
+
+
+async def wait_if_paused(tenant: str | None) -> None:
+    """Wait for the end of a pause that `metered` has started. Await this before work whose cost a caller chooses."""
+    if tenant:
+        await _share_of(tenant).wait_if_paused()
 
 
 class TimeSlice:
@@ -48,8 +105,7 @@ class TimeSlice:
     """
 
     def __init__(self, tenant: str) -> None:
-        key = asyncio.get_running_loop(), tenant
-        self._share = _loop_shares.get(key) or _loop_shares.setdefault(key, _LoopShare())
+        self._share = _share_of(tenant)
         self._began_s = time.perf_counter()
 
     async def begin(self) -> None:
@@ -57,6 +113,7 @@ class TimeSlice:
         async with self._share.next:
             if self._share.used_s > TIME_SLICE_S:
                 await asyncio.sleep(0)
+            await self._share.wait_if_paused()
         self._began_s = time.perf_counter()
 
     async def yield_if_used(self) -> None:

@@ -94,7 +94,10 @@ class Waiter:
 
 
 class Waiters:
-    """Long polls by topic: at most `limit` in total, half of that per tenant, and `per_topic` for each topic."""
+    """Long polls by topic: at most `limit` in total, and `per_topic` for each topic.
+
+    A tenant gets half of the capacity that the other tenants leave, so a few tenants cannot take all of it.
+    """
 
     def __init__(self, limit: int, *, per_topic: float = math.inf) -> None:
         self.by_topic: dict[str, set[Waiter]] = {}
@@ -106,10 +109,11 @@ class Waiters:
     @contextmanager
     def register(self, tenant: str, topic: str, after: int = 0) -> Generator[Waiter]:
         """Count a waiter until the block ends. Topics must be unique across tenants."""
+        available = self._limit - self.by_tenant.total() + self.by_tenant[tenant]
         if (
             self.has_ended
             or self.by_tenant.total() >= self._limit
-            or self.by_tenant[tenant] >= max(1, self._limit // 2)
+            or self.by_tenant[tenant] >= max(1, available // 2)
             or len(self.by_topic.get(topic, ())) >= self._per_topic
         ):
             yield Waiter(after, may_wait=False)

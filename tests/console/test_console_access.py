@@ -233,3 +233,15 @@ def test_escapes_are_decoded_once_and_broken_ones_are_refused(site: ConsoleSite,
     visitor, path = site.sign_in(), sample.base + "operations/retention.place_hold?reason="
     assert ">a_ +=41%41é<" in visitor.get(path + "a_+%2b=41%2541%C3%A9").text
     assert {visitor.get(path + broken).status for broken in ("%", "%4", "%%41", "&" * 64)} == {400}
+
+
+def test_sign_ins_are_limited_and_refusals_audited(site: ConsoleSite, tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(site.service.authenticator, "calls", RateLimiter(Rate(1, 600), lambda: 0))
+    secret = issue(site.access, tenant.name, None, ["apollo"], "consumer").reveal()
+    assert [Visitor(site.url).post("/sign-in", secret=secret).status for _ in range(2)] == [403, 429]
+    query = "SELECT reason FROM audit_events WHERE tenant = %s AND action = 'request'"
+    until(lambda: set(tenant.sql(query)) == {"role_forbidden", "sync_rate_limited"})
+
+
+def test_a_form_too_large_for_its_operation_is_not_parsed(site: ConsoleSite, sample: Tenant):
+    assert site.sign_in().post(sample.base + "operations/kinds.infer_kind", examples="x" * 100_000).status == 413

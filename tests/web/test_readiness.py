@@ -11,7 +11,7 @@ from served import Site, running_site
 from structlog.testing import capture_logs
 from wire import get
 
-from fleet import as_owner
+from fleet import as_owner, enrol
 from outgoing import signing_key
 from own_server import own_server
 from postseal.database import pool
@@ -21,7 +21,9 @@ from postseal.delivery.push.secrets import load_deployment_key
 from postseal.errors import Unavailable
 from postseal.ingest.commit import CommitConnection
 from postseal.metrics import Metrics
+from postseal.registry import counters
 from postseal.service import status
+from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import until
 
@@ -139,3 +141,24 @@ def test_the_log_names_a_missing_standby(monkeypatch: pytest.MonkeyPatch) -> Non
         until(lambda: bool(fault(site)) and "synchronous standby" in str(logged))
         owner.execute("ALTER SYSTEM RESET synchronous_standby_names")
         owner.execute("SELECT pg_reload_conf()")
+
+
+def test_a_locked_table_that_requests_only_read_fails_readiness(site: Site) -> None:
+    with as_owner(site.access) as owner, owner.transaction():
+        owner.execute("LOCK fences")
+        assert "locked" in fault(site)
+
+
+@pytest.mark.anyio
+async def test_failures_of_optional_work_do_not_affect_readiness(access: Access) -> None:
+    caller = enrol(access).inbound(b"").caller
+    with as_owner(access) as owner:
+        owner.execute("DROP TABLE counters, presence, alert_feeds CASCADE")
+    async with running_service(Settings(), access) as service:
+        for _ in range(pool.FAILURES_IN_A_ROW):
+            await counters.save(service.delivery, counters.Outcomes({("acme", "apollo", "accepted"): 1}))
+            service.presence.on_seen(caller)
+            await service.presence.flush()
+            with pytest.raises(psycopg.errors.UndefinedTable):
+                await service.evaluator.once()
+        assert [each.failing() for each in (service.delivery, service.ingest, service.admin)] == [None] * 3

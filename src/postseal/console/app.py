@@ -25,6 +25,7 @@ from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
 from postseal.http.server import bind
+from postseal.limits import wait_if_paused
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service
 from postseal.settings import Settings
@@ -116,6 +117,7 @@ class Console:
         visit = None
         try:
             visit = await self._authorise(request)
+            await wait_if_paused(visit.grant.tenant)
             query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
             page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
         except (Refused, AdminError, Unavailable) as error:
@@ -188,8 +190,9 @@ class Console:
             if secret.startswith(LINK_PREFIX):
                 cookie = await self._sessions.start_with_link(request.peer, secret)
             else:
+                request.caller = await self._service.authenticator.identify(request.peer, secret)
                 cookie = await self._sessions.start_with_credential(
-                    request.peer, secret, write="read_only" not in form, read_payloads="payloads" in form
+                    request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form
                 )
         except (Refused, Unavailable) as error:
             return await self._refuse(request, error)

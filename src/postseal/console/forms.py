@@ -12,6 +12,7 @@ from msgspec import inspect
 from postseal.console.sweep import sweep_now
 from postseal.console.visit import NONE, AnyOperation, Page, Visit, names_tenant, operations
 from postseal.errors import AdminError, Reason, Refused, broken_rule
+from postseal.http.routing import MAX_BODY_BYTES
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
     Document,
@@ -150,6 +151,9 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
     if not visit.may_run(name.operation):
         raise Refused(Reason.ROLE_FORBIDDEN, "this session may not run the operation: sign in with more rights")
     visit.require_tenant(operation)
+    max_size = MAX_BODY_BYTES + (operation.max_body_bytes or visit.service.settings.max_payload_bytes)
+    if sum(map(len, (visit.form or {}).values())) > max_size:
+        raise Refused(Reason.BODY_TOO_LARGE, f"the form has more than {max_size} characters: send less data")
     if names_tenant(operation) or operation is sweep_now:
         visit = replace(visit, tenant=NONE, project=NONE)
 

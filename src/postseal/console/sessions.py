@@ -37,6 +37,8 @@ LINK_PREFIX: Final = "psl_"
 LINK_LIFETIME: Final = timedelta(minutes=15)
 SESSION_LIFETIME: Final = timedelta(hours=12)
 MAX_KNOWN_SESSIONS: Final = 10_000
+SIGN_IN_PERMITS: Final = 500
+"""The cost of a sign-in in the caller's limit of calls. Each sign-in stores a session and an audit event."""
 
 
 class Grant(Struct, frozen=True):
@@ -132,9 +134,11 @@ class Sessions:
         self._authenticator.refund(charged)
         return cookie
 
-    async def start_with_credential(self, peer: str, credential: str, *, write: bool, read_payloads: bool) -> str:
-        """Verify an operator's credential and return the new session's cookie."""
-        caller = await self._authenticator.identify(peer, credential)
+    async def start_with_credential(
+        self, caller: VerifiedIdentity, credential: str, *, write: bool, read_payloads: bool
+    ) -> str:
+        """Start a session for the operator whom `credential` has identified, and return its cookie."""
+        self._authenticator.take_permits(caller, SIGN_IN_PERMITS)
         require_role(caller, Role.OPERATOR)
         cookie = secrets.token_urlsafe(32)
         encrypted = bytes(_box(cookie).encrypt(credential.encode()))

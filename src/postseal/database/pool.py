@@ -26,6 +26,7 @@ from postseal.database.transaction import (
     within_deadline,
 )
 from postseal.errors import StartupError, Unavailable
+from postseal.limits import metered
 
 T = TypeVar("T")
 
@@ -60,6 +61,8 @@ KEEPALIVE = {
 FAILURES_IN_A_ROW = 3
 FAILING_FOR_S = 30.0
 """Failures expire after this time, because a process that is not ready gets no requests that could succeed."""
+OPTIONAL = "optional"
+"""Starts the `kind` of work that no request depends on. Its failures are logged, but do not affect readiness."""
 LOG_EVERY_S = 10.0
 """Rate limit for logging one error. In an outage every request has it."""
 
@@ -168,7 +171,9 @@ class Shares:
             async with asyncio.timeout(self._wait_s):
                 await semaphore.acquire()
         except TimeoutError:
-            raise Unavailable("the tenant is using its full share of connections") from None
+            raise Unavailable(
+                "the tenant is using its full share of connections: send fewer requests at once"
+            ) from None
         try:
             yield
         finally:
@@ -256,9 +261,10 @@ class Database:
 
         async def run(connection: Connection) -> T:
             try:
-                result = await work(connection)
+                result = await metered(work(connection), lambda: tenant)
             except PERSISTENT_ERRORS as error:
-                self._failures.setdefault(kind, Failures()).add(error)
+                if not kind.startswith(OPTIONAL):
+                    self._failures.setdefault(kind, Failures()).add(error)
                 self._log_failure(error, kind)
                 raise
             self._failures.pop(kind, None)

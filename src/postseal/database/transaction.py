@@ -251,11 +251,14 @@ RETRY_HOST_S = 0.5
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
 # interval between probes doubles. These settings have no effect on a Unix socket.
+# The last setting ends the statement of a caller that has left. Otherwise such statements would pile up outside the
+# pool's limit. A server on Windows refuses that setting.
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(),
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
-       set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false)
+       set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
+       CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END
 """
 
 

@@ -33,7 +33,6 @@ from postseal.registry.operation import (
     doc,
     operation,
 )
-from postseal.wire.envelope import canonical_json
 from postseal.wire.payload import CommandResult
 
 PATH: Final = "/v1/admin/projects/{project}/commands"
@@ -169,7 +168,7 @@ async def show_command(operator: Operator, request: OneCommand) -> Command:
 
 def check_data(kind: str, data: dict[str, Any] | None) -> None:
     """Raise ValueError if a command's data has no canonical form or names another kind."""
-    canonical_json(data)  # Rejects deep nesting before other code recurses into it.
+    deliveries.check_canonical(data)
     if data and data.get("kind", kind) != kind:
         raise ValueError("data.kind differs from kind; leave it out")
 

@@ -6,6 +6,7 @@ See `queue` for the lock order and the BETWEEN joins.
 import sys
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Literal, LiteralString, TypeVar
@@ -40,7 +41,7 @@ from postseal.registry.operation import (
 )
 from postseal.rules.delivery import Code
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES, canonical_json
 from postseal.wire.payload import ID, IDEMPOTENCY_KEY
 
 MAX_ATTEMPTS_SHOWN = 100
@@ -92,6 +93,15 @@ def parse_data(text: str) -> dict[str, Any]:
         raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
 
 
+def check_canonical(data: dict[str, Any] | None) -> None:
+    """Raise ValueError if the data is too large or has no canonical form, before other code recurses into it."""
+    # The size comes first, because the canonical form is much slower. `canonical_json` reports the suppressed errors.
+    with suppress(RecursionError, TypeError):
+        if len(msgspec.json.encode(data)) > MAX_PAYLOAD_BYTES:
+            raise ValueError(f"data has more than {MAX_PAYLOAD_BYTES} bytes: send less data")
+    canonical_json(data)
+
+
 def _read_envelope(name: str) -> str:
     with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
         body = file.read(MAX_ENVELOPE_BYTES + 1)
@@ -108,7 +118,7 @@ class DataToEnqueue(DestinationName):
     attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
 
     def __post_init__(self) -> None:
-        canonical_json(self.data)  # Rejects deep nesting before other code recurses into it.
+        check_canonical(self.data)
 
 
 class EnvelopeToEnqueue(Request):

@@ -39,7 +39,7 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import TimeSlice
+from postseal.limits import TimeSlice, wait_if_paused
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
 from postseal.registry.kinds import TenantKinds
@@ -268,6 +268,7 @@ class Outbox:
         batch, longest = await self._begin(connection, tenant, [], SIGNING_BUDGET_S), "x" * 63
         batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
         batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind")])
+        await wait_if_paused(tenant)
         result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
         if isinstance(result, NotEnqueued):
             raise Refused(result.reason, result.detail)

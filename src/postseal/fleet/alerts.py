@@ -11,12 +11,14 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from copy import copy
 from enum import StrEnum
 from typing import Annotated, Final, Literal, LiteralString
 
 import structlog
 from msgspec import Meta, Struct
 
+from postseal.database.pool import OPTIONAL
 from postseal.database.transaction import SET_PLANS
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, NotEnqueued, Outbox
@@ -285,7 +287,8 @@ class Evaluator:
     """Evaluates the rules and enqueues alerts for webhooks. `operator` is a local operator of all tenants."""
 
     def __init__(self, operator: Operator, outbox: Outbox, is_disk_low: Callable[[], bool]) -> None:
-        self._operator, self._outbox, self._is_disk_low = operator, outbox, is_disk_low
+        self._operator, self._outbox, self._is_disk_low = copy(operator), outbox, is_disk_low
+        self._operator.operation_name = f"{OPTIONAL} alerts"
 
     def running(self) -> AbstractAsyncContextManager[None]:
         """Evaluate once a minute during the block."""

@@ -30,6 +30,7 @@ from postseal.http.request import BodyBudget, InvalidRequest, Request, TrustedPr
 from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
+from postseal.limits import metered
 from postseal.logs import where
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
@@ -100,8 +101,9 @@ class App:
         try:
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
-                return await handle(request)
-            return self.refuse(request, Refused(Reason.METHOD_NOT_ALLOWED), (b"allow", ", ".join(handlers).encode()))
+                return await metered(handle(request), lambda: request.caller.tenant if request.caller else None)
+            refused = Refused(Reason.METHOD_NOT_ALLOWED, f"use {' or '.join(handlers)}")
+            return self.refuse(request, refused, (b"allow", ", ".join(handlers).encode()))
         except RateLimited as error:
             response, delay_s = self.refuse(request, error), min(error.quota.retry_after_s, LIMITED_DELAY_S)
         except Exception as error:  # noqa: BLE001 - every error gets a response
@@ -157,7 +159,7 @@ class App:
                 if found := pattern.match(request.scope["path"]):
                     request.route, request.path = route, found.groupdict()
                     return handlers
-        raise Refused(Reason.NOT_FOUND)
+        raise Refused(Reason.NOT_FOUND, "there is no such path: see /docs")
 
 
 class Health(Struct, frozen=True, omit_defaults=True):

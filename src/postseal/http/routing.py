@@ -20,6 +20,7 @@ from postseal.database.pool import Database
 from postseal.errors import Reason, Refused, broken_rule
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
+from postseal.limits import wait_if_paused
 from postseal.registry.authentication import (
     BYTES_A_PERMIT,
     CALL_PERMITS,
@@ -217,10 +218,12 @@ class Router:
 
         if body is None:
             _require_scope(caller, path, headers)
+            await wait_if_paused(caller.tenant)
             return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
+        await wait_if_paused(caller.tenant)
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
         return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)

@@ -206,7 +206,8 @@ class Authenticator:
         if identity is None:
             self._once_valid.discard(digest)
             self._refused.put(digest, value=True)
-            raise Refused(Reason.UNAUTHENTICATED, "the credential is missing, unknown, expired or revoked")
+            why = "the credential is missing, unknown, expired or revoked: send a valid one as `Authorization: Bearer`"
+            raise Refused(Reason.UNAUTHENTICATED, why)
         self.refund(charged)
         self._once_valid.put(digest, identity.tenant)
         self._on_verified(identity)

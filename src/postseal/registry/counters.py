@@ -12,7 +12,7 @@ from typing import Final, LiteralString
 
 import psycopg
 
-from postseal.database.pool import Connection, Database
+from postseal.database.pool import OPTIONAL, Connection, Database
 from postseal.errors import Unavailable
 from postseal.tasks import repeating
 
@@ -76,7 +76,7 @@ async def save(database: Database, *sources: Outcomes) -> None:
 
     if total:
         with suppress(Unavailable, psycopg.Error):  # The pool logs the failure.
-            await database.transact(save_counters, tenant=None)
+            await database.transact(save_counters, tenant=None, kind=f"{OPTIONAL} counters")
 
 
 def saving(database: Database, *sources: Outcomes) -> AbstractAsyncContextManager[None]:

@@ -30,6 +30,7 @@ from psycopg import AsyncCursor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Reason, Refused, broken_rule
+from postseal.limits import wait_if_paused
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID
@@ -433,6 +434,7 @@ class Operation(Generic[In, Out]):
 
         async def run(operator: Operator) -> Out:
             await self._authorise(operator, request)
+            await wait_if_paused(operator.tenant_filter)
             before = len(operator.audited)
             result = await self.function(operator, request)
             if self.method == "POST" and not self.may_do_nothing and len(operator.audited) == before:

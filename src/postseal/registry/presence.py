@@ -16,7 +16,7 @@ import psycopg
 import structlog
 from msgspec import Struct
 
-from postseal.database.pool import Database
+from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
 from postseal.registry.authentication import VerifiedIdentity
@@ -145,7 +145,7 @@ class Presence:
             for start in range(0, len(keys), FLUSH_DEVICES):
                 batch = sorted(key for key in keys[start : start + FLUSH_DEVICES] if key in self._unwritten)
                 rows = [self._unwritten.pop(key) for key in batch]
-                await self._database.transact(partial(_write_activity, rows), tenant=None)
+                await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
         except (Unavailable, psycopg.Error) as error:
             _log.warning("presence_not_written", error=type(error).__name__)
 

@@ -16,7 +16,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
 from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
-from postseal.database.pool import Database, describe_error
+from postseal.database.pool import OPTIONAL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
@@ -264,8 +264,10 @@ class Sampler:
             self._read_at_s = now_s
             try:
                 async with asyncio.timeout(BACKLOG_DEADLINE_S):
-                    backlog = await self.pools[Pool.INGEST].transact(read_backlog, tenant=None)
-                    outbound = await self.pools[Pool.DELIVERY].transact(read_outbound_backlog, tenant=None)
+                    backlog = await self.pools[Pool.INGEST].transact(read_backlog, tenant=None, kind=OPTIONAL)
+                    outbound = await self.pools[Pool.DELIVERY].transact(
+                        read_outbound_backlog, tenant=None, kind=OPTIONAL
+                    )
             except (Unavailable, TimeoutError, psycopg.Error) as error:
                 _log.warning("backlog_not_read", error=type(error).__name__)
                 return
@@ -350,18 +352,21 @@ PROBE_CACHE_S = 1.0
 
 # A transaction that has only an id would be committed without waiting for the disk.
 WRITE_AHEAD: LiteralString = "SELECT pg_logical_emit_message(true, 'postseal', 'ready')"
-# Each role locks the tables that it writes. This mode conflicts with no lock that a request takes. The exception
-# releases each lock at once, so the probe cannot deadlock with a migration.
+# Each role locks the tables that requests read or write. These modes conflict with no lock that a request takes.
+# The exception releases each lock at once, so the probe cannot deadlock with a migration.
 LOCK_TABLES: LiteralString = """
 DO $$
-DECLARE written regclass;
+DECLARE used regclass; is_written boolean;
 BEGIN
-    FOR written IN
-        SELECT oid FROM pg_class
-        WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r' AND has_table_privilege(oid, 'INSERT, DELETE')
+    FOR used, is_written IN
+        SELECT oid, has_table_privilege(oid, 'INSERT, DELETE')
+        FROM pg_class
+        WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'r'
+          AND has_table_privilege(oid, 'SELECT, INSERT, DELETE')
     LOOP
         BEGIN
-            EXECUTE 'LOCK TABLE ' || written || ' IN ROW EXCLUSIVE MODE';
+            EXECUTE 'LOCK TABLE ' || used
+                    || CASE WHEN is_written THEN ' IN ROW EXCLUSIVE MODE' ELSE ' IN ACCESS SHARE MODE' END;
             RAISE 'release the lock';
         EXCEPTION WHEN raise_exception THEN NULL;
         END;
@@ -439,7 +444,7 @@ async def _probe_writes(connection: Connection) -> None:
     try:
         await connection.execute(LOCK_TABLES)
     except psycopg.errors.LockNotAvailable:
-        raise Unavailable("a table is locked against writes: look for its holder in pg_locks") from None
+        raise Unavailable("a table is locked: look for its holder in pg_locks") from None
     [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
     if off:
         raise Unavailable(NOT_DURABLE.format(off))
