@@ -117,6 +117,14 @@ def no_timed_presence_writes() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def no_accidental_tenant_pauses() -> Iterator[None]:
+    """A garbage collection in the test process would count as a tenant's long step, and reorder its requests."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("postseal.limits.LONG_STEP_S", 86_400.0)
+        yield
+
+
 @pytest.fixture(scope="session")
 def run_folder() -> Path:
     """One folder that all workers of this run share."""

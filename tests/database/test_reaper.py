@@ -63,11 +63,17 @@ def test_the_reaper_leaves_a_server_that_does_not_answer(access: Access, monkeyp
     monkeypatch.setattr(module, "CHECK_EVERY_S", 0.02)
     monkeypatch.setattr(module, "CHECK_DEADLINE_S", 0.2)
     monkeypatch.setattr(module, "TRANSACTIONS", "SELECT pg_advisory_xact_lock(1), 1")
-    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+    waiting = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+    sessions = set[object]()
+
+    def has_reconnected() -> bool:
+        sessions.update(owner.execute(waiting))  # The server may end one session before the next begins.
+        return len(sessions) > 1
+
     with as_owner(access) as owner:
         owner.execute("SELECT pg_advisory_lock(1)")
         with Reaper(access, LOG).running(as_owner=True):
-            until(lambda: owner.execute(waiting).rowcount > 1)
+            until(has_reconnected)
 
 
 def test_a_copy_is_terminated_only_when_it_stops(access: Access):
