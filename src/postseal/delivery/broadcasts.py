@@ -80,6 +80,9 @@ WITH listed AS MATERIALIZED (
     SELECT destination, stream FROM destinations
     WHERE %(is_for_all)s AND tenant = %(tenant)s AND project = %(project)s AND mode = 'pull'
       AND coalesce(disabled_reason, '') NOT IN ('retired', 'deleted')
+      AND destination NOT IN (
+          SELECT device FROM devices WHERE tenant = %(tenant)s AND %(project)s = ANY (left_projects)
+      )
     LIMIT %(limit)s
 ), queued AS (
     INSERT INTO broadcast_queue (tenant, stream, number)

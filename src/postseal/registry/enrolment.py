@@ -68,6 +68,7 @@ UPDATE invitations SET keyid = %s, proof_hash = %s, credential_id = %s WHERE cod
 INSERT_DEVICE: LiteralString = """
 INSERT INTO devices (tenant, device, account) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
 """
+SET_LEFT_PROJECTS: LiteralString = "UPDATE devices SET left_projects = %s WHERE tenant = %s AND device = %s"
 INSERT_STREAMS: LiteralString = """
 WITH created AS (
     INSERT INTO streams (tenant, producer, project) SELECT %s, %s, unnest(%s::text[]) ON CONFLICT DO NOTHING
@@ -156,8 +157,10 @@ async def _register(connection: Connection, invitation: Invitation, public_key: 
     if invitation.adds_key:
         if not await _lock_if_active(connection, tenant, device):
             _refuse()
-        if not set(await devices.projects_of(connection, tenant, device)) <= set(invitation.reach):
+        earlier = set(await devices.projects_of(connection, tenant, device))
+        if not earlier <= set(invitation.reach):
             _refuse()  # The device has since joined a project for which the inviting operator was not authorised.
+        await connection.execute(SET_LEFT_PROJECTS, (sorted(earlier - set(invitation.projects)), tenant, device))
     elif not (await connection.execute(INSERT_DEVICE, (tenant, device, invitation.account))).rowcount:
         _refuse()
     if not await keys.insert_if_new(connection, tenant, device, public_key):

@@ -81,9 +81,12 @@ CREATE TABLE devices (
     account    text COLLATE "C" NOT NULL CHECK (account ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     retired_at timestamptz,
+    -- The projects that the latest enrolment omitted. The device keeps its streams and destinations there.
+    left_projects text[] NOT NULL DEFAULT ARRAY[]::text[],
     PRIMARY KEY (tenant, device)
 );
-GRANT SELECT, INSERT, UPDATE (retired_at) ON devices TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (retired_at, left_projects) ON devices TO {prefix}_admin;
+GRANT SELECT (tenant, device, left_projects) ON devices TO {prefix}_delivery;
 GRANT SELECT ON devices TO {prefix}_ingest;
 
 -- One-time enrolment codes. A code is used once `keyid` is set. The response can be lost, so the device may repeat the
