@@ -10,6 +10,8 @@ from typing import Final
 
 from msgspec import Struct
 
+UNKNOWN_PATH: Final = "there is no such path: see /docs"  # Clients recognise this detail of `not_found`.
+
 
 class Outcome(StrEnum):
     """The position of an acknowledged envelope in its stream."""

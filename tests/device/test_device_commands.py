@@ -15,7 +15,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from plane import PROJECT, Opened, Plane, beat, run_program
+from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
 
 from fleet import issue
 from outgoing import new_destination
@@ -439,3 +439,28 @@ def test_result_may_use_the_disks_reserve(device: Device, commands: Commands, mo
     monkeypatch.setattr(Store, "spare_bytes", lambda _, reserve_bytes=1 << 20: (1 << 20) - reserve_bytes)
     device.receive(lambda _: value)
     assert commands.status(command).value == value
+
+
+def test_broadcast_to_all_skips_a_device_that_left_the_project(service: Plane, tmp_path: Path):
+    plane = service.with_tenant(PROJECT, "gemini")
+    plane.enrol(tmp_path / "home", "sensor")
+    with Commands(plane.url, credential(plane), PROJECT) as commands:
+        for project in ("gemini", PROJECT):
+            plane.enrol(tmp_path / "home", "sensor", project, adds_key=True)
+            commands.send_all("heartbeat", beat(1))
+    assert plane.query("SELECT devices FROM broadcasts WHERE tenant = %s ORDER BY number") == [(0,), (1,)]
+
+
+def test_result_above_the_service_limit_arrives_without_its_value(plane: Plane, device: Device, commands: Commands):
+    """The first result arrives before the limit is lowered, but its acknowledgement is lost."""
+    value, first = {"log": "x" * 5_000}, send(commands)
+    device.receive(lambda _: value)
+    device._store.write("UPDATE events SET state = 'pending'")
+    second = send(commands)
+    with running_plane(plane.access, plane.signing.parent, max_payload_bytes=4096) as strict:
+        set_url(device, strict.url)
+        device.receive(lambda _: value)
+    status = commands.status(second)
+    assert (status.done, status.state, status.code, status.value) == (True, "succeeded", "value_invalid", None)
+    assert commands.result(first) == value
+    assert [(each.pending, each.blocked) for each in device.outbox.streams()] == [(0, None)]

@@ -294,3 +294,43 @@ def test_full_disk_of_an_ended_receiver_leaves_the_status(home: Path, device: De
     (home / "condition.receiving").touch()
     device.sync()
     assert problems(device) == {}
+
+
+def test_a_crash_in_the_handler_is_a_condition_at_once(plane: Plane, home: Path, device: Device):
+    plane.deliver("sensor")
+    code = "Device(home).receive(lambda _: print(flush=True) or sys.stdin.read())"
+    with subprocess.Popen(program(home, code), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        assert "handler_died" not in problems(device).values()
+        process.kill()
+    assert problems(device) == {"handling": "handler_died"}
+
+
+@pytest.mark.parametrize("ending", ["received", "postponed"])
+def test_commands_that_nobody_receives_are_a_condition(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, ending: str
+):
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    device.sync()
+    assert problems(device) == {}
+    plane.deliver("sensor")
+    plane.query("UPDATE queue SET due_at = now() - interval '1 minute' WHERE tenant = %s")
+    device.sync()
+    assert problems(device) == {"receiver": "not_receiving"}
+    if ending == "received":
+        device._receiver.receive(print, wait_s=0, stop=threading.Event())  # This does not sync.
+    else:
+        plane.query("UPDATE queue SET due_at = now() + interval '1 hour' WHERE tenant = %s")
+        device.sync()
+    assert problems(device) == {}
+
+
+def test_a_rewritten_path_is_a_condition_and_blocks_no_project(plane: Plane, device: Device):
+    send(device, 1)
+    set_url(device, f"{plane.url}/prefix")  # The service sees the same path if a proxy adds the prefix.
+    for work in (lambda: device.sync(retry_for_s=0), lambda: device.receive(print)):
+        with pytest.raises(Unreachable, match="proxy"):
+            work()
+    assert problems(device) == {"sending": "path_unknown", "receiving": "path_unknown"}
+    set_url(device, plane.url)
+    assert device.sync().acknowledged == 1

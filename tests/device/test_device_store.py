@@ -158,7 +158,7 @@ def test_unenrolled_home_is_reported_and_no_file_is_created(tmp_path: Path):
 def test_database_of_another_program_or_release_is_not_modified(home: Path):
     database = home / "device.db"
     with closing(sqlite3.connect(database)) as other:
-        other.execute("PRAGMA user_version = 99")
+        other.executescript("ALTER TABLE events ADD COLUMN later; PRAGMA user_version = 99")
     with pytest.raises(HomeUnusable, match="another release"):
         Device(home)
     database.unlink()

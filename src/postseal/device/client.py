@@ -15,7 +15,7 @@ from weakref import WeakSet
 from postseal import tracing
 from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
-from postseal.device.home import Condition, Home
+from postseal.device.home import Condition, FileLock, Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient
 from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
@@ -331,6 +331,10 @@ def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:
 def _status(
     home: Home, identity: Identity | None, streams: list[Stream], failure: DeviceError | None, pending_age_s: float = 0
 ) -> Status:
+    with suppress(OSError):  # A running handler holds the lock, which causes a TimeoutError.
+        if home.handling.exists():
+            with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
+                home.report_crash()
     rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))

@@ -86,11 +86,18 @@ class Home:
         except OSError as error:
             raise file_error(self.root, "created", error) from None
 
-    def idle_s(self, activity: Literal["syncing", "handling"]) -> float:
+    def idle_s(self, activity: Literal["syncing", "receiving", "handling"]) -> float:
         """Seconds since any process last started the activity, or 0 if unknown."""
         with suppress(OSError):
             return time.time() - (self.root / activity).stat().st_mtime
         return 0.0
+
+    def report_crash(self) -> bool:
+        """Report and return whether a process died in a handler. The caller holds the `receiving` lock."""
+        if has_crashed := self.handling.exists():
+            advice = "The service sends it again. If this repeats, look for a crash in the application's log."
+            self.conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
+        return has_crashed
 
     @contextmanager
     def lock(

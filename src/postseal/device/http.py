@@ -26,7 +26,7 @@ from urllib.request import getproxies, proxy_bypass
 import msgspec
 
 from postseal import tracing
-from postseal.errors import NotEnrolled, Reason, RequestLost, Unreachable
+from postseal.errors import UNKNOWN_PATH, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
 from postseal.wire.envelope import MAX_INTEGER
 
@@ -114,6 +114,11 @@ class Response:
         """The reason for a refusal, or an empty string."""
         return self.problem.reason if self.problem else ""
 
+    @property
+    def is_path_unknown(self) -> bool:
+        """Whether the request matched no route of the service. A missing object has the same reason."""
+        return self.problem is not None and self.problem.detail == UNKNOWN_PATH
+
     def read(self, schema: type[T]) -> T:
         """Decode one JSON document. Raises Unreachable for a refusal or an unexpected body."""
         return self._decode([self.body], schema)[0]
@@ -130,6 +135,9 @@ class Response:
             setting = "receive_deadline_s" if self.reason == Reason.REQUEST_TIMEOUT else "max_payload_bytes"
             advice = f"{RETRIES} ask the service's operator to raise {setting}."
             raise RequestLost(f"the service does not accept a request of this size: {self.reason}", advice=advice)
+        if self.is_path_unknown:
+            advice = "Look for a proxy that rewrites paths: the service must receive them unchanged from /v1/ onwards."
+            raise Unreachable("the service does not know the request's path", advice=advice, code="path_unknown")
         if self.problem:
             action = "asks the device to retry later" if self.problem.retryable else "refused the request"
             advice = f"{RETRIES} ask the service's operator."

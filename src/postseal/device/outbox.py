@@ -458,6 +458,8 @@ class _Writer:
             self._database.execute(finish, ["acknowledged", None, None, ended_ms, event.number])
             return None
         payload, is_filler, is_overtaken = row
+        if refused.reason is Reason.BODY_TOO_LARGE and self._shorten_result(event, payload):
+            return RefusalAction.RENUMBER
         is_current = event.keyid == self._keyid
         action = choose_action(
             refused.reason, key_is_current=is_current, is_overtaken=is_overtaken, is_filler=is_filler
@@ -479,6 +481,18 @@ class _Writer:
         if action in (RefusalAction.REJECT, RefusalAction.ARRIVED):
             self.fill(event.project, event.sequence)
         return action
+
+    def _shorten_result(self, event: PendingEvent, raw: bytes) -> bool:
+        """Queue a command's result again without its value, because the sender waits. False for other events."""
+        data: dict[str, Any] = _read_member(raw, "data") or {}
+        if data.get("kind") != "command-result" or data.pop("value", None) is None or self.is_damaged(event.number):
+            return False
+        text = "the handler's return value is too large: return less, or raise the service's max_payload_bytes"
+        payload = decode_payload(raw) | {"data": data | {"code": "value_invalid", "text": text}}
+        # The original may have arrived before the limit was lowered. Reusing its sequence would then block the stream.
+        self.renumber(event.number, event.project, canonical_json(payload))
+        self.fill(event.project, event.sequence)
+        return True
 
     def renumber_if_intact(self, number: int, project: str, raw: bytes) -> None:
         if self.is_damaged(number):

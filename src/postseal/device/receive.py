@@ -164,6 +164,8 @@ class Receiver:
         """Claim again for as long as a settlement may have freed the next command."""
         for _ in range(MAX_CLAIMS):
             claim, received_s = self._claim(0 if report.claimed else wait_s)
+            if handler is not None:
+                self._conditions.clear("receiver")
             if not claim.items:
                 self._forget_ended_commands(claim.lease_s)
                 return
@@ -208,10 +210,8 @@ class Receiver:
         self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> tuple[_Claim, float]:
-        if self._home.handling.exists():
+        if self._home.report_crash():
             self._claim_size = 1  # A delivery that kills the process must not use up the attempts of others.
-            advice = "The service sends it again. If this repeats, look for a crash in the application's log."
-            self._conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
         if self._unconfirmed:
             with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
                 self._settle([])

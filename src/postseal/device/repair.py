@@ -25,6 +25,7 @@ from postseal.private_files import make_private_folder, open_private, replace_pr
 
 SIDECARS: Final = ("-wal", "-shm", "-journal")  # Leftovers would corrupt a new database of the same name.
 PAGE: Final = 4096
+WRITE_VERSION: Final = 18  # An offset in the header.
 WAL_HEADER: Final = 32
 FRAME_HEADER: Final = 24
 TABLE_LEAF: Final = 0x0D
@@ -63,6 +64,14 @@ def can_repair(file: Path) -> bool:
     """Whether anything is left of the database."""
     names = (file.name, f"{file.name}-copy", f"{file.name}-wal", f"damaged/{file.name}")
     return any((file.parent / name).exists() for name in names)
+
+
+def has_unknown_write_version(file: Path) -> bool:
+    """Whether the header makes SQLite treat the file as read-only. This releases the process's locks on the file."""
+    with suppress(OSError), file.open("rb") as opened:
+        opened.seek(WRITE_VERSION)
+        return opened.read(1) > b"\x02"
+    return False
 
 
 def select_all(database: sqlite3.Connection, table: str) -> list[Row]:

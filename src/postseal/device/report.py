@@ -43,8 +43,19 @@ class Reporter:
             if problems != self._problems or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
                 self._problems, self._sent_s = problems, time.monotonic()
                 document = msgspec.to_builtins(self._describe(streams))
-                return self._http.post(report.REPORT_PATH, document).read(ReportReceipt).should_claim
+                receipt = self._http.post(report.REPORT_PATH, document).read(ReportReceipt)
+                self._check_receiver(receipt)
+                return receipt.should_claim
         return False
+
+    def _check_receiver(self, receipt: ReportReceipt) -> None:
+        """Many devices only send, so a missing receiver is a problem only while commands wait."""
+        home = self._home
+        if not receipt.has_overdue_commands:
+            home.conditions.clear("receiver")
+        elif not 0 < home.idle_s("receiving") < report.OVERDUE_S:
+            advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
+            home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         outboxes: list[OutboxReport] = []

@@ -21,7 +21,7 @@ from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
 APPLICATION_ID: Final = 0x70737430  # "pst0"
-VERSION: Final = 5
+VERSION: Final = 5  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
@@ -283,6 +283,10 @@ class Store:
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 if isinstance(error, Damaged) or _is_damage(error, self._connection):
                     raise Damaged(self.inode) from None
+                if _code(error) == sqlite3.SQLITE_READONLY and os.access(self._file, os.W_OK):
+                    if repair.has_unknown_write_version(self._file):
+                        raise Damaged(self.inode) from None
+                    self._disconnect()  # Reading the header has released SQLite's lock.
                 raise
 
     def _require_usable(self) -> None:
@@ -314,9 +318,10 @@ class Store:
         self._connection = _connect(self._file)
         [application_id] = self._connection.execute("PRAGMA application_id").fetchone()
         [version] = self._connection.execute("PRAGMA user_version").fetchone()
-        if application_id != APPLICATION_ID and version == VERSION and snapshot is not None:
+        has_our_header = (application_id, version) == (APPLICATION_ID, VERSION)
+        if has_our_header != _has_our_schema(self._connection):
             raise Damaged
-        if application_id != APPLICATION_ID or version != VERSION:
+        if not has_our_header:
             self._disconnect()
             if application_id != APPLICATION_ID:
                 raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
@@ -474,14 +479,18 @@ def _database_error(file: Path, code: int) -> HomeUnusable:
     return HomeUnusable(f"{file} {problem}", advice)
 
 
+def _has_our_schema(database: sqlite3.Connection) -> bool:
+    rows = database.execute("SELECT sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'").fetchall()
+    return len(rows) == SCHEMA.count("CREATE ") and all(f"{statement};" in SCHEMA for [statement] in rows)
+
+
 def _is_intact(database: sqlite3.Connection) -> bool:
     """Check the schema and the indexes. This reads the whole file."""
     try:
-        statements = database.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL").fetchall()
         [result] = database.execute("PRAGMA integrity_check(1)").fetchone()
+        return result == "ok" and _has_our_schema(database)
     except (sqlite3.DatabaseError, UnicodeDecodeError):
         return False
-    return result == "ok" and all(str(statement) in SCHEMA for [statement] in statements)
 
 
 def _is_damage(error: Exception, database: sqlite3.Connection | None) -> bool:

@@ -392,7 +392,8 @@ class Syncer:
 
     def _fetch_stream(self, project: str) -> _RemoteStream | None:
         response = self._http.get(f"/v1/projects/{project}/streams/{read_identity(self._store).device}")
-        return None if response.reason == Reason.NOT_FOUND else response.read(_RemoteStream)
+        is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
+        return None if is_missing else response.read(_RemoteStream)
 
     def _send_batch(self, project: str, report: SyncReport) -> _Step:
         if not (events := self.batcher.next(project)):

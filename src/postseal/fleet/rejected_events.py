@@ -23,7 +23,7 @@ from postseal.registry.operation import (
 )
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.payload import OUTBOX_RETRY
-from postseal.wire.report import RejectedEvent
+from postseal.wire.report import OVERDUE_S, RejectedEvent, ReportReceipt
 
 KEY_PREFIX: Final = f"{OUTBOX_RETRY}:"
 """Marks the command's idempotency key, so that the service can recognise the command without reading its payload."""
@@ -102,20 +102,25 @@ async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> S
     return await enqueue(operator, command)
 
 
-FIND_DUE_RETRY: LiteralString = """
-SELECT FROM destinations d
+FIND_DUE_COMMANDS: LiteralString = """
+SELECT starts_with(v.idempotency_key, %s), q.due_at <= now() - make_interval(secs => %s)
+FROM destinations d
 CROSS JOIN LATERAL (
     SELECT sequence, due_at FROM queue q WHERE q.tenant = d.tenant AND q.stream = d.stream ORDER BY sequence LIMIT 1
 ) AS q
 JOIN deliveries v ON (v.tenant, v.stream, v.sequence) = (d.tenant, d.stream, q.sequence)
 WHERE d.tenant = %s AND d.project = ANY (%s) AND d.destination = %s AND d.mode = 'pull' AND d.disabled_at IS NULL
-  AND q.due_at <= now() AND starts_with(v.idempotency_key, %s)
-ORDER BY d.project, d.destination LIMIT 1
+  AND q.due_at <= now()
+ORDER BY d.project, d.destination
 """
 
 
-async def is_retry_due(device: VerifiedIdentity, connection: Connection) -> bool:
-    """Whether a retry command is first in one of the device's queues."""
+async def check_due_commands(device: VerifiedIdentity, connection: Connection) -> ReportReceipt:
+    """Tell a device whether the first command in any of its queues is a retry command, or is overdue."""
     await connection.execute(f"SELECT {SET_PLANS}")
-    cursor = await connection.execute(FIND_DUE_RETRY, (device.tenant, list(device.projects), device.device, KEY_PREFIX))
-    return cursor.rowcount > 0
+    values = (KEY_PREFIX, OVERDUE_S, device.tenant, list(device.projects), device.device)
+    rows = await (await connection.execute(FIND_DUE_COMMANDS, values)).fetchall()
+    return ReportReceipt(
+        should_claim=any(is_retry for is_retry, _ in rows),
+        has_overdue_commands=any(is_overdue and not is_retry for is_retry, is_overdue in rows),
+    )

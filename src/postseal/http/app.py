@@ -19,7 +19,7 @@ from starlette.routing import compile_path
 
 from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
-from postseal.errors import AdminError, Reason, Refusal, Refused, Unavailable
+from postseal.errors import UNKNOWN_PATH, AdminError, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
 from postseal.http.device import DeviceEndpoints
@@ -159,7 +159,7 @@ class App:
                 if found := pattern.match(request.scope["path"]):
                     request.route, request.path = route, found.groupdict()
                     return handlers
-        raise Refused(Reason.NOT_FOUND, "there is no such path: see /docs")
+        raise Refused(Reason.NOT_FOUND, UNKNOWN_PATH)
 
 
 class Health(Struct, frozen=True, omit_defaults=True):

@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.correlation import new_correlation_id
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.fleet.rejected_events import is_retry_due
+from postseal.fleet.rejected_events import check_due_commands
 from postseal.http.request import Request
 from postseal.http.responses import Response
 from postseal.http.routing import (
@@ -284,9 +284,7 @@ class DeviceEndpoints:
         self._take_permit(caller, self._report_limiter)
         service.inbox.require_room()
         await service.presence.store_report(caller, request.body)
-        if not any(outbox.rejected for outbox in request.body.outboxes):
-            return ReportReceipt(should_claim=False)
-        return ReportReceipt(await service.delivery.transact(partial(is_retry_due, caller), tenant=caller.tenant))
+        return await service.delivery.transact(partial(check_due_commands, caller), tenant=caller.tenant)
 
     async def list_signing_keys(self, request: ApiRequest[Nothing, Nothing]) -> SigningKeySet:
         """List the public keys that verify the tenant's deliveries, without revoked keys. The list is not signed."""

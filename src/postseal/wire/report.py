@@ -16,6 +16,7 @@ MAX_STREAMS: Final = 100
 MAX_LISTED: Final = 20
 MAX_TEXT_CHARACTERS: Final = 200
 MAX_COUNT: Final = 2**31 - 1
+OVERDUE_S: Final = 60
 
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
 Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._+/!-]{1,64}\Z", max_length=64)]
@@ -53,6 +54,10 @@ class DeviceReport(Struct, frozen=True, rename="camel"):
 
 
 class ReportReceipt(Struct, frozen=True, rename="camel"):
-    """`shouldClaim` is true if a command for the client itself is due, which needs no handler."""
+    """`shouldClaim` is true if a command for the client itself is due, which needs no handler.
+
+    `hasOverdueCommands` is true if another command has been due for a minute, and the device has not claimed it.
+    """
 
     should_claim: bool
+    has_overdue_commands: bool = False
