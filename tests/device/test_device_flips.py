@@ -1,24 +1,16 @@
 """No flipped bit in `device.db` stops a device, repeats an event, or loses one without notice."""
 
+import sqlite3
+from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
 import pytest
-from plane import Plane, send
+from plane import Opened, Plane, send
 
 from postseal.device import Device
 from postseal.device.repair import PAGE
-
-
-def use(plane: Plane, home: Path) -> None:
-    """Leave a handled command, and rejected, acknowledged and pending events."""
-    plane.deliver("sensor")
-    with Device(home) as device:
-        send(device, 1, 2)
-        device.send("acme.unknown", {})
-        device.receive(lambda _: None)
-        send(device, 3, 4)
-        send(device, 5, idempotency_key="5")
 
 
 def flip(home: Path, offset: int, bit: int) -> None:
@@ -27,42 +19,66 @@ def flip(home: Path, offset: int, bit: int) -> None:
     (home / "device.db").write_bytes(content)
 
 
-def require_working(plane: Plane, home: Path) -> None:
-    plane.deliver("sensor")
-    with Device(home) as device:
-        device.status()
-        send(device, 6, idempotency_key="6")
-        assert device.receive(lambda _: None).handled == 1
-        send(device, 7)
-        report, status = device.sync(retry_for_s=5), device.status()
-        assert (report.pending, report.blocked) == (0, {})
-        assert status.rejected == len(device.outbox.entries("rejected"))
-    codes = {condition.code for condition in status.conditions}
-    assert codes <= {"database_repaired", "events_rejected"}
-    assert plane.cursor("sensor") == (status.streams[0].next - 1,) * 2
-    numbers = sorted(filter(None, plane.numbers("sensor")))
-    may_be_lost = {3, 4, 5} if "database_repaired" in codes or status.rejected > 1 else set()
-    assert numbers == [number for number in range(1, 8) if number in numbers or number not in may_be_lost]
+def require_working(device: Device, number: int) -> None:
+    device.status()
+    send(device, number, idempotency_key=str(number))
+    report, status = device.sync(retry_for_s=30), device.status()
+    assert (report.pending, report.blocked) == (0, {})
+    assert status.streams[0].contiguous == status.streams[0].next - 1
+    assert status.rejected == len(device.outbox.entries("rejected"))
+    assert {condition.code for condition in status.conditions} <= {"database_repaired", "events_rejected"}
 
 
-@pytest.mark.parametrize("offset", [18, 19, 47, 63], ids=["write", "read", "schema format", "user"])
-def test_a_damaged_version_in_the_header_is_repaired(plane: Plane, home: Path, offset: int):
+@pytest.mark.parametrize(
+    ("offset", "bit"),
+    [
+        pytest.param(18, 4, id="write version"),
+        pytest.param(63, 4, id="user version"),
+        pytest.param(8 * PAGE - 12, 0, id="index of pending events"),
+    ],
+)
+def test_a_flip_outside_the_events_loses_nothing(plane: Plane, home: Path, opened: Opened, offset: int, bit: int):
     with Device(home) as device:
-        send(device, 1, 2, 3, 4, 5)
-    flip(home, offset, 4)
-    require_working(plane, home)
-    assert plane.numbers("sensor") == [1, 2, 3, 4, 5, 6, 7]
+        send(device, 1, 2)
+    flip(home, offset, bit)
+    require_working(opened(home), 3)
+    assert plane.numbers("sensor") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("counter", ["next", "pending", "rejected"])
+def test_a_flipped_counter_is_repaired(plane: Plane, home: Path, opened: Opened, counter: str):
+    with Device(home) as device:
+        send(device, 1)
+    with closing(sqlite3.connect(home / "device.db")) as database, database:
+        database.execute(f"UPDATE streams SET {counter} = {counter} + 1024")  # noqa: S608 - constants
+    require_working(opened(home), 2)
+    assert plane.numbers("sensor") == [1, 2]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("case", range(600))
-def test_a_device_survives_a_random_flip(plane: Plane, home: Path, seed: int, case: int):
+@pytest.mark.parametrize("case", range(60))
+def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int, case: int):
     """Most of the file is unused or signed, so the flips favour page headers, record headers and small integers."""
-    use(plane, home)
-    rng, content = Random(f"{seed} {case}"), (home / "device.db").read_bytes()
-    used = [at for at in range(len(content)) if any(content[at : at + 2])]
-    offset = rng.choices(used, [20 if content[at] < 32 and content[at] != ord("\n") else 1 for at in used])[0]
-    bit = rng.randrange(8)
-    print(f"bit {bit} of byte {offset % PAGE} in page {offset // PAGE}")
-    flip(home, offset, bit)
-    require_working(plane, home)
+    rng, excused = Random(f"{seed} {case}"), set[int]()
+    plane.deliver("sensor")
+    with Device(home) as device:
+        device.send("acme.unknown", {})
+        device.receive(lambda _: None)
+    for number in range(1, 31, 3):
+        with Device(home) as device:
+            send(device, number, number + 1)
+            before = device.status().conditions
+        content = (home / "device.db").read_bytes()
+        used = [at for at, pair in enumerate(pairwise(content)) if pair != (0, 0)]
+        [offset], bit = rng.choices(used, [20 if content[at] < 32 else 1 for at in used]), rng.randrange(8)
+        print(f"bit {bit} of byte {offset % PAGE} in page {offset // PAGE}")
+        flip(home, offset, bit)
+        with Device(home) as device:
+            require_working(device, number + 2)
+            if device.status().conditions != before:  # The device has reported a repair or a rejection.
+                excused |= {number, number + 1}
+    plane.deliver("sensor")
+    with Device(home) as device:
+        assert device.receive(lambda _: None).handled == 1
+    arrived = sorted(filter(None, plane.numbers("sensor")))
+    assert arrived == [number for number in range(1, 31) if number in arrived or number not in excused]

@@ -221,7 +221,11 @@ class Outbox:
     def unknown_kinds(self) -> set[str]:
         """Return the kinds that rejected events are waiting for."""
         select = "SELECT DISTINCT detail FROM events WHERE state = 'rejected' AND reason = 'kind_unknown'"
-        return {kind for [kind] in self._store.query(select)}
+        compare = "SELECT total(rejected) = (SELECT count(*) FROM events WHERE state = 'rejected') FROM streams"
+        with self._store.reading() as database:
+            if not database.execute(compare).fetchone()[0]:
+                raise Damaged  # A counter that is too high would keep the outbox full.
+            return {kind for [kind] in database.execute(select)}
 
     def retry_kind(self, kind: str) -> None:
         """Queue the events that were waiting for `kind`, oldest first."""
@@ -255,15 +259,17 @@ class Outbox:
         A blocked stream returns only one event, as a probe.
         """
         select = """
-            SELECT id, length(payload) FROM events
-            WHERE project = ?1 AND state = 'pending' AND sequence > ?2
-            ORDER BY sequence LIMIT (SELECT iif(blocked IS NULL, ?3, 1) FROM streams WHERE project = ?1)"""
-        has_pending = "SELECT 1 FROM streams WHERE project = ? AND pending"
+            SELECT i.id, length(e.payload) FROM events i  -- `i` reads only the index, and `e` is the row.
+            LEFT JOIN events e NOT INDEXED
+                ON e.id = i.id AND e.project = i.project AND e.sequence = i.sequence AND e.state = 'pending'
+            WHERE i.project = ? AND i.state = 'pending' AND i.sequence > ? ORDER BY i.sequence LIMIT ?"""
+        select_stream = "SELECT pending, iif(blocked IS NULL, ?, 1) FROM streams WHERE project = ?"
         with self._store.reading() as database:
-            rows = database.execute(select, [project, after, limit]).fetchall()
-            if not (rows or after) and database.execute(has_pending, [project]).fetchone():
-                raise Damaged  # The index contradicts the counter.
-        return {number: (size + 2) // 3 * 4 + FRAME_BYTES for number, size in rows}
+            pending, limit = database.execute(select_stream, [limit, project]).fetchone() or (0, 0)
+            sizes = dict(database.execute(select, [project, after, limit]).fetchall())
+            if None in sizes.values() or (not after and len(sizes) != min(pending, limit)):
+                raise Damaged  # The index contradicts the rows or the counter.
+        return {number: (size + 2) // 3 * 4 + FRAME_BYTES for number, size in sizes.items()}
 
     def load(self, numbers: Sequence[int]) -> list[PendingEvent]:
         """Return the events with these numbers that are still pending."""
@@ -398,7 +404,7 @@ class _Writer:
         try:
             stored = decode_payload(raw)
             data, event_id = stored["data"], stored["eventId"]
-        except (ValueError, KeyError):
+        except (ValueError, KeyError, TypeError):
             raise Damaged from None
         if not is_canonical(canonical_json(data), {**event.data, "kind": event.kind}):
             raise EventConflict("this idempotency key was used for another event: nothing was stored")
@@ -442,6 +448,8 @@ class _Writer:
     def is_damaged(self, number: int) -> bool:
         """Whether an event no longer matches its signature. False if its key is missing."""
         payload, keyid, signature = self.row("SELECT payload, keyid, signature FROM events WHERE id = ?", number)
+        if not isinstance(payload, bytes):
+            return True
         with suppress(HomeUnusable):
             return self._keys.find(keyid).sign(payload) != signature
         return False
@@ -561,7 +569,7 @@ def _encode(payload: dict[str, Any]) -> bytes:
 
 
 def _read_member(payload: bytes, name: str) -> Any:
-    with suppress(ValueError):  # The payload may be damaged.
+    with suppress(ValueError, TypeError):  # The payload may be damaged.
         return decode_payload(payload).get(name)
     return None
 

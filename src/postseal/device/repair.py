@@ -34,6 +34,7 @@ MIN_LOCAL: Final = (PAGE - 12) * 32 // 255 - 23  # and keeps at least this many 
 INTEGER_BYTES: Final = {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 6: 8}  # By serial type.
 CONSTANTS: Final = {0: None, 8: 0, 9: 1}  # By serial type.
 FIRST_BLOB: Final = 12  # Serial type of an empty blob. 13 is an empty text, 14 a blob of one byte, and so on.
+MAX_LEAD: Final = 1_000  # Sequences that a stream may have assigned without any other trace.
 COLUMN_TYPES: Final = {"integer": int, "text": str, "blob": bytes}
 
 Row = dict[str, Any]
@@ -81,10 +82,15 @@ def select_all(database: sqlite3.Connection, table: str) -> list[Row]:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
-def write_snapshot(file: Path, database: sqlite3.Connection) -> None:
-    """Save the tables `device` and `streams` next to the database, without fsync."""
-    content = msgspec.msgpack.encode({table: select_all(database, table) for table in ("device", "streams")})
-    with os.fdopen(open_private(Path(f"{file}-copy")), "wb", buffering=0) as output:
+def take_snapshot(database: sqlite3.Connection) -> Snapshot:
+    """Read the tables `device` and `streams`."""
+    return {table: select_all(database, table) for table in ("device", "streams")}
+
+
+def write_snapshot(copy: Path, snapshot: Snapshot) -> None:
+    """Save a snapshot in the file `copy`, without fsync."""
+    content = msgspec.msgpack.encode(snapshot)
+    with os.fdopen(open_private(copy), "wb", buffering=0) as output:
         output.write(struct.pack("<II", len(content), zlib.crc32(content)) + content)
 
 
@@ -96,6 +102,14 @@ def read_snapshot(file: Path) -> Snapshot | None:
         if zlib.crc32(content := raw[8 : 8 + size]) == checksum:
             return msgspec.msgpack.decode(content, type=Snapshot)
     return None
+
+
+def is_next_plausible(database: sqlite3.Connection, saved: Row) -> bool:
+    """Compare a stream with its snapshot and its events. One flipped bit could open a gap of millions of sequences."""
+    select = """
+        SELECT 1 FROM streams WHERE project = :project AND next - :lead > max(:next, highest, overtaken_below, (
+            SELECT coalesce(max(sequence), 0) FROM events WHERE project = :project AND state <> 'rejected'))"""
+    return database.execute(select, saved | {"lead": MAX_LEAD}).fetchone() is None
 
 
 def rebuild(file: Path, create_empty: Callable[[Path], None]) -> Condition:
@@ -184,7 +198,7 @@ def _copy_rows(database: sqlite3.Connection, damaged: Path, snapshot: Snapshot) 
     next_sequences = dict(database.execute("SELECT project, next FROM streams").fetchall())
     for table, rows in snapshot.items():
         for row in rows:
-            if table == "streams":
+            if table == "streams" and is_next_plausible(database, row):
                 row["next"] = max(row["next"], next_sequences.get(row["project"], 1))
             _insert(database, table, row, "REPLACE")
     if snapshot:  # An unknown name is damaged. `_reconcile` adds the project again if it has events.

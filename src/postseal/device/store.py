@@ -15,6 +15,8 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
+import msgspec
+
 from postseal.device import repair, system
 from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
@@ -145,6 +147,7 @@ class Store:
 
     def __init__(self, file: Path) -> None:
         self._file, self._wal, self._wal_index = file, Path(f"{file}-wal"), Path(f"{file}-shm")
+        self._folder, self._snapshot_file = file.parent, Path(f"{file}-copy")
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
@@ -191,13 +194,14 @@ class Store:
                 connection.execute("BEGIN IMMEDIATE")
                 _verify_checksum(connection)  # Otherwise the damage would also reach the snapshot.
                 yield connection
-                stored, actual = _read_checksums(connection)
+                snapshot = repair.take_snapshot(connection)
+                stored, actual = _read_checksums(connection, snapshot)
                 if stored != actual:
                     connection.execute("UPDATE device SET checksum = ?", [actual])
                 connection.execute("COMMIT")
                 if durable:
-                    with suppress(OSError, sqlite3.Error):  # The commit has already succeeded.
-                        repair.write_snapshot(self._file, connection)
+                    with suppress(OSError):  # The commit has already succeeded.
+                        repair.write_snapshot(self._snapshot_file, snapshot)
             finally:
                 connection.rollback()
 
@@ -236,7 +240,7 @@ class Store:
     def spare_bytes(self, reserve_bytes: int = RESERVE_BYTES) -> float:
         """Free disk space beyond the reserve. Infinite if the file system reports no size."""
         with suppress(OSError):
-            total, free = system.disk_bytes(self._file.parent)
+            total, free = system.disk_bytes(self._folder)
             if total:
                 return free - min(reserve_bytes, total // 4)
         return math.inf
@@ -327,7 +331,7 @@ class Store:
                 raise HomeUnusable(f"{self._file} is not a device database", "Move it away.")
             problem = f"{self._file} belongs to another release of postseal (version {version}, not {VERSION})"
             raise HomeUnusable(problem, "Use that release, or another home.")
-        if snapshot is not None and _is_behind(self._connection, snapshot):
+        if snapshot is not None and _contradicts(self._connection, snapshot):
             raise Damaged
         self._wal_inode, self._wal_index_inode = _inode(self._wal), _inode(self._wal_index)
         return self._connection
@@ -425,30 +429,32 @@ def _inode(file: Path) -> Inode:
     return stat.st_dev, stat.st_ino
 
 
-def _is_behind(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
-    """Whether the database lacks sequences that were assigned. SQLite silently ignores a damaged WAL."""
+def _contradicts(database: sqlite3.Connection, snapshot: repair.Snapshot) -> bool:
+    """Whether the database lacks assigned sequences, or is far ahead. SQLite silently ignores a damaged WAL."""
     names = [(row["tenant"], row["device"]) for row in snapshot["device"]]
     if (stored := database.execute("SELECT tenant, device FROM device").fetchall()) != names:
         return not stored
     next_sequences = dict(database.execute("SELECT project, CAST(ifnull(next, 0) AS integer) FROM streams").fetchall())
-    return any(row["next"] > next_sequences.get(row["project"], 0) for row in snapshot["streams"])
+    return any(
+        row["next"] > next_sequences.get(row["project"], 0) or not repair.is_next_plausible(database, row)
+        for row in snapshot["streams"]
+    )
 
 
-def _read_checksums(database: sqlite3.Connection) -> tuple[int, int]:
+def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> tuple[int, int]:
     """Return the stored and the actual checksum of the identity and the projects.
 
     SQLite cannot detect a damaged value. Counters contribute only their type, so that a send writes no extra page.
     """
-    device, streams = database.execute("SELECT * FROM device"), database.execute("SELECT * FROM streams")
-    *identity, stored = device.fetchone() or [0]
+    *identity, stored = next((row.values() for row in snapshot["device"]), [0])
+    streams = (row.values() for row in snapshot["streams"])
     projects = [(project, is_open, [type(n) is int for n in counters]) for project, *counters, _, is_open in streams]
     index = database.execute("SELECT project, rowid FROM streams ORDER BY project").fetchall()
-    names = [column[0] for column in device.description + streams.description]
-    return stored, zlib.crc32(ascii([names, identity, projects, index]).encode())
+    return stored, zlib.crc32(msgspec.msgpack.encode([identity, projects, index]))
 
 
 def _verify_checksum(database: sqlite3.Connection) -> None:
-    stored, actual = _read_checksums(database)
+    stored, actual = _read_checksums(database, repair.take_snapshot(database))
     if stored not in (0, actual):
         raise Damaged
 
