@@ -178,7 +178,7 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
 
 def test_a_handler_that_hangs_is_a_condition(device: Device):
     """The condition ends when the handler returns."""
-    with device._receiver._handling(lease_s=0.01):
+    with device._home.lock("receiving"), device._receiver._handling(lease_s=0.01):
         until(lambda: problems(device) == {"handling": "handler_hangs"})
     assert problems(device) == {}
 

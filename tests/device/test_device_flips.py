@@ -19,12 +19,12 @@ def flip(home: Path, offset: int, bit: int) -> None:
     (home / "device.db").write_bytes(content)
 
 
-def require_working(device: Device, number: int) -> None:
+def require_working(plane: Plane, device: Device, number: int) -> None:
     device.status()
     send(device, number, idempotency_key=str(number))
     report, status = device.sync(retry_for_s=30), device.status()
     assert (report.pending, report.blocked) == (0, {})
-    assert status.streams[0].contiguous == status.streams[0].next - 1
+    assert plane.cursor("sensor") == (status.streams[0].next - 1,) * 2
     assert status.rejected == len(device.outbox.entries("rejected"))
     assert {condition.code for condition in status.conditions} <= {"database_repaired", "events_rejected"}
 
@@ -34,6 +34,7 @@ def require_working(device: Device, number: int) -> None:
     [
         pytest.param(18, 4, id="write version"),
         pytest.param(63, 4, id="user version"),
+        pytest.param(PAGE + 8, 1, id="pointer to the identity"),
         pytest.param(8 * PAGE - 12, 0, id="index of pending events"),
     ],
 )
@@ -41,7 +42,7 @@ def test_a_flip_outside_the_events_loses_nothing(plane: Plane, home: Path, opene
     with Device(home) as device:
         send(device, 1, 2)
     flip(home, offset, bit)
-    require_working(opened(home), 3)
+    require_working(plane, opened(home), 3)
     assert plane.numbers("sensor") == [1, 2, 3]
 
 
@@ -51,7 +52,7 @@ def test_a_flipped_counter_is_repaired(plane: Plane, home: Path, opened: Opened,
         send(device, 1)
     with closing(sqlite3.connect(home / "device.db")) as database, database:
         database.execute(f"UPDATE streams SET {counter} = {counter} + 1024")  # noqa: S608 - constants
-    require_working(opened(home), 2)
+    require_working(plane, opened(home), 2)
     assert plane.numbers("sensor") == [1, 2]
 
 
@@ -74,7 +75,7 @@ def test_a_device_survives_ten_random_flips(plane: Plane, home: Path, seed: int,
         print(f"bit {bit} of byte {offset % PAGE} in page {offset // PAGE}")
         flip(home, offset, bit)
         with Device(home) as device:
-            require_working(device, number + 2)
+            require_working(plane, device, number + 2)
             if device.status().conditions != before:  # The device has reported a repair or a rejection.
                 excused |= {number, number + 1}
     plane.deliver("sensor")

@@ -454,8 +454,10 @@ def _read_checksums(database: sqlite3.Connection, snapshot: repair.Snapshot) -> 
 
 
 def _verify_checksum(database: sqlite3.Connection) -> None:
-    stored, actual = _read_checksums(database, repair.take_snapshot(database))
-    if stored not in (0, actual):
+    snapshot = repair.take_snapshot(database)
+    stored, actual = _read_checksums(database, snapshot)
+    # SQLite completes a truncated record with defaults, so its checksum is also 0.
+    if stored not in (0, actual) or any(row["keyset_version"] is None for row in snapshot["device"]):
         raise Damaged
 
 
