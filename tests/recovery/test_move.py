@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import count
 from pathlib import Path
 from uuid import uuid4
 
@@ -148,20 +149,35 @@ async def test_an_interrupted_move_ends_in_exactly_one_cell(cells: Cells, *, abo
         assert rows_of(cells.target).keys() <= set(move.KEPT_TABLES)
 
 
-async def test_the_command_continues_after_it_is_killed_at_each_step(cells: Cells, tmp_path: Path) -> None:
+async def test_the_command_continues_after_it_is_killed_at_each_step(
+    cells: Cells, healthy: Healthy, tmp_path: Path
+) -> None:
+    """A neighbour sends events throughout, and none is refused."""
     before, file = rows_of(cells.source), tmp_path / "target.toml"
     values = {"database_url": cells.target.owner, "signing_keys_dir": cells.settings.signing_keys_dir}
     file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
     arguments = ["tenant", "move", "acme", "--to", str(file), "--database-url", cells.source.owner, "--json"]
 
-    def run(step: str) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run([sys.executable, "-c", KILLED, step, *arguments], capture_output=True, check=False)
+    neighbour, sequences = healthy.foreign, count(4)
 
-    for step in STEPS:
-        killed = run(step)
-        assert killed.returncode == -signal.SIGKILL, killed.stderr
-        assert cells.active() == ([cells.target] if step == "activated" else [])
-    assert json.loads(run("never").stdout) == {"tenant": "acme", "cell": 1}
+    async def run(step: str) -> subprocess.CompletedProcess[bytes]:
+        command = [sys.executable, "-c", KILLED, step, *arguments]
+        moving = asyncio.create_task(
+            asyncio.to_thread(lambda: subprocess.run(command, capture_output=True, check=False))
+        )
+        while not moving.done():
+            verdict = await service.inbox.receive(neighbour.inbound(neighbour.envelope(next(sequences))))
+            assert isinstance(verdict, Receipt)
+            await asyncio.wait([moving], timeout=0.05)
+        return moving.result()
+
+    await cells.stop_at("paused")  # Otherwise the service's background work could change the tenant's rows.
+    async with running_service(structs.replace(cells.settings, sync_burst=10**9), cells.source) as service:
+        for step in STEPS:
+            killed = await run(step)
+            assert killed.returncode == -signal.SIGKILL, killed.stderr
+            assert cells.active() == ([cells.target] if step == "activated" else [])
+        assert json.loads((await run("never")).stdout) == {"tenant": "acme", "cell": 1}
     assert cells.active() == [cells.target]
     assert rows_of(cells.target) == before
 
