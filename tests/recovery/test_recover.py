@@ -59,7 +59,7 @@ def test_expired_leases_are_released_without_costing_an_attempt(healthy: Healthy
     changed = {table for table in after if after[table] != before[table]} - {"timelines"}
     assert changed == {"queue", "attempts", "audit_events", "audit_events_id_seq"}
     tried = [row for row in after["attempts"] if row not in before["attempts"]]
-    assert sorted((*row[:4], row[-1]) for row in tried) == [(*place, 1, "lease_expired") for place in (five, six)]
+    assert sorted((*row[:4], row[-2]) for row in tried) == [(*place, 1, "lease_expired") for place in (five, six)]
     assert len(after["attempts"]) == len(before["attempts"]) + 2
     assert len(after["audit_events"]) == len(before["audit_events"]) + 1
     with as_owner(copy) as owner:

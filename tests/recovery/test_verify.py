@@ -441,7 +441,8 @@ async def _keep_delivering(access: Access, folder: Path, done: asyncio.Event) ->
                 await database.transact(lambda c, settles=settles: settle(c, "acme", settles), tenant=None)
 
 
-@pytest.mark.parametrize("times", [3, pytest.param(40, marks=pytest.mark.soak)])
+# The traffic during one check makes the next check longer, so the duration grows exponentially with `times`.
+@pytest.mark.parametrize("times", [3, pytest.param(12, marks=pytest.mark.soak)])
 def test_concurrent_traffic_causes_no_violations(access: Access, tmp_path: Path, times: int):
     devices = [enrol(access, f"device-{n}") for n in range(2)]
     signing_key(access, tmp_path)
