@@ -33,7 +33,7 @@ demo: $(VENV)/.server ## start everything and send real signed envelopes (ARGS=-
 	@$(BIN)/postseal demo $(ARGS)
 
 test: $(VENV)/.dev ## run the tests, except the long ones
-	$(BIN)/pytest -n $(WORKERS) -m "not soak" $(ARGS)
+	$(BIN)/pytest -n $(WORKERS) --max-worker-restart 0 -m "not soak" $(ARGS)
 
 soak: $(VENV)/.dev ## run the long tests
 	$(BIN)/pytest -m soak --timeout 3600 $(ARGS)

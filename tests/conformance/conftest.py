@@ -17,8 +17,3 @@ def world(run_folder: Path) -> Iterator[World]:
     program = Program(folder / "home")
     with program.serve() as address:
         yield populated(program, address)
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Allow for the setup of `world`, which counts against the first test and takes minutes on a busy machine."""
-    item.add_marker(pytest.mark.timeout(300))

@@ -57,7 +57,6 @@ def post(address: str, credential: str) -> dict[str, str]:
         return json.load(answer)
 
 
-@pytest.mark.timeout(120)
 def test_the_example_uses_its_custom_verifier_keys_scheduler_and_sender(access: Access, tmp_path: Path):
     url = "https://broker.internal/orders"
     orders, closed = new_destination(access, url=url), new_destination(access, tenant="globex", url=url)

@@ -28,7 +28,6 @@ def typed(access: Access, tmp_path: Path) -> Iterator[Typed]:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(240)
 def test_the_walkthrough_prints_the_documented_output(typed: Typed, tmp_path: Path):
     """Ids, times and column widths are ignored."""
     printed: list[tuple[str, str]] = []

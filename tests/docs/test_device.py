@@ -58,7 +58,6 @@ def typed(folder: Path) -> Iterator[Typed]:
         yield typed
 
 
-@pytest.mark.timeout(300)
 def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path):
     """Events sent while the service is stopped arrive once and in order."""
     for number, (kind, block) in enumerate(BLOCKS):

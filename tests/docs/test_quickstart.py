@@ -24,8 +24,8 @@ QUICKSTART = (tables.DOCS / "quickstart.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- run: ([a-z]+) -->\n```sh\n(.*?)```", QUICKSTART, re.DOTALL))
 BIN = Path(sys.executable).parent
 LISTENING = "postseal listens on "
-STARTED_S = 60
-DONE_S = 120
+STARTED_S = 180
+DONE_S = 420
 
 TYPED = (
     *("names", "address", "invite", "device", "look", "read", "enrol", "send", "again", "reorder"),

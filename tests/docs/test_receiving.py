@@ -151,7 +151,6 @@ def ask(url: str, credential: str, document: object = None, **headers: str) -> A
         return json.load(answer)
 
 
-@pytest.mark.timeout(120)
 def test_the_puller_claims_verifies_and_settles(access: Access, tmp_path: Path):
     """It uses the service's published keys. Rejected deliveries become dead letters."""
     device = enrol(access)

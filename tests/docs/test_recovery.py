@@ -61,14 +61,12 @@ def walk(typed: Typed, blocks: list[tuple[str, str]], folder: Path) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 def test_a_lost_server_is_restored_from_backup(typed: Typed, folder: Path):
     assert len(LOST_SERVER) > 5
     walk(typed, LOST_SERVER, folder)
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 def test_point_in_time_recovery_undoes_a_mistake(typed: Typed, folder: Path):
     """Uses streamed WAL with full and incremental backups."""
     assert len(BLOCKS) > len(LOST_SERVER)
