@@ -114,7 +114,7 @@ CANNOT: dict[Part, list[str]] = {
         "TRUNCATE audit_events",
         "INSERT INTO platform_audit_events (action, correlation_id) VALUES ('x', gen_random_uuid())",
         "SELECT FROM credentials",
-        "SELECT FROM devices",
+        "SELECT account FROM devices",  # Broadcasts read only which projects a device has left.
         "SELECT FROM keys",
         "UPDATE streams SET contiguous = 0",
         "INSERT INTO identities (tenant) VALUES ('acme')",
