@@ -60,8 +60,10 @@ def die_after(steps: int) -> None:
     """Kill this process after the given number of steps."""
     left = steps
 
-    def step(_statement: str = "") -> None:
+    def step(statement: str = "") -> None:
         nonlocal left
+        if statement.startswith("SELECT"):  # A read changes nothing, so a kill at the next step is equivalent.
+            return
         left -= 1
         if left == 0:
             os.kill(os.getpid(), signal.SIGKILL)
