@@ -79,7 +79,14 @@ async def test_enqueue_writes_envelope_queue_row_and_audit_event(
     made = await enqueued(outbox, request)
     [row] = require_whole(destination, public_key)
     assert made == Enqueued(
-        request.delivery, DESTINATION, request.idempotency_key, 1, row.event_identity, State.PENDING, new=True
+        request.delivery,
+        DESTINATION,
+        request.idempotency_key,
+        1,
+        row.event_identity,
+        State.PENDING,
+        new=True,
+        needs_worker=True,
     )
     assert row.event["data"] == request.data
     assert abs(row.event["issuedAtMs"] - before_ms) < 60_000

@@ -123,6 +123,8 @@ class Enqueued(Struct, frozen=True):
     event_identity: bytes
     state: State
     new: bool
+    needs_worker: bool = False
+    """True for a new delivery to a push destination."""
 
 
 class NotEnqueued(Struct, frozen=True):
@@ -540,9 +542,12 @@ class _Batch:
 
 
 def _result(row: DeliveryRow | Existing, destination: str, key: str) -> Enqueued:
-    is_new = isinstance(row, DeliveryRow)
-    state = State.PENDING if is_new else row.state
-    return Enqueued(row.delivery, destination, key, row.sequence, row.event_identity, state, is_new)
+    if isinstance(row, Existing):
+        return Enqueued(row.delivery, destination, key, row.sequence, row.event_identity, row.state, new=False)
+    is_push = row.mode == "push"
+    return Enqueued(
+        row.delivery, destination, key, row.sequence, row.event_identity, State.PENDING, new=True, needs_worker=is_push
+    )
 
 
 def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str | None:

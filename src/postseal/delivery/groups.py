@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 from postseal.database.pool import POOL_WAIT_S
 from postseal.errors import Unavailable
 
-GROUP_ITEMS: Final = 200
+GROUP_ITEMS: Final = 400
 """A group of this size takes no further submission. This bounds how long its destinations are locked."""
 MAX_GROUPS: Final = 2
 """Concurrent groups per tenant. The process signs one group while the database inserts the other."""

@@ -19,6 +19,7 @@ from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceLis
 from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentCommand
 from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
 from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
+from postseal.delivery.groups import GROUP_ITEMS, MAX_GROUPS
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
@@ -51,6 +52,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_
 DATA_EXPANSION = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
 MAX_BATCH_BYTES = 1024 * 1024
+SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
 DEVICES_PER_PERMIT = 10
@@ -152,6 +154,8 @@ class SenderEndpoints:
         self._refusals = refusals
         # Decoded data can take thirty times the memory of its JSON, so a batch waits before it is decoded.
         self._batches = Shares(POOL_SIZE // TENANT_SHARES, wait_s=POOL_WAIT_S)
+        # Small batches need little memory, so enough of them may proceed to fill the commit groups.
+        self._small_batches = Shares(MAX_GROUPS * GROUP_ITEMS // MAX_ENQUEUED, wait_s=POOL_WAIT_S)
 
     def routes(self, router: Router) -> list[Route]:
         """Return the routes."""
@@ -302,7 +306,8 @@ class SenderEndpoints:
         caller = request.caller
         valid: dict[int, DeliveryRequest] = {}
         refusals: dict[int, Refusal] = {}
-        async with self._batches.permit(caller.tenant):
+        is_small = sum(len(item.data) for item in items) <= SMALL_BATCH_BYTES
+        async with (self._small_batches if is_small else self._batches).permit(caller.tenant):
             time_slice = TimeSlice(caller.tenant)
             await time_slice.begin()
             for index, item in enumerate(items):

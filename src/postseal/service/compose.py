@@ -93,7 +93,7 @@ async def running_service(
 ) -> AsyncGenerator[Service]:
     """Run the components that accept envelopes and delivery requests. Queued envelopes are committed on exit.
 
-    Pushes need a worker, in any process. `on_enqueue` is called after new deliveries commit, to wake a local worker.
+    Pushes need a worker, in any process. `on_enqueue` is called after new pushes commit, to wake a local worker.
     """
     clock, metrics, outcomes = time.monotonic, Metrics(), Outcomes()
     sync_rate = Rate(settings.sync_permits_per_s, settings.sync_burst)
@@ -105,10 +105,10 @@ async def running_service(
     pulling = PullQueue(delivery, sync_rate, lease_s=settings.lease_s, max_waiting=settings.max_waiting_reads)
 
     def on_commit(tenant: str, new: Sequence[Enqueued]) -> None:
-        if new:
+        if any(each.needs_worker for each in new):
             on_enqueue()
-        for each in new:
-            pulling.wake(tenant, each.destination)
+        for destination in {each.destination for each in new}:
+            pulling.wake(tenant, destination)
 
     outbox = replace(outbox_of(settings, delivery, signing_keys), on_commit=on_commit, has_space=access.accepting)
 
