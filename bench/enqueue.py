@@ -18,6 +18,7 @@ from postseal.wire.identity import generate_credential
 DEVICES = 10_000
 CALLERS = 64
 SECONDS = 5
+ROUNDS = 5
 PATH = "/v1/projects/main"
 COMMAND = {"kind": "proposal-decision", "data": {"proposalId": str(uuid4()), "revision": 1, "decision": "accepted"}}
 
@@ -93,17 +94,20 @@ def broadcast(target: Site, headers: dict[str, str]) -> dict[str, float]:
 
 
 def main() -> None:
-    """Print and publish the figures."""
+    """Print and publish the median round of each load."""
     firsts = range(0, BATCH_CONNECTIONS * BATCH, BATCH)
     with workspace() as folder, site(folder, "enqueue", {}) as target:
         headers = set_up(target)
-        results = {
-            "command": "make bench-enqueue",
-            "broadcast": broadcast(target, headers),
-            "single": enqueue(target, headers, [[caller] for caller in range(CALLERS)], 400),
-            "batch": enqueue(target, headers, [[first] * BATCH for first in firsts], 60),
-            "batch_to_100_devices": enqueue(target, headers, [[*range(first, first + BATCH)] for first in firsts], 60),
+        results: dict[str, Any] = {"command": "make bench-enqueue", "broadcast": broadcast(target, headers)}
+        loads = {
+            "single": ([[caller] for caller in range(CALLERS)], 400),
+            "batch": ([[first] * BATCH for first in firsts], 60),
+            "batch_to_100_devices": ([[*range(first, first + BATCH)] for first in firsts], 60),
         }
+        rounds = [{name: enqueue(target, headers, *load) for name, load in loads.items()} for _ in range(ROUNDS)]
+    for name in loads:
+        ranked = sorted((each[name] for each in rounds), key=lambda measured: measured["rate"])
+        results[name] = ranked[ROUNDS // 2] | {"rates": [each[name]["rate"] for each in rounds]}
     publish("enqueue", results)
 
 
