@@ -161,6 +161,7 @@ def operator_outbox(operator: Operator) -> Outbox:
 
 def _stored(enqueued: Enqueued) -> StoredDelivery:
     fields = msgspec.structs.asdict(enqueued)
+    del fields["needs_worker"]
     fields.update(delivery=str(enqueued.delivery), event_identity=enqueued.event_identity.hex())
     return StoredDelivery(**fields)
 
