@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
-from typing import Any, Final, LiteralString
+from typing import Any, Final
 from uuid import UUID
 from weakref import WeakValueDictionary
 
@@ -21,6 +21,7 @@ from msgspec import Struct, field
 from psycopg.errors import LockNotAvailable
 
 from postseal import tracing
+from postseal.database.exchange import Statement, exchange
 from postseal.database.pool import Database
 from postseal.database.transaction import Connection
 from postseal.delivery import broadcast_queue
@@ -73,7 +74,7 @@ MAX_SIGNED_BYTES: Final = 8 * 1024 * 1024
 """A transaction starts no signature after this many bytes of payloads."""
 GROUP_BUDGET_S: Final = 1.0
 """The signing budget of a transaction that other callers wait for."""
-SET_GROUP_LOCK_TIMEOUT: LiteralString = "SET LOCAL lock_timeout = '500ms'"
+SET_GROUP_LOCK_TIMEOUT: Final = Statement("SET LOCAL lock_timeout = '500ms'")()
 
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
 _NO_DEVICE = "the project has no such device: see `postseal device list`"
@@ -205,7 +206,7 @@ class Outbox:
         """Commit the requests of many callers. None tells a caller to continue in a transaction of its own."""
 
         async def enqueue(connection: Connection) -> list[Enqueued | NotEnqueued]:
-            await connection.execute(SET_GROUP_LOCK_TIMEOUT)
+            await exchange(connection, [SET_GROUP_LOCK_TIMEOUT])
             try:
                 return await self.enqueue_in(connection, tenant, items, budget_s=GROUP_BUDGET_S)
             except LockNotAvailable:
