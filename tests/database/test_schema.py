@@ -31,7 +31,9 @@ SELECT indexdef FROM pg_indexes WHERE schemaname = 'postseal' ORDER BY indexname
 """
 OTHERS = """
 SELECT format('%s %s%s', CASE relkind WHEN 'r' THEN 'table' WHEN 'S' THEN 'sequence' ELSE relkind::text END,
-              relname, ' with ' || array_to_string(reloptions, ', '))
+              relname,
+              -- The TOAST target depends on whether the server has lz4.
+              ' with ' || nullif(array_to_string(array_remove(reloptions, 'toast_tuple_target=8160'), ', '), ''))
 FROM pg_class WHERE relnamespace = 'postseal'::regnamespace AND relkind NOT IN ('i', 'I', 't') ORDER BY 1
 """
 ROUTINES = """

@@ -430,7 +430,8 @@ ALTER TABLE payloads ALTER payload SET STORAGE MAIN, ALTER signature SET STORAGE
 DO $$ BEGIN
     ALTER TABLE payloads ALTER payload SET COMPRESSION lz4;
 EXCEPTION WHEN feature_not_supported THEN
-    ALTER TABLE payloads ALTER payload SET STORAGE EXTERNAL;  -- The default compression is too slow for ingest.
+    -- The default compression is too slow for ingest, so a payload that fits a page stays in its row uncompressed.
+    ALTER TABLE payloads ALTER payload SET STORAGE EXTERNAL, SET (toast_tuple_target = 8160);
 END $$;
 -- By tenant, so that the sweep can skip a tenant under legal hold without reading its expired rows.
 CREATE INDEX payloads_by_tenant_and_expiry ON payloads (tenant, expires_at) WHERE expires_at IS NOT NULL;
