@@ -488,7 +488,9 @@ CREATE TABLE destinations (
     tenant          text COLLATE "C" NOT NULL,
     stream          bigint NOT NULL DEFAULT nextval('stream_ids'),
     project         text COLLATE "C" NOT NULL,
-    destination     text COLLATE "C" NOT NULL CHECK (destination ~ '^[a-z0-9][a-z0-9._-]{0,62}$'),
+    -- Every enqueue updates the row and repeats this check. A counted repetition in the pattern would be much slower.
+    destination     text COLLATE "C" NOT NULL
+                    CHECK (destination ~ '^[a-z0-9][a-z0-9._-]*$' AND length(destination) <= 63),
     mode            text NOT NULL CHECK (mode IN ('push', 'pull')),
     url             text CHECK (length(url) <= 2048),
     max_pending     bigint NOT NULL CHECK (max_pending > 0),
