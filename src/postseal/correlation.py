@@ -3,13 +3,14 @@
 import os
 import time
 
+_RANDOM_MASK = 0x0FFF_3FFF_FFFF_FFFF_FFFF
+_VERSION_AND_VARIANT = 0x7000_8000_0000_0000_0000
+
 
 def new_correlation_id() -> bytes:
     """Return a new UUID version 7 (RFC 9562) as 16 bytes: 48 bits of milliseconds and 74 random bits."""
-    raw = bytearray(max(time.time_ns() // 1_000_000, 0).to_bytes(6) + os.urandom(10))
-    raw[6] = raw[6] & 0x0F | 0x70  # the version
-    raw[8] = raw[8] & 0x3F | 0x80  # the variant
-    return bytes(raw)
+    now_ms, random_bits = time.time_ns() // 1_000_000, int.from_bytes(os.urandom(10)) & _RANDOM_MASK
+    return (max(now_ms, 0) << 80 | _VERSION_AND_VARIANT | random_bits).to_bytes(16)
 
 
 def text(correlation_id: bytes) -> str:

@@ -290,9 +290,19 @@ def _read_path(request: Request) -> dict[str, str]:
 
 
 def _read_query(request: Request, schema: type[Q]) -> Q:
-    parameters = QueryParams(request.scope["query_string"])
+    text = request.scope["query_string"]
+    return _parse_query(text, schema, is_post=request.scope["method"] == "POST") if text else _empty_query(schema)
+
+
+@cache
+def _empty_query(schema: type[Q]) -> Q:
+    return _parse_query(b"", schema, is_post=False)
+
+
+def _parse_query(text: bytes, schema: type[Q], *, is_post: bool) -> Q:
+    parameters = QueryParams(text)
     # Ignoring a misplaced filter would widen a bulk change.
-    if request.scope["method"] == "POST" and parameters.keys() - set(schema.__struct_encode_fields__):
+    if is_post and parameters.keys() - set(schema.__struct_encode_fields__):
         raise Refused(Reason.REQUEST_INVALID, "unknown query parameter: see /docs for the parameters of this request")
     values = _single_values(schema, parameters.getlist)
     if "" in values.values():  # An empty filter or cursor is the same as none, unless it is a number.
