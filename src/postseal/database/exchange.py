@@ -39,8 +39,8 @@ class Statement:
         self.parameters = tuple(names)
         self.name = b"ps_" + sha256(self.sql).hexdigest()[:16].encode()
 
-    def __call__(self, **parameters: bytes) -> "Call":
-        """Bind a packed value to each parameter."""
+    def __call__(self, **parameters: bytes | None) -> "Call":
+        """Bind a packed value or NULL to each parameter."""
         return Call(self, parameters)
 
 
@@ -49,7 +49,7 @@ class Call:
     """A statement and its parameters, in PostgreSQL's binary form."""
 
     statement: Statement
-    parameters: Mapping[str, bytes] = field(repr=False)
+    parameters: Mapping[str, bytes | None] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)

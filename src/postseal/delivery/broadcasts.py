@@ -16,7 +16,7 @@ from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_data
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
-from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_hash
+from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.operation import (
@@ -105,9 +105,10 @@ async def accept(
     outbox.require_space()
     names, key, broadcast = sorted(set(devices or ())), request.idempotency_key, str(new_id())
     try:
-        content_hash = hashlib.sha256(check_and_hash(request) + " ".join(names).encode()).digest()
+        _, data_hash = check_and_encode(request)
     except ValueError as error:
         raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
+    content_hash = hashlib.sha256(data_hash + " ".join(names).encode()).digest()
     values = {
         "tenant": tenant,
         "project": project,

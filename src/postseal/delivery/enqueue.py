@@ -21,9 +21,8 @@ from msgspec import Struct, field
 from psycopg.errors import LockNotAvailable
 
 from postseal import tracing
-from postseal.database.exchange import Statement, exchange
 from postseal.database.pool import Database
-from postseal.database.transaction import Connection
+from postseal.database.transaction import LOCK_TIMEOUT, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.groups import Groups
 from postseal.delivery.queue import find_replaceable
@@ -55,7 +54,7 @@ from postseal.wire.payload import (
     PROTOCOL,
     SCHEMA_VERSION,
     Claims,
-    CustomPayload,
+    EncodedPayload,
     Identities,
     Kind,
     Kinds,
@@ -74,7 +73,7 @@ MAX_SIGNED_BYTES: Final = 8 * 1024 * 1024
 """A transaction starts no signature after this many bytes of payloads."""
 GROUP_BUDGET_S: Final = 1.0
 """The signing budget of a transaction that other callers wait for."""
-SET_GROUP_LOCK_TIMEOUT: Final = Statement("SET LOCAL lock_timeout = '500ms'")()
+GROUP_LOCK_TIMEOUT: Final = "500ms"
 
 _NO_DESTINATION = "the project has no such destination: see `postseal destination list`"
 _NO_DEVICE = "the project has no such device: see `postseal device list`"
@@ -206,9 +205,8 @@ class Outbox:
         """Commit the requests of many callers. None tells a caller to continue in a transaction of its own."""
 
         async def enqueue(connection: Connection) -> list[Enqueued | NotEnqueued]:
-            await exchange(connection, [SET_GROUP_LOCK_TIMEOUT])
             try:
-                return await self.enqueue_in(connection, tenant, items, budget_s=GROUP_BUDGET_S)
+                return await self.enqueue_in(connection, tenant, items, GROUP_BUDGET_S, GROUP_LOCK_TIMEOUT)
             except LockNotAvailable:
                 raise _GroupBlocked from None
 
@@ -225,19 +223,29 @@ class Outbox:
         self.on_commit(tenant, [result for result in results if isinstance(result, Enqueued) and result.new])
 
     async def enqueue_in(
-        self, connection: Connection, tenant: str, items: Sequence[Item], *, budget_s: float = SIGNING_BUDGET_S
+        self,
+        connection: Connection,
+        tenant: str,
+        items: Sequence[Item],
+        budget_s: float = SIGNING_BUDGET_S,
+        lock_timeout: str = LOCK_TIMEOUT,
     ) -> list[Enqueued | NotEnqueued]:
         """Enqueue items in the caller's transaction. Does not call `on_commit`."""
         names = {(project, request.destination) for project, _, request in items if ID.fullmatch(request.destination)}
-        batch = await self._begin(connection, tenant, names, budget_s)
+        batch = await self._begin(connection, tenant, names, budget_s, lock_timeout)
         batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind") for _, _, request in items])
         return await batch.enqueue(connection, items)
 
     async def _begin(
-        self, connection: Connection, tenant: str, names: Collection[tuple[str, str]], budget_s: float
+        self,
+        connection: Connection,
+        tenant: str,
+        names: Collection[tuple[str, str]],
+        budget_s: float,
+        lock_timeout: str = LOCK_TIMEOUT,
     ) -> "_Batch":
         """Lock destinations and enqueue the broadcasts that wait for them."""
-        locked = await lock_destinations(connection, tenant, names)
+        locked = await lock_destinations(connection, tenant, names, lock_timeout)
         batch = _Batch(self, tenant, self.kinds, locked, Found({}, {}, {}), time.monotonic() + budget_s, rows=[])
         if locked.has_broadcasts:
             await batch.enqueue_broadcasts(connection)
@@ -442,7 +450,7 @@ class _Batch:
         if (destination.stream, key) not in self.found.by_key and (deferred := self._defer(delivery)):
             return deferred  # Before hashing, which is slow for large data.
         try:
-            content_hash = check_and_hash(request)
+            data, content_hash = check_and_encode(request)
         except ValueError as error:
             return NotEnqueued(delivery, EnqueueCode.PAYLOAD_INVALID, str(error))
         if existing := self.found.by_key.get((destination.stream, key)):
@@ -455,7 +463,7 @@ class _Batch:
         if destination.is_retired:
             return NotEnqueued(delivery, EnqueueCode.DESTINATION_UNKNOWN, _RETIRED)
 
-        event = CustomPayload(  # `encode_payload` also accepts a built-in kind in this form
+        event = EncodedPayload(
             protocol=PROTOCOL,
             schema_version=SCHEMA_VERSION,
             route=Route(tenant=self.tenant, project=project, producer=PRODUCER, audience=request.destination),
@@ -463,7 +471,7 @@ class _Batch:
             idempotency_key=key,
             sequence=destination.highest + 1,
             issued_at_ms=self.locked.now_ms,
-            data=request.data,
+            data=msgspec.Raw(data),
         )
         try:
             payload = encode_payload(event, self.kinds, self.outbox.max_payload_bytes)
@@ -559,14 +567,14 @@ def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str 
     return None
 
 
-def check_and_hash(request: DeliveryRequest) -> bytes:
-    """Return the hash that tells a repeated request from a reused key. Raises ValueError for an invalid request."""
+def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
+    """Return the data's canonical JSON and its hash, which tells a repeat from a reused key. Raises ValueError."""
     if not IDEMPOTENCY_KEY.fullmatch(request.idempotency_key):
         raise ValueError(f"an idempotency key has {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
     if problem := _check_options(request.attempt_limit, request.expires_at_ms):
         raise ValueError(problem)
-    content = {"destination": request.destination, "kind": request.data.get("kind"), "data": request.data}
-    return hashlib.sha256(canonical_json(content)).digest()
+    data = canonical_json(request.data)
+    return data, hashlib.sha256(data).digest()
 
 
 def _read_address(claims: Claims, tenant: str, project: str) -> tuple[str, Identities]:

@@ -13,7 +13,7 @@ from msgspec import Struct, convert, field
 from postseal.correlation import new_correlation_id
 from postseal.database import arrays
 from postseal.database.exchange import Statement, exchange
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import LOCK_TIMEOUT, SET_PLANS, Connection
 from postseal.delivery import broadcast_queue
 from postseal.delivery.failover import READ_TIMELINE, check_timeline, seen_positions, skip_lost
 from postseal.delivery.queue import expire_replaced
@@ -141,7 +141,7 @@ READ_CLOCK: LiteralString = "SELECT floor(extract(epoch FROM clock_timestamp()) 
 _LOCK_AND_READ = [
     Statement(text)
     for text in (
-        f"SELECT {SET_PLANS}",
+        f"SELECT set_config('lock_timeout', %(lock_timeout)s::text, true), {SET_PLANS}",
         LOCK_DESTINATIONS,
         READ_SETTLED,
         READ_CLOCK,
@@ -152,13 +152,16 @@ _LOCK_AND_READ = [
 ]
 
 
-async def lock_destinations(connection: Connection, tenant: str, names: Collection[tuple[str, str]]) -> Locked:
-    """Lock destinations by (project, name) in stream order, and set the planner options for the transaction.
+async def lock_destinations(
+    connection: Connection, tenant: str, names: Collection[tuple[str, str]], lock_timeout: str = LOCK_TIMEOUT
+) -> Locked:
+    """Lock destinations by (project, name) in stream order, and set the transaction's lock timeout and plans.
 
     After a restore or failover, a destination first skips the sequences that its receiver may have seen.
     """
     parameters = {
         "tenant": tenant.encode(),
+        "lock_timeout": lock_timeout.encode(),
         "tenants": arrays.repeated(tenant, len(names)),
         "projects": arrays.texts([project for project, _ in names]),
         "names": arrays.texts([name for _, name in names]),
@@ -205,7 +208,7 @@ FROM (
     FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS w (tenant, stream)
     CROSS JOIN LATERAL (
         SELECT * FROM deliveries v
-        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.event_id BETWEEN %(event)s AND %(event)s
+        WHERE v.tenant = w.tenant AND v.stream = w.stream AND v.event_id BETWEEN %(event)s::uuid AND %(event)s::uuid
         ORDER BY v.event_id LIMIT 1
     ) AS v WHERE %(event)s::uuid IS NOT NULL
     UNION ALL
@@ -222,6 +225,7 @@ LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
 LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
                            BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
 """.replace("{state}", STATE)
+_FIND_EXISTING = Statement(FIND_EXISTING)
 
 
 async def find_existing(
@@ -233,11 +237,11 @@ async def find_existing(
         "streams": arrays.int8s([lookup.stream for lookup in lookups]),
         "keys": arrays.texts([lookup.idempotency_key for lookup in lookups]),
         "deliveries": arrays.uuids([lookup.delivery.bytes for lookup in lookups]),
-        "event": event,
+        "event": event.bytes if event else None,
     }
-    cursor = await connection.execute(FIND_EXISTING, parameters, binary=True)
+    [result] = await exchange(connection, [_FIND_EXISTING(**parameters)])
     found = Found({}, {}, {})
-    for matched, stream, sequence, delivery, event_id, key, content_hash, identity, state in await cursor.fetchall():
+    for matched, stream, sequence, delivery, event_id, key, content_hash, identity, state in result.rows:
         existing = Existing(delivery, sequence, content_hash, identity, State(state))
         if matched == "key":
             found.by_key[stream, key] = existing
@@ -253,7 +257,7 @@ INSERT_DELIVERIES: LiteralString = """
 WITH inserted AS (
     INSERT INTO deliveries (tenant, stream, sequence, delivery, event_id, idempotency_key, content_hash,
                             event_identity, keyid, signed_at, expires_at, replace_key)
-    SELECT %(tenant)s, n.stream, n.sequence, n.delivery, n.event_id, n.idempotency_key, n.content_hash,
+    SELECT %(tenant)s::text, n.stream, n.sequence, n.delivery, n.event_id, n.idempotency_key, n.content_hash,
            n.event_identity, n.keyid, clock_timestamp(), n.expires_at, n.replace_key
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(delivery)s::uuid[], %(event_id)s::uuid[],
                 %(idempotency_key)s::text[], %(content_hash)s::bytea[], %(event_identity)s::bytea[],
@@ -262,18 +266,18 @@ WITH inserted AS (
                replace_key)
 ), stored AS (
     INSERT INTO payloads (tenant, stream, sequence, payload, signature, delivery, keyid, traceparent)
-    SELECT %(tenant)s, n.*
+    SELECT %(tenant)s::text, n.*
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(payload)s::bytea[], %(signature)s::bytea[],
                 %(delivery)s::uuid[], %(keyid)s::text[], %(traceparent)s::text[]) AS n
 ), queued AS (
     INSERT INTO queue (tenant, stream, sequence, mode, due_at, attempt_limit, expires_at)
-    SELECT %(tenant)s, n.stream, n.sequence, n.mode, least(clock_timestamp(), n.expires_at), n.attempt_limit,
+    SELECT %(tenant)s::text, n.stream, n.sequence, n.mode, least(clock_timestamp(), n.expires_at), n.attempt_limit,
            n.expires_at
     FROM unnest(%(stream)s::bigint[], %(sequence)s::bigint[], %(mode)s::text[], %(attempt_limit)s::bigint[],
                 %(expires_at)s::timestamptz[]) AS n (stream, sequence, mode, attempt_limit, expires_at)
 ), audited AS (
     INSERT INTO audit_events (tenant, project, account, action, outcome, event_identity, correlation_id)
-    SELECT %(tenant)s, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id
+    SELECT %(tenant)s::text, n.project, n.account, 'enqueue', 'accepted', n.event_identity, n.correlation_id
     FROM unnest(%(project)s::text[], %(account)s::text[], %(event_identity)s::bytea[], %(correlation_id)s::uuid[])
          AS n (project, account, event_identity, correlation_id)
 ), assigned AS MATERIALIZED (
@@ -292,12 +296,13 @@ UPDATE destinations d SET highest = n.highest
 FROM assigned n
 WHERE d.ctid = n.row_id AND n.lowest = d.highest + 1 AND n.highest = d.highest + n.number
 """
+_INSERT_DELIVERIES = Statement(INSERT_DELIVERIES)
 
 
 async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[DeliveryRow]) -> None:
     """Insert deliveries and their audit events. Raises Unavailable if a (locked) destination would get a gap."""
     parameters = {
-        "tenant": tenant,
+        "tenant": tenant.encode(),
         "tenants": arrays.repeated(tenant, len(rows)),
         "stream": arrays.int8s([row.stream for row in rows]),
         "sequence": arrays.int8s([row.sequence for row in rows]),
@@ -318,8 +323,8 @@ async def insert_deliveries(connection: Connection, tenant: str, rows: Sequence[
         "account": arrays.texts([row.account for row in rows]),
         "correlation_id": arrays.uuids([row.correlation_id.bytes for row in rows]),
     }
-    updated = (await connection.execute(INSERT_DELIVERIES, parameters)).rowcount
-    if updated != len({row.stream for row in rows}):
+    [result] = await exchange(connection, [_INSERT_DELIVERIES(**parameters)])
+    if result.tag != f"UPDATE {len({row.stream for row in rows})}":
         raise Unavailable("the new sequences do not follow the destination's highest sequence")
     if replacing := {(row.stream, row.sequence): row.replace_key for row in rows if row.replace_key}:
         await expire_replaced(connection, tenant, replacing)

@@ -211,6 +211,12 @@ class CustomPayload(_Event, frozen=True):
     data: dict[str, Any]
 
 
+class EncodedPayload(_Event, frozen=True):
+    """An event to encode whose `data`, of any kind, is already canonical JSON."""
+
+    data: msgspec.Raw
+
+
 # float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
 _PAYLOAD = msgspec.json.Decoder(Payload)
@@ -296,7 +302,7 @@ def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPa
 
 
 def encode_payload(
-    payload: Payload | CustomPayload | dict[str, Any], kinds: Kinds = NO_KINDS, max_bytes: int = MAX_PAYLOAD_BYTES
+    payload: _Event | dict[str, Any], kinds: Kinds = NO_KINDS, max_bytes: int = MAX_PAYLOAD_BYTES
 ) -> bytes:
     """Return the canonical bytes to sign. Raises ValueError if the payload is invalid or exceeds `max_bytes`."""
     raw = _encode(payload)
@@ -328,7 +334,7 @@ def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
     return opened
 
 
-def _encode(event: Payload | CustomPayload | dict[str, Any]) -> bytes:
+def _encode(event: _Event | dict[str, Any]) -> bytes:
     if isinstance(event, CustomPayload):  # `canonical_json` does not look inside a Struct.
         event = msgspec.structs.replace(event, data=msgspec.Raw(canonical_json(event.data)))
     elif isinstance(event, Payload) and isinstance(event.data, CommandResult):
