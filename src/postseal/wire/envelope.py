@@ -32,6 +32,10 @@ KEYID = re.compile("[A-Za-z0-9_-]{43}")
 _ENCODER = msgspec.json.Encoder(order="sorted")  # Unlike "deterministic", this also orders struct fields and tags.
 _PLAIN_EXPONENTS = range(-6, 21)  # RFC 8785 writes numbers from 1e-6 to below 1e21 without an exponent.
 _PLAIN_FROM = 1e-4  # msgspec agrees with the RFC on fractions from this size.
+_EXPONENT = re.compile(rb"e[-+]?[0-9]+[,\]}]")
+_WHOLE_OR_TINY = re.compile(rb"\.0(?:[,\]}]|000)")
+_DIGITS_AND_STARTS = bytes.maketrans(b"123456789:[-", b"000000000,,,")
+_LONG_INTEGER = b"," + b"0" * len(str(MAX_INTEGER))
 _JSON_WHITESPACE = b" \t\r\n"
 
 
@@ -168,6 +172,20 @@ def is_canonical(raw: bytes, value: object) -> bool:
         return canonical_json(value) == raw
     except ValueError:
         return False
+
+
+def encodes_plainly(raw: bytes, decoded: msgspec.Struct) -> bool:
+    """Return True if a scan proves that `raw`, from which `decoded` was read, is canonical. False proves nothing.
+
+    The scan excludes every form in which msgspec departs from the canonical one, so no value is visited in Python.
+    """
+    return (
+        raw.isascii()
+        and not _EXPONENT.search(raw)
+        and not _WHOLE_OR_TINY.search(raw)
+        and _LONG_INTEGER not in raw.translate(_DIGITS_AND_STARTS)
+        and _ENCODER.encode(decoded) == raw
+    )
 
 
 def _normalise(value: object) -> object:

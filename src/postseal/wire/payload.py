@@ -19,7 +19,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from postseal.errors import Reason, Refused, plain_rule
-from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json
+from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, canonical_json, encodes_plainly
 
 PROTOCOL: Final = "controlplane/v1"
 SCHEMA_VERSION: Final = 1
@@ -35,6 +35,8 @@ RESULT_CODE: Final = re.compile("[a-z0-9_]{1,40}")
 MAX_RESULT_TEXT: Final = 500
 MAX_VALUE_BYTES: Final = 16 * 1024
 MAX_VALUE_DEPTH: Final = 32
+
+_MANY_VALUES: Final = 50
 
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
@@ -343,6 +345,9 @@ def _encode(event: _Event | dict[str, Any]) -> bytes:
 
 
 def _is_canonical(payload: bytes, event: Payload | CustomPayload) -> bool:
+    # The scan costs time per byte and `_encode` per value, so the scan pays only for data with many values.
+    if isinstance(event, CustomPayload) and payload.count(b",") > _MANY_VALUES and encodes_plainly(payload, event):
+        return True
     try:
         return _encode(event) == payload
     except ValueError:
