@@ -28,6 +28,7 @@ from bench.rig import (
     BATCH_CONNECTIONS,
     HERE,
     LOG_KIND,
+    SERIES_KIND,
     TASK_STATUS,
     Device,
     Site,
@@ -86,25 +87,31 @@ def main() -> None:
 
 def compare_sizes(folder: Path, size_bytes: int, seconds: float, rounds: int, warm_up: float) -> dict[str, Any]:
     """Alternate small and large payloads. The ratios are the rate of the large over the rate of the small."""
-    kind = f"{LOG_KIND}{size_bytes}"
-    members = SCHEMA["properties"] | {"kind": {"const": kind}, "log": {"type": "string", "maxLength": size_bytes}}
+    kinds = {"text": f"{LOG_KIND}{size_bytes}", "numbers": f"{SERIES_KIND}{size_bytes}"}
+    members = SCHEMA["properties"] | {
+        "log": {"type": "string", "maxLength": size_bytes},
+        "series": {"type": "array", "maxItems": size_bytes, "items": {"type": "number"}},
+    }
     lines = min(BATCH, MAX_BATCH_BYTES // (2 * size_bytes))
     with site(folder, "home", {"sync_permits_per_s": 100_000}) as measured_site:
         with psycopg.connect(measured_site.access.owner) as owner:
-            schema = json.dumps(SCHEMA | {"properties": members})
-            owner.execute("INSERT INTO postseal.kinds VALUES ('bench', %s, %s, 'bench')", [kind, schema])
+            for kind in kinds.values():
+                schema = json.dumps(SCHEMA | {"properties": members | {"kind": {"const": kind}}})
+                owner.execute("INSERT INTO postseal.kinds VALUES ('bench', %s, %s, 'bench')", [kind, schema])
         bench = Bench(measured_site, enrolled(measured_site.access, [f"device-{n}" for n in range(CONNECTIONS)]))
         measurements = {
             "batch": bench.batches,
-            "large_batch": partial(bench.batches, kind=kind, lines=lines),
+            **{f"{name}_batch": partial(bench.batches, kind=kind, lines=lines) for name, kind in kinds.items()},
             "single": bench.singles,
-            "large_single": partial(bench.singles, kind=kind),
+            **{f"{name}_single": partial(bench.singles, kind=kind) for name, kind in kinds.items()},
         }
-        measurements["large_batch"](warm_up)
+        measurements["text_batch"](warm_up)
         measured = [{name: measure(seconds) for name, measure in measurements.items()} for _ in range(rounds)]
     found = {name: medians([each[name] for each in measured]) for name in measurements}
     ratios = {
-        f"{name}_ratio": round(found[f"large_{name}"]["rate"] / found[name]["rate"], 2) for name in ("batch", "single")
+        f"{name}_{requests}_ratio": round(found[f"{name}_{requests}"]["rate"] / found[requests]["rate"], 2)
+        for name in kinds
+        for requests in ("batch", "single")
     }
     return {"command": " ".join(["python -m bench.ingest", *sys.argv[1:]]), **ratios, **found}
 

@@ -37,6 +37,7 @@ from postseal.wire.identity import generate_credential
 
 HERE = Path(__file__).parent
 LOG_KIND = "bench.log-"
+SERIES_KIND = "bench.series-"
 TASK_STATUS = "task-status"
 BATCH = 100
 BATCH_CONNECTIONS = 16
@@ -263,9 +264,15 @@ def frame_requests(share: Share, lines: int) -> list[bytes]:
 def sign_envelope(device: Device, sequence: int, kind: str) -> bytes:
     """An envelope with the data of a task's status under the name `kind`, about 430 bytes of payload.
 
-    The kind LOG_KIND, followed by a number, adds a log excerpt that brings the payload to about that many bytes.
+    LOG_KIND or SERIES_KIND, followed by a number, brings the payload to about that many bytes of text or of numbers.
     """
-    log = {"log": log_excerpt(int(kind.removeprefix(LOG_KIND)) - 430)} if kind.startswith(LOG_KIND) else {}
+    filling: dict[str, object] = {}
+    if kind.startswith(LOG_KIND):
+        filling["log"] = log_excerpt(int(kind.removeprefix(LOG_KIND)) - 430)
+    elif kind.startswith(SERIES_KIND):
+        filling["series"] = [
+            (2000 + byte) / 100 for byte in os.urandom((int(kind.removeprefix(SERIES_KIND)) - 430) // 6)
+        ]
     payload = canonical_json(
         {
             "protocol": "controlplane/v1",
@@ -282,7 +289,7 @@ def sign_envelope(device: Device, sequence: int, kind: str) -> bytes:
                 "status": "succeeded",
                 "progress": 100,
                 "resultDigest": "sha256:" + os.urandom(32).hex(),
-                **log,
+                **filling,
             },
         }
     )

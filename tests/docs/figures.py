@@ -140,13 +140,12 @@ def payloads(found: Results) -> str:
     """Format the results of `make bench` with `--payload-bytes`."""
     lines = [
         f"`{found['command']}`:\n",
-        "| | small, per second | large | ratio | CPU per envelope |",
-        "|---|---|---|---|---|",
+        "| | small, per second | large, text | ratio | large, numbers | ratio |",
+        "|---|---|---|---|---|---|",
     ]
     for name, key in (("batches", "batch"), ("single requests", "single")):
-        small, large = found[key], found[f"large_{key}"]
-        cpu = " and ".join(f"{each['server_cpu_us'] + each['postgres_cpu_us']:.0f} µs" for each in (small, large))
-        lines.append(f"| {name} | {small['rate']:,.0f} | {large['rate']:,.0f} | {found[f'{key}_ratio']} | {cpu} |")
+        cells = [f"{found[each]['rate']:,.0f} | {found[f'{each}_ratio']}" for each in (f"text_{key}", f"numbers_{key}")]
+        lines.append(f"| {name} | {found[key]['rate']:,.0f} | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
