@@ -30,6 +30,7 @@ from postseal.service.worker import composed_worker
 
 DOCS = Path(__file__).parents[2] / "docs"
 DELIVERING, OPERATIONS = ((DOCS / name).read_text() for name in ("delivering.md", "operations.md"))
+STAGING = (DOCS.parent / "tests/docs/staging/delivering.md").read_text()
 NOT_FOR_A_PAGE = ("serve", "worker", "echo", "migrate", "envelope")
 """These commands start a process, or need the database's owner or the sender's private key."""
 FLAGS = {"--all", "--default", "--dry-run", "--once"}
@@ -130,7 +131,10 @@ def run_worker(site: ConsoleSite) -> None:
     site.portal.call(run_batch)
 
 
-@walk(*commands_between(DELIVERING, "## Why was it not delivered?", "### Failure codes"))
+@walk(
+    *commands_between(STAGING, "$ postseal tenant create", "$ postseal destination change"),
+    *commands_between(DELIVERING, "## Why was it not delivered?", "### Failure codes"),
+)
 def diagnose_a_webhook(mouse: Mouse, tenant: Tenant):
     """The receiver is the service's own API, which has no such path."""
     mouse.change(tenant.name, "New tenant", name="acme")

@@ -101,24 +101,6 @@ def parts(found: Results) -> str:
     )
 
 
-def outbox(found: Results) -> str:
-    """Format the results of `make bench-outbox`."""
-    ours = found["ours"]
-    names = ("enqueue_single", "enqueue_batch", "claim_settle")
-    everybody = {"postseal": ours, **found["peers"]}
-    return (
-        f"`{found['command']}`, {found['cpus']} cores, items per second:\n\n"
-        "| | enqueue, single | enqueue, batches of 100 | claim and settle |\n|---|---|---|---|\n"
-        + "".join(
-            f"| {name} {found['versions'][name]} | " + " | ".join(f"{each[key]:,}" for key in names) + " |\n"
-            for name, each in everybody.items()
-        )
-        + f"\nPushes to a local receiver reach {ours['http_rate']:,} deliveries per second.\n"
-        f"A claim takes {ours['claim_ms_empty']} ms in an empty queue and {ours['claim_ms_million']} ms with "
-        f"{found['pending']:,} pending deliveries.\n"
-    )
-
-
 def device(found: Results) -> str:
     """Format the results of `make bench-device`."""
     send, sync, month = found["send"], found["sync"], found["month"]
@@ -169,7 +151,6 @@ TABLES: Final[Mapping[str, Callable[[Results], str]]] = {
     "parts": parts,
     "large": large,
     "enqueue": enqueue,
-    "outbox": outbox,
     "sweep": sweep,
     "device": device,
 }

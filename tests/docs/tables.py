@@ -46,6 +46,8 @@ def _allowed(hint: Any) -> str:
     meta = _meta(hint)
     bounds = {"at least": meta.ge, "more than": meta.gt, "at most": meta.le}
     words = [f"{word} {bound}" for word, bound in bounds.items() if bound is not None]
+    if meta.ge is not None and meta.le is not None:
+        words = [f"{meta.ge} to {meta.le}"]
     if meta.pattern is not None:
         whole = meta.pattern.removeprefix("^").removesuffix(r"\Z")
         words.append("`" + whole.replace("|", r"\|") + "`")

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 import tables
 from programs import of_deployment, serving
-from typed import Typed, blocks_of, commands, shell
+from typed import Typed, blocks_of, commands, shell, staged
 
 from ports import free_port
 from postseal.database.access import Access
 from postseal.rules.delivery import Code, EnqueueCode
 
 PAGE = (tables.DOCS / "delivering.md").read_text()
-BLOCKS = blocks_of(PAGE)
+BLOCKS = blocks_of(staged(PAGE, "delivering.md"))
 
 
 @pytest.fixture
@@ -49,4 +49,4 @@ def test_every_code_is_documented():
 
 
 def test_every_block_is_run():
-    assert PAGE.count("```console") == len(BLOCKS)
+    assert PAGE.count("```console") == len(blocks_of(PAGE))

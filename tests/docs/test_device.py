@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import tables
 from programs import BIN, program
-from typed import Typed, commands, shell
+from typed import Typed, commands, shell, staged
 
 from ports import free_port
 from postseal.cli.own_device import parser
@@ -20,7 +20,7 @@ from until import until
 
 PAGE = (tables.DOCS / "device.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(
-    r"<!-- (run|beside|stopped|ended) -->\n```console\n(.*?)```", PAGE, re.DOTALL
+    r"<!-- (run|beside|stopped|ended) -->\n```console\n(.*?)```", staged(PAGE, "device.md"), re.DOTALL
 )
 PROGRAMS = re.findall(r"<!-- part: ([a-z]+\.py) -->", PAGE)
 WAIT_FOR_TEST = 'while not os.path.exists("stopped" if progress < 20 else "ended"): time.sleep(0.02)'
@@ -82,7 +82,8 @@ def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path
 
 
 def test_every_block_is_run():
-    assert PAGE.count("```console") == len(BLOCKS)
+    assert staged(PAGE, "device.md").count("```console") == len(BLOCKS)
+    assert PAGE.count("```console") == PAGE.count(" -->\n```console")
     assert PAGE.count("```python") == len(PROGRAMS)
     assert all(f"$ python {name}" in PAGE for name in PROGRAMS)
     assert "```sh" not in PAGE

@@ -1,4 +1,4 @@
-"""The table of docs/operations.md names every event that the code logs, and no other."""
+"""The table of docs/monitoring.md names every event that the code logs, and no other."""
 
 import ast
 import re
@@ -11,7 +11,7 @@ LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
 
 def test_the_table_lists_exactly_the_logged_events() -> None:
-    _, _, behind = (tables.DOCS / "operations.md").read_text().partition("| `event` | Meaning |\n|---|---|\n")
+    _, _, behind = (tables.DOCS / "monitoring.md").read_text().partition("| `event` | Meaning |\n|---|---|\n")
     rows, _, _ = behind.partition("\n\n")
     named = [name for row in rows.splitlines() for name in re.findall("`([^`]+)`", row.split(" | ")[0])]
     # The clients log sentences for their applications, not event names.

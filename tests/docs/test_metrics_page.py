@@ -46,7 +46,7 @@ def test_tables_match_the_code():
     assert metrics_table() in PAGE
     assert labels_table() in PAGE
     known = {name.removesuffix("_total") for name, _, _ in families()}
-    named = set(re.findall(r"postseal_[a-z_]+", PAGE))
+    named = set(re.findall(r"postseal_[a-z_]+", PAGE + (tables.DOCS / "monitoring.md").read_text()))
     assert {re.sub("_(total|bucket)$", "", name) for name in named} == known
 
 

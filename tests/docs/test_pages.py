@@ -144,7 +144,7 @@ def on_device(verb: str, rest: str) -> set[str]:
 
 
 def test_documented_application_login_limits_match_the_embedded_database():
-    assert LIMIT_APPLICATIONS.strip() in OPERATIONS.replace("\n  ", "\n")
+    assert LIMIT_APPLICATIONS.strip() in OPERATIONS
 
 
 def vector(name: str) -> bytes:

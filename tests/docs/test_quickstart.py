@@ -1,4 +1,4 @@
-"""The commands in the README and the quickstart run as written."""
+"""The commands in the README, the quickstart and docs/wire.md run as written."""
 
 import json
 import os
@@ -20,7 +20,7 @@ import tables
 from ports import free_port
 from postseal.settings import Settings
 
-QUICKSTART = (tables.DOCS / "quickstart.md").read_text()
+QUICKSTART = (tables.DOCS / "quickstart.md").read_text() + (tables.DOCS / "wire.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- run: ([a-z]+) -->\n```sh\n(.*?)```", QUICKSTART, re.DOTALL))
 BIN = Path(sys.executable).parent
 LISTENING = "postseal listens on "
@@ -28,8 +28,8 @@ STARTED_S = 180
 DONE_S = 420
 
 TYPED = (
-    *("names", "address", "invite", "device", "look", "read", "enrol", "send", "again", "reorder"),
-    *("port", "receiver", "push", "repeat", "fetch", "pull", "settle"),
+    *("names", "address", "invite", "device", "look", "read", "fetch", "port", "receiver", "push", "repeat"),
+    *("enrol", "send", "again", "reorder", "pull", "settle"),
 )
 
 
@@ -113,8 +113,8 @@ def test_quickstart(home: Path, output: dict[str, str]):
     assert re.search(r"^1  .*  device-01  1  heartbeat  ", output["look"], re.MULTILINE)
     for word in ("tenant.create", "device.enrol", "accepted"):
         assert word in output["look"]
-    [event] = documents(output["read"])
-    assert event["data"]["kind"] == "heartbeat"
+    [page] = documents(output["read"])
+    assert [event["kind"] for event in page["items"]] == ["heartbeat"]
     [enrolled] = documents(output["enrol"])
     assert (enrolled["tenant"], enrolled["device"], enrolled["projects"]) == ("acme", "device-02", ["apollo"])
     answers = [answer for name in ("send", "again", "reorder") for answer in documents(output[name])]
@@ -160,9 +160,9 @@ def test_the_receiver_uses_no_port_of_the_service():
 
 
 def test_every_block_of_the_quickstart_is_run():
-    """The block that sets up the environment is exempt."""
+    """The block that sets up the environment is exempt, and the recipes run as files."""
     assert set(BLOCKS) == {"install", "serve", *TYPED}
-    assert QUICKSTART.count("```sh") == len(BLOCKS)
+    assert QUICKSTART.count("```sh") == len(BLOCKS) + QUICKSTART.count("<!-- recipe: ")
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "docs/quickstart.md"])

@@ -4,9 +4,7 @@ import tables
 
 from postseal.errors import Outcome, Reason, Receipt, Refusal
 from postseal.http import responses
-from postseal.recovery.invariants import Invariant
 
-VERIFYING = list(tables.rows((tables.DOCS / "recovery.md").read_text().partition("\n## Verify\n")[2]))
 SETTINGS = (tables.DOCS / "settings.md").read_text()
 REASONS = list(tables.rows((tables.DOCS / "reasons.md").read_text()))
 WIRE_WORDS = {"yes": True, "no": False}
@@ -33,13 +31,3 @@ def test_documented_http_statuses_match_the_code():
 def test_documented_retryable_reasons_match_the_code():
     said = {row[0]: WIRE_WORDS[row[2]] for row in REASONS[len(Outcome) :]}
     assert said == {reason.value: reason.retryable for reason in Reason}
-
-
-def test_invariants_are_documented_once_and_in_order():
-    assert [row[0] for row in VERIFYING] == list(Invariant)
-
-
-def test_the_architecture_names_modules_that_exist() -> None:
-    modules = [span for span in (tables.DOCS / "architecture.md").read_text().split("`") if span.endswith(".py")]
-    assert modules
-    assert [name for name in modules if not (tables.ROOT / "src/postseal" / name).exists()] == []

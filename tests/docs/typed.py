@@ -70,6 +70,18 @@ def blocks_of(page: str) -> list[tuple[str, str]]:
     return re.findall(r"<!-- (run|beside) -->\n```console\n(.*?)```", page, re.DOTALL)
 
 
+def staged(page: str, name: str) -> str:
+    """Insert a page's blocks into `staging/NAME`, which has the steps that a reader does not need.
+
+    Each `<!-- page: N -->` there stands for the page's next N blocks.
+    """
+    blocks = iter(re.findall(r"<!-- [a-z]+ -->\n```console\n.*?```\n", page, re.DOTALL))
+    staging = (Path(__file__).parent / "staging" / name).read_text()
+    whole = re.sub(r"<!-- page: (\d+) -->", lambda mark: "".join(next(blocks) for _ in range(int(mark[1]))), staging)
+    assert list(blocks) == []
+    return whole
+
+
 @contextmanager
 def shell(ours: dict[str, str], environment: Mapping[str, str], folder: Path) -> Iterator[Typed]:
     """Run a shell in `folder` and stop it and its children on exit. `ours` holds substitutions for the page."""

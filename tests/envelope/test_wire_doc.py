@@ -1,4 +1,4 @@
-"""docs/wire.md: its recipes run, and its tables name what the schema has."""
+"""The recipes of docs/wire.md run, and section 3 of the protocol names what the schema has."""
 
 import base64
 import json
@@ -15,7 +15,8 @@ from postseal.wire import ed25519, identity
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, unwrap, wrap
 from postseal.wire.payload import Route, open_payload, payload_schema
 
-PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "wire.md").read_text()
 FOUR_VALUES = {
     "POSTSEAL_URL": "http://stub.invalid",
     "TENANT": "acme",
@@ -117,5 +118,6 @@ def words(schema: object) -> Iterator[str]:
 
 
 def test_the_tables_list_every_member_enum_value_and_bound():
-    absent = {word for word in words(json.loads(payload_schema())) if not re.search(rf"\b{re.escape(word)}\b", PAGE)}
+    text = (DOCS / "protocol.md").read_text().split("## 3.")[1].split("## 4.")[0]
+    absent = {word for word in words(json.loads(payload_schema())) if not re.search(rf"\b{re.escape(word)}\b", text)}
     assert not absent

@@ -9,7 +9,7 @@ from typing import LiteralString
 
 
 class Invariant(StrEnum):
-    """The stable codes of violations, as listed in docs/recovery.md."""
+    """The stable codes of violations."""
 
     SCHEMA = "schema"
     GRANTS = "grants"
