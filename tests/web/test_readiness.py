@@ -18,7 +18,7 @@ from postseal.database import pool
 from postseal.database.access import Access
 from postseal.delivery import failover
 from postseal.delivery.push.secrets import load_deployment_key
-from postseal.errors import Unavailable
+from postseal.errors import Receipt, Unavailable
 from postseal.ingest.commit import CommitConnection
 from postseal.metrics import Metrics
 from postseal.registry import counters
@@ -80,16 +80,21 @@ def test_missing_or_wrong_deployment_key_fails_readiness(site: Site, tmp_path: P
     assert not fault(site)
 
 
-def test_disabling_durability_after_startup_fails_readiness(site: Site) -> None:
-    """The check at the start does not see later changes."""
-    with as_owner(site.access) as owner:
-        owner.execute("RESET ROLE")
+def test_disabling_durability_after_startup_fails_readiness(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The embedded server's `fsync` cannot be changed, so a setting that is off stands in for it."""
+    monkeypatch.setattr(status, "SETTINGS_OFF", status.SETTINGS_OFF.replace("fsync", "zero_damaged_pages"))
+    assert "zero_damaged_pages off" in fault(site)
+
+
+@pytest.mark.anyio
+async def test_a_session_that_began_with_asynchronous_commits_commits_durably(access: Access) -> None:
+    """The commit connection kept the setting while the probe's connections had lost it, and the reverse."""
+    device = enrol(access)
+    with as_owner(access) as owner:
+        owner.execute("ALTER TABLE audit_events ADD CHECK (current_setting('synchronous_commit') = 'on')")
         owner.execute(f'ALTER DATABASE "{owner.info.dbname}" SET synchronous_commit = off'.encode())
-        owner.execute(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        )
-    until(lambda: "synchronous_commit off" in fault(site))
+    async with running_service(Settings(), access) as service:
+        assert isinstance(await service.inbox.receive(device.inbound(device.envelope(1))), Receipt)
 
 
 def test_the_log_names_a_read_only_database(access: Access) -> None:

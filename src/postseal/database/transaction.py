@@ -40,12 +40,14 @@ INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
-# The settings are local to the transaction, so they also work behind PgBouncer in transaction mode.
+# The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. A session keeps
+# the `synchronous_commit` that its role and database had when it connected, so a check of one session proves nothing.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true),
        set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
+       CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END,
        CASE WHEN current_setting('server_version_num')::int >= 170000
             THEN set_config('transaction_timeout', '{TRANSACTION_TIMEOUT}', true) END
 """
