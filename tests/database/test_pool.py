@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import resource
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
@@ -373,3 +374,15 @@ def test_a_repeated_warning_of_psycopg_is_logged_once(
             logging.getLogger(name).warning("attempt %d failed", attempt)
     names = [record.name for record in caplog.records if record.msg == "attempt %d failed"]
     assert names == ["psycopg.pool", "other", "other", "other"]
+
+
+async def test_a_connection_is_discarded_without_a_free_descriptor(shared_access: Access) -> None:
+    """The OSError ended the sweep for good, and left a timed-out transaction open."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    async with await connect(shared_access.of(Part.DELIVERY), prepare=False) as connection:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            transaction.discard(connection)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        assert transaction.has_ended(connection)

@@ -192,10 +192,11 @@ class Reaper:
             thread.join(STOP_WAIT_S)
 
     def _run(self, conninfo: str, stop: threading.Event) -> None:
-        while not stop.wait(CHECK_EVERY_S):
-            # The rest of the process already reports a database that is unreachable.
-            with suppress(Unavailable, psycopg.Error, OSError):
-                asyncio.run(self._watch(conninfo, stop))
+        with asyncio.Runner() as runner:  # A new loop for each attempt would need free descriptors.
+            while not stop.wait(CHECK_EVERY_S):
+                # The rest of the process already reports a database that is unreachable.
+                with suppress(Unavailable, psycopg.Error, OSError):
+                    runner.run(self._watch(conninfo, stop))
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:
         async with await connect(conninfo, prepare=False) as connection:

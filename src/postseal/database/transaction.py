@@ -234,8 +234,10 @@ def discard(connection: Connection) -> None:
     if connection.closed:
         return
     _discarded.add(connection)
-    with socket.socket(fileno=os.dup(connection.fileno())) as duplicate, suppress(OSError):
-        duplicate.shutdown(socket.SHUT_RDWR)  # This fails if the server has already closed the connection.
+    borrowed = socket.socket(fileno=connection.fileno())  # A duplicate would fail when descriptors run out.
+    with suppress(OSError):  # The server may have closed the connection already.
+        borrowed.shutdown(socket.SHUT_RDWR)
+    borrowed.detach()
 
 
 S = TypeVar("S", bound="Session")

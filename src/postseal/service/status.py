@@ -321,7 +321,8 @@ class Sampler:
         # Empty on systems without /proc.
         known = {sample.name: sample.value for family in self._process.collect() for sample in family.samples}
         metrics = self.metrics
-        self._advance(metrics.cpu_seconds, known.get("process_cpu_seconds_total", 0))
+        if "process_cpu_seconds_total" in known:  # It is also missing while descriptors have run out.
+            self._advance(metrics.cpu_seconds, known["process_cpu_seconds_total"])
         metrics.processes.set(1)
         metrics.resident_bytes.set(known.get("process_resident_memory_bytes", 0))
         metrics.open_files.set(known.get("process_open_fds", 0))
