@@ -4,6 +4,7 @@ Records from libraries get the same format. No event contains a credential, code
 """
 
 import logging
+import os
 import select
 import sys
 import time
@@ -13,6 +14,8 @@ from contextlib import contextmanager
 from typing import TextIO
 
 import structlog
+
+from postseal.errors import PostsealError
 
 _PRE_CHAIN: tuple[structlog.typing.Processor, ...] = (
     structlog.contextvars.merge_contextvars,
@@ -102,7 +105,15 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - background work must outlive any error
-        _log.warning(event, **context, error=type(error).__name__, at=where(error))
+        _log.warning(event, **context, **cause_of(error))
+
+
+def cause_of(error: Exception) -> dict[str, object]:
+    """Describe an error as log fields. Only our own errors give their message: others may quote a row or a request."""
+    if isinstance(error, PostsealError):
+        return {"error": type(error).__name__, "why": str(error)}
+    why = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else None
+    return {"error": type(error).__name__, "sqlstate": getattr(error, "sqlstate", None), "why": why, "at": where(error)}
 
 
 def where(error: Exception) -> list[str]:

@@ -386,3 +386,21 @@ async def test_a_connection_is_discarded_without_a_free_descriptor(shared_access
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert transaction.has_ended(connection)
+
+
+async def test_the_log_keeps_the_cause_of_a_failure(single: Database) -> None:
+    async def lose(connection: Connection) -> None:
+        transaction.discard(connection)
+        await connection.execute("SELECT 1")
+
+    async def divide(connection: Connection) -> None:
+        await connection.execute("SELECT 1 / 0")
+
+    with capture_logs() as logged:
+        for work in (lose, divide):
+            with logs.logging_errors("step_failed"):
+                await single.transact(work, tenant=None, kind="step")
+    lost, unavailable, divided = logged
+    assert (lost["kind"], bool(lost["why"])) == ("step", True)
+    assert "database_failed" in unavailable["why"]
+    assert (divided["sqlstate"], divided["why"]) == ("22012", None)

@@ -167,3 +167,19 @@ async def test_failures_of_optional_work_do_not_affect_readiness(access: Access)
             with pytest.raises(psycopg.errors.UndefinedTable):
                 await service.evaluator.once()
         assert [each.failing() for each in (service.delivery, service.ingest, service.admin)] == [None] * 3
+
+
+def test_a_refused_login_is_named_and_the_recovery_is_logged(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The response and the log said only that no commit had finished."""
+
+    async def time_out(_connection: object) -> None:
+        raise TimeoutError
+
+    with capture_logs() as logged:
+        with monkeypatch.context() as refusing:
+            refusing.setattr(status, "Session", SimpleNamespace(last_failure="role is not permitted"), raising=False)
+            refusing.setattr(status, "_probe_writes", time_out)
+            assert fault(site).startswith("cannot connect")
+        assert not fault(site)
+    changes = [(line["event"], line.get("connection")) for line in logged if "ready" in line["event"]]
+    assert changes == [("not_ready", "role is not permitted"), ("ready_again", None)]

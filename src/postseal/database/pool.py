@@ -20,6 +20,7 @@ from postseal.database.transaction import (
     NotBegun,
     Session,
     discard,
+    first_line,
     has_ended,
     in_transaction,
     is_discarded,
@@ -66,6 +67,7 @@ OPTIONAL = "optional"
 LOG_EVERY_S = 10.0
 """Rate limit for logging one error. In an outage every request has it."""
 
+UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the log for the cause"
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (
@@ -101,7 +103,7 @@ class Failures:
     def describe(self) -> str | None:
         """Why the process is not ready; None if the failures are few or old."""
         if self.count >= FAILURES_IN_A_ROW and asyncio.get_running_loop().time() - self.last_s < FAILING_FOR_S:
-            return f"{self.count} requests of one kind failed in a row: {self.error}"
+            return f"{FAILURES_IN_A_ROW} requests of one kind failed in a row: {self.error}. See the log."
         return None
 
 
@@ -239,13 +241,17 @@ class Database:
             lambda c: in_transaction(c, work, tenant), tenant=tenant, kind=kind or _name_of(work)
         )
 
-    def _log_failure(self, error: psycopg.Error, kind: str | None = None) -> None:
-        now_s, name = asyncio.get_running_loop().time(), f"{kind} {type(error).__name__}"
+    def _log_failure(self, error: psycopg.Error, kind: str) -> None:
+        # An error without an SQLSTATE is about the connection, and hits all kinds at once.
+        now_s, name = asyncio.get_running_loop().time(), f"{error.sqlstate and kind} {type(error).__name__}"
         if now_s - self._logged_s.get(name, -LOG_EVERY_S) < LOG_EVERY_S:
             return
         self._logged_s[name] = now_s
         advice = POOLER_ADVICE if error.sqlstate in NO_SUCH_STATEMENT else None
-        why = Session.last_failure if isinstance(error, PoolTimeout) else None
+        # Without an SQLSTATE the message is from libpq or the pool, and quotes no row.
+        why = first_line(error) if isinstance(error, psycopg.OperationalError) and not error.sqlstate else None
+        if isinstance(error, PoolTimeout):
+            why = Session.last_failure or why
         fields = {"error": type(error).__name__, "sqlstate": error.sqlstate, "kind": kind, "why": why}
         _log.warning("database_failed", **fields, advice=advice)
 
@@ -283,9 +289,8 @@ class Database:
                         if clock() > give_up_s:
                             raise
         except psycopg.OperationalError as error:
-            # Only the log gets the cause.
-            self._log_failure(error)
-            raise Unavailable("the database cannot be used at the moment") from None
+            self._log_failure(error, kind)
+            raise Unavailable(UNUSABLE) from None
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:

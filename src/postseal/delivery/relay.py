@@ -36,7 +36,7 @@ from postseal.delivery.pending import (
     project_table,
 )
 from postseal.limits import Cache
-from postseal.logs import logging_errors, where
+from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
@@ -117,7 +117,7 @@ class Relay:
                 count += await self._outbox.relay_broadcasts(tenant)
             except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
                 self._failed_tenants.put(tenant, value=True)
-                _log.warning("broadcast_not_enqueued", tenant=tenant, error=type(error).__name__, at=where(error))
+                _log.warning("broadcast_not_enqueued", tenant=tenant, **cause_of(error))
         return count
 
     async def once(self, stop: asyncio.Event | None = None) -> int:
@@ -165,11 +165,9 @@ class Relay:
         return count
 
     async def _serve(self, tenant: str) -> int:
-        try:
+        with logging_errors("intents_not_enqueued", tenant=tenant):
             return await self._relay(tenant)
-        except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
-            _log.warning("intents_not_enqueued", tenant=tenant, error=type(error).__name__, at=where(error))
-            return 0
+        return 0
 
     async def _relay(self, tenant: str, only: UUID | None = None) -> int:
         """Commit one batch, or `only` one intent. If the database rejects a value, retry each intent separately."""

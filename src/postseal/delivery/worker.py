@@ -8,8 +8,8 @@ import asyncio
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,6 @@ from typing import Literal, Self
 from urllib.parse import urlsplit
 
 import msgspec
-import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
@@ -32,7 +31,7 @@ from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlem
 from postseal.delivery.schedule import MIN_SCAN_GAP_S, Concurrency, Due, TenantScheduler
 from postseal.errors import StartupError, TenantFenced, Unavailable
 from postseal.limits import Cache, Rate, RateLimiter
-from postseal.logs import where
+from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 from postseal.tasks import wait_until_set
@@ -243,7 +242,7 @@ class Worker:
                 if dues := await self._scheduler.next_batch(self._has_room):
                     return dues
             except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
-                _log_error("queue_scan_failed", error)
+                _log.warning("queue_scan_failed", **cause_of(error))
                 await asyncio.sleep(DATABASE_RETRY_S)
             # After a wake-up the scheduler may have skipped its scan because the last one was too recent.
             pause_s = MIN_SCAN_GAP_S if was_woken else self._config.poll_s * (1 - self._chance() / 2)
@@ -273,7 +272,7 @@ class Worker:
                 _log.warning("batch_timed_out", tenant=dues[0].tenant, seconds=self._config.batch_timeout_s)
             except Exception as error:  # noqa: BLE001 - a failed batch must not stop the others
                 self.failed_batches += 1
-                _log_error("batch_failed", error)
+                _log.warning("batch_failed", **cause_of(error))
 
     async def _run_batch(self, dues: Sequence[Due], on_sent: Callable[[], None] = lambda: None) -> BatchReport:
         """Claim, send, settle."""
@@ -395,7 +394,7 @@ class Worker:
                 tracing.describe({"http.response.status_code": result.status}, error=result.code)
             return self._outage.classify(result, url)
         except Exception as error:  # noqa: BLE001 - a faulty sender must not affect the rest of the batch
-            _log.error("sender_failed", error=type(error).__name__, at=where(error))
+            _log.error("sender_failed", **cause_of(error))
             return AttemptResult(Code.SENDER_FAILED)
 
     async def _settle(self, batch: _Batch) -> None:
@@ -508,9 +507,9 @@ class Worker:
         while not self._is_stopping:
             await asyncio.sleep(EXPIRE_PAUSE_S if settled else EXPIRE_EVERY_S)
             settled = 0
-            with _logging_errors("expiry_failed"):
+            with logging_errors("expiry_failed"):
                 for found in await self._database.transact(find_expired, tenant=None):
-                    with _logging_errors("expiry_failed"):
+                    with logging_errors("expiry_failed"):
                         step = await self._database.transact(lambda c, found=found: expire(c, *found), tenant=found[0])
                         settled += step.changed
 
@@ -676,19 +675,3 @@ async def _wait_despite_cancellation(task: asyncio.Task[None]) -> None:
             await asyncio.wait({task})
     if not task.cancelled():
         task.result()
-
-
-@contextmanager
-def _logging_errors(event: str) -> Generator[None]:
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
-        _log_error(event, error)
-
-
-def _log_error(event: str, error: Exception) -> None:
-    if isinstance(error, Unavailable):
-        _log.warning(event, error=str(error))
-    else:  # The message may quote a row, so it is not logged.
-        sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else None
-        _log.error(event, error=type(error).__name__, sqlstate=sqlstate, at=where(error))

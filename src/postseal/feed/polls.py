@@ -17,7 +17,7 @@ from postseal.database.pool import Database
 from postseal.database.transaction import DATABASE_DEADLINE_S, Connection, abort, within_deadline
 from postseal.errors import Unavailable
 from postseal.ingest.store import Group
-from postseal.logs import logging_errors
+from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey, read_heads
 from postseal.rules.stream import StreamKey
 from postseal.tasks import Waiter, Waiters, in_background, wait_until_set
@@ -209,7 +209,7 @@ async def listen(database: Database, on_hint: Callable[[str], None]) -> None:
             finally:
                 await abort(connection)
         except (psycopg.Error, OSError, Unavailable) as error:
-            _log.info("listen_failed", error=type(error).__name__)
+            _log.info("listen_failed", **cause_of(error))
         await asyncio.sleep(RECONNECT_S)
 
 

@@ -23,7 +23,7 @@ from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.worker import Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
-from postseal.logs import logging_errors, where
+from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from postseal.settings import Settings
@@ -115,7 +115,7 @@ class Pusher:
             while not stop.is_set() and await self._push(webhook) and time.monotonic() < until_s:
                 pass
         except Exception as error:  # noqa: BLE001 - a lease expires, and the batch is sent again
-            _log.warning("webhook_not_pushed", tenant=webhook.tenant, error=type(error).__name__, at=where(error))
+            _log.warning("webhook_not_pushed", tenant=webhook.tenant, **cause_of(error))
             await wait_until_set(stop, self._settings.poll_s)
 
     async def once(self) -> int:
@@ -139,7 +139,7 @@ class Pusher:
                 reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
                 result = await self._send(lease, items, reader.traceparents) if items else AttemptResult()
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
-            _log.warning("webhook_not_pushed", tenant=tenant, error=type(error).__name__, at=where(error))
+            _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
         await self._database.transact(record, tenant=tenant)

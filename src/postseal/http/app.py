@@ -31,7 +31,7 @@ from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Respons
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
 from postseal.limits import metered
-from postseal.logs import where
+from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
 
@@ -139,7 +139,7 @@ class App:
             case _:
                 # The exception's message is omitted because it may quote the request.
                 log = _log.bind(correlation_id=correlation.text(correlation_id))
-                log.error("unexpected error", error=type(error).__name__, at=where(error))
+                log.error("unexpected error", **cause_of(error))
                 refused = Refused(Reason.UNAVAILABLE, "An unexpected error occurred. The outcome is unknown.")
         # Break any reference cycle that would keep the request body in memory.
         error.__traceback__ = error.__context__ = None

@@ -30,7 +30,7 @@ from postseal.http.ingest import LINES
 from postseal.http.request import Request
 from postseal.http.responses import Response
 from postseal.ingest.receive import MAX_BATCH_BYTES
-from postseal.logs import where
+from postseal.logs import cause_of
 from postseal.registry.authentication import Authenticator
 from postseal.wire.nats import BATCH_PATH, SUBJECT, Exchange, Reply, ServiceKey
 
@@ -167,7 +167,7 @@ class NatsConsumer:
     def _on_handled(self, handler: asyncio.Task[None]) -> None:
         self._handlers.discard(handler)
         if not handler.cancelled() and isinstance(error := handler.exception(), Exception):
-            _log.warning("nats_message_failed", error=type(error).__name__, at=where(error))
+            _log.warning("nats_message_failed", **cause_of(error))
 
 
 async def ensure_consumer(client: "Client") -> None:

@@ -33,7 +33,7 @@ from postseal.database.transaction import (
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
 from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
-from postseal.logs import where
+from postseal.logs import cause_of, where
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import StreamKey, decide
@@ -317,7 +317,7 @@ class CommitConnection:
         try:
             self._on_commit(group)
         except Exception as error:  # noqa: BLE001 - a committed group must be acknowledged
-            _log.error("notify_failed", error=type(error).__name__, at=where(error))
+            _log.error("notify_failed", **cause_of(error))
         return verdicts
 
     async def _lock_decide_write(
@@ -353,7 +353,7 @@ class CommitConnection:
         # The message is left out: it may quote a row.
         sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else None
         at = where(error) if _is_bug(error) else None
-        why = Session.last_failure if isinstance(error, psycopg.OperationalError) else None
+        why = Session.last_failure if isinstance(error, psycopg.OperationalError) else cause_of(error)["why"]
         _log.warning("group_failed", error=type(error).__name__, sqlstate=sqlstate, entries=entries, at=at, why=why)
 
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Outcome, Reason, Receipt, Unavailable, Verdict
+from postseal.logs import cause_of
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.tasks import repeating
 from postseal.wire.report import DeviceReport
@@ -147,7 +148,7 @@ class Presence:
                 rows = [self._unwritten.pop(key) for key in batch]
                 await self._database.transact(partial(_write_activity, rows), tenant=None, kind=f"{OPTIONAL} presence")
         except (Unavailable, psycopg.Error) as error:
-            _log.warning("presence_not_written", error=type(error).__name__)
+            _log.warning("presence_not_written", **cause_of(error))
 
     def flushing(self) -> AbstractAsyncContextManager[None]:
         """Flush once a minute during the block, and at its end."""

@@ -17,7 +17,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal.database.access import Access
 from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
 from postseal.database.pool import OPTIONAL, Database, describe_error
-from postseal.database.transaction import SET_PLANS, Connection
+from postseal.database.transaction import SET_PLANS, Connection, Session
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
 from postseal.delivery.destinations import FAILING
 from postseal.delivery.schedule import DUE_PUSHES
@@ -28,7 +28,7 @@ from postseal.feed import subscriptions
 from postseal.feed.pusher import Pusher
 from postseal.ingest.commit import Committer
 from postseal.ingest.receive import Inbox
-from postseal.logs import logging_errors
+from postseal.logs import cause_of, logging_errors
 from postseal.metrics import DELIVERY_RESULTS, Limiter, Metrics, Pool
 from postseal.registry.authentication import Authenticator
 from postseal.registry.signing_keys import PemFolder, SigningKeys
@@ -269,7 +269,7 @@ class Sampler:
                         read_outbound_backlog, tenant=None, kind=OPTIONAL
                     )
             except (Unavailable, TimeoutError, psycopg.Error) as error:
-                _log.warning("backlog_not_read", error=type(error).__name__)
+                _log.warning("backlog_not_read", **cause_of(error))
                 return
         self.metrics.backlog_read_at.set(time.time())
         for name, value in (backlog._asdict() | outbound._asdict()).items():
@@ -416,7 +416,9 @@ class Readiness:
             if asked_s >= self._valid_until_s:
                 before, self._fault = self._fault, await self._probe()
                 if self._fault not in (None, before):
-                    _log.warning("not_ready", why=self._fault)
+                    _log.warning("not_ready", why=self._fault, connection=Session.last_failure)
+                elif before and not self._fault:
+                    _log.info("ready_again")
                 # A slow probe serves only the callers that waited for it: the database may be back by now.
                 self._valid_until_s = max(asked_s + PROBE_CACHE_S, self._clock())
         if self._fault is not None:
@@ -424,7 +426,7 @@ class Readiness:
 
     async def _probe(self) -> str | None:
         if not self._accepting():
-            return "the database's disk is almost full"
+            return "the database's disk is almost full: free some space"
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
                 await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
@@ -434,7 +436,9 @@ class Readiness:
         except Unavailable as error:
             return str(error)
         except TimeoutError:
-            return f"no commit within {PROBE_DEADLINE_S:g} s"
+            if Session.last_failure:  # It names the host and the role, and this message is public.
+                return "cannot connect to the database: see `not_ready` in the log for the cause"
+            return f"no commit within {PROBE_DEADLINE_S:g} s: check the database's load, disk and standby"
         except psycopg.Error as error:
             return f"the database refuses to commit: {describe_error(error)}"
         return next(filter(None, (each.failing() for each in self._watched)), None)

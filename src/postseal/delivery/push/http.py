@@ -30,7 +30,7 @@ from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, 
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
 from postseal.delivery.push.secrets import Secret, sign
 from postseal.errors import StartupError
-from postseal.logs import where
+from postseal.logs import cause_of
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -281,7 +281,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case OSError() if error.errno not in addresses.OUT_OF_RESOURCES:
             return AttemptResult(failed)
         case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
-            _log.error("push_failed", error=type(error).__name__, at=where(error))
+            _log.error("push_failed", **cause_of(error))
             return AttemptResult(Code.SENDER_FAILED, ours=isinstance(error, OSError) and not sent)
 
 
