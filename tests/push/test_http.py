@@ -4,6 +4,7 @@ import asyncio
 import errno
 import logging
 import socket
+import ssl
 import time
 from email.utils import formatdate
 from unittest.mock import Mock
@@ -26,6 +27,7 @@ from receivers import (
     to,
 )
 from standardwebhooks import Webhook
+from structlog.testing import capture_logs
 
 from postseal.delivery.push import http
 from postseal.delivery.push.http import MAX_RETRY_AFTER_S, classify_error
@@ -140,6 +142,21 @@ async def test_clock_skew_is_reported_and_never_used_for_signing(skew_s: int):
         result = await push(receiver.url, now=lambda: NOW_S)
     assert [int(request.headers["webhook-timestamp"]) for request in receiver.requests] == [NOW_S]
     assert (result.code, result.advice is None) == (Code.STATUS_4XX, skew_s == 2)
+    assert result.ours == (skew_s != 2)
+
+
+async def test_a_certificate_from_the_future_costs_no_attempt():
+    error = ssl.SSLCertVerificationError()
+    for error.verify_code in (9, 10):
+        assert classify_error(error, "acme", connected=False, sent=False).ours == (error.verify_code == 9)
+
+
+async def test_a_receiver_cannot_flood_the_log_with_dates():
+    scripts = [response(400, f"Date: {date(hours * 3600)}") for hours in (1, 2, 3)]
+    async with receiving(*scripts) as receiver, local_sender(now=lambda: NOW_S) as sender:
+        with capture_logs() as logged:
+            assert not any([(await sender.send(to(receiver.url))).ours for _ in scripts])
+    assert ["60 minutes ahead" in line["advice"] for line in logged] == [True]
 
 
 @pytest.mark.parametrize("script", [*GARBAGE, close_after(), close_after(b"HTTP/1.1 200 OK\r\nContent-Le")])

@@ -178,4 +178,4 @@ async def test_stopping_a_single_batch_releases_its_deliveries(access: Access, s
         process.terminate()
         async with asyncio.timeout(DONE_WITHIN_S):
             assert await process.wait() == 143
-    assert stages(access) == {"retry": 3}
+    assert stages(access) == {"fresh": 3}

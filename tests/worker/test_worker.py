@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import psycopg
 import pytest
 from queueing import LONG_S, FakeSender, at_once, blocked, delivering, fill, make_destination, make_worker, sql, stages
 from structlog.testing import capture_logs
@@ -154,6 +155,19 @@ async def test_a_failed_batch_affects_no_other_batch_and_logs_no_row(access: Acc
         assert "canary" not in str(logs)
         assert [entry["sqlstate"] for entry in logs if entry["event"] == "batch_failed"] == ["22000"]
     assert stages(access, bad) == {"leased": 3}
+
+
+async def test_a_push_that_a_database_error_interrupts_costs_no_attempt(access: Access, database: Database):
+    """One failed settlement charged the other pushes of its batch, and made dead letters of them."""
+    fill(access, make_destination(access), 2)
+    sql(access, "UPDATE queue SET attempt_limit = 1")
+    sql(access, "CREATE SEQUENCE calls")
+    sql(access, "GRANT USAGE ON calls TO PUBLIC")
+    sql(access, "ALTER TABLE settlements ADD CHECK (nextval('calls') > 1)")
+    sender = FakeSender(lambda _: asyncio.sleep(LONG_S * (len(sender.begun) - 1), AttemptResult()))
+    with pytest.raises(psycopg.errors.CheckViolation):
+        await make_worker(database, sender).run_once()
+    assert stages(access) == {"delivered": 1, "fresh": 1}
 
 
 async def test_the_worker_survives_a_database_restart(monkeypatch: pytest.MonkeyPatch):

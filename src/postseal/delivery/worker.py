@@ -353,10 +353,10 @@ class Worker:
                 batch.all_sent.set()
 
         for push in batch.unsettled:
-            task = batch.sending[push] = asyncio.create_task(self._push(push, targets.get(push.lease.stream)))
+            task = batch.sending[push] = asyncio.create_task(self._push(batch, push, targets.get(push.lease.stream)))
             task.add_done_callback(partial(on_done, push))
 
-    async def _push(self, push: _Push, target: "Target | None") -> None:
+    async def _push(self, batch: _Batch, push: _Push, target: "Target | None") -> None:
         """Make one attempt under the destination's flow control. Returning early releases the delivery."""
         lease = push.lease
         if target is None or self._is_stopping or self._clock() >= push.leased_until_s:
@@ -374,7 +374,7 @@ class Worker:
             try:
                 push.attempted = await self._send(lease, target)
             except asyncio.CancelledError:
-                if not self._is_stopping:  # The push exceeded `batch_timeout_s`, which counts as an attempt.
+                if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
                     push.attempted = AttemptResult(Code.SENDER_FAILED)
                 raise
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):

@@ -163,7 +163,7 @@ def decide(
     """
     if attempted.code is None:
         return Decision(Verdict.DELIVERED)
-    counts = failing_long and (attempted.throttled or attempted.code in UNREACHABLE)
+    counts = failing_long and attempted.code not in (Code.SECRET_UNUSABLE, Code.SENDER_FAILED)
     if (attempted.ours or attempted.throttled) and not counts:
         return Decision(Verdict.RELEASE, attempted.code, backoff.delay_s(1, random))
     if attempted.code in (Code.REJECTED, Code.INVALID) or attempt >= attempt_limit:

@@ -28,8 +28,9 @@ from postseal import tracing
 from postseal.delivery.push import addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
-from postseal.delivery.push.secrets import Secret, sign
+from postseal.delivery.push.secrets import TOLERANCE_S, Secret, sign
 from postseal.errors import StartupError
+from postseal.limits import Cache
 from postseal.logs import cause_of
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
@@ -42,6 +43,7 @@ _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{v
 _NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 _SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _MIN_UNIX_TIME_S = 1e9
+_NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR code
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 _SETTINGS_BY_CODE = {
@@ -108,6 +110,7 @@ class HttpSender:
         self._allow_http, self._proxy_resolves = allow_http, proxy_resolves
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(_tls_context(ca_file), proxy, connections, connect_timeout_s)
+        self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
         # The wait for a DNS thread must end before the attempt does, or it would count as the receiver's timeout.
         queue_timeout_s = min(connect_timeout_s, timeout_s / 2)
         self._resolver = Resolver(allowed, denied, queue_timeout_s=queue_timeout_s, timeout_s=connect_timeout_s)
@@ -176,7 +179,12 @@ class HttpSender:
         response = await connection.request(head.encode() + request.body)
         if is_relayed and (result := _classify_proxy_response(response, host)):
             return result
-        return classify_response(response.status, response.headers, self._now())
+        result = classify_response(response.status, response.headers, self._now())
+        if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
+            self._has_warned.put(request.tenant, value=True)
+            receiver = f"{request.tenant}/{request.project}/{request.destination}"
+            _log.warning("receivers_clock_differs", receiver=receiver, advice=result.advice)
+        return result
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
@@ -211,10 +219,11 @@ def classify_response(status: int, headers: Mapping[str, str], now_s: float) -> 
     if status in {400, 401, 403, 422} and wait_s is None and abs(receiver_now_s - now_s) >= MAX_CLOCK_SKEW_S:
         # Never sign again with the receiver's time: an attacker could name a time and replay the request then.
         minutes = round((receiver_now_s - now_s) / 60)
-        _log_clock_skew_once(minutes)
         direction = "ahead of" if minutes > 0 else "behind"
         advice = f"The receiver's clock is {abs(minutes)} minutes {direction} this machine's. Synchronise both."
-    return AttemptResult(code, wait_s, advice=advice, status=status)
+    # The wrong clock may be ours. Other statuses can refuse a single delivery, which must not pause the destination.
+    ours = status == HTTPStatus.UNAUTHORIZED and abs(receiver_now_s - now_s) >= TOLERANCE_S
+    return AttemptResult(code, wait_s, ours=ours, advice=advice, status=status)
 
 
 def _requested_wait_s(status: int, headers: Mapping[str, str], receiver_now_s: float) -> float | None:
@@ -272,7 +281,8 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case TimeoutError():
             return AttemptResult(Code.SEND_TIMEOUT if connected else Code.CONNECT_TIMEOUT)
         case ssl.SSLError():
-            return AttemptResult(Code.TLS_FAILED, advice=_explain_tls_error(error))
+            is_early = getattr(error, "verify_code", None) == _NOT_VALID_YET  # Our clock is probably behind.
+            return AttemptResult(Code.TLS_FAILED, ours=is_early and not sent, advice=_explain_tls_error(error))
         case ResponseTooLarge():
             return AttemptResult(Code.ANSWER_TOO_LARGE)
         case OSError() if error.errno in _NO_ROUTE:
@@ -314,12 +324,6 @@ def _blocked(code: Code, advice: str, *, ours: bool = True) -> AttemptResult:
 def _log_blocked_once(code: Code) -> None:
     advice = "Run `postseal destination test` for details."
     _log.warning("push_refused", code=code, settings=_SETTINGS_BY_CODE[code], advice=advice)
-
-
-@lru_cache
-def _log_clock_skew_once(minutes: int) -> None:
-    advice = "Synchronise the clocks of this machine and of the receiver."
-    _log.warning("receivers_clock_differs", ahead_minutes=minutes, advice=advice)
 
 
 @lru_cache(maxsize=1_000)
