@@ -300,3 +300,28 @@ async def test_setting_expiries_causes_another_round(access: Access, monkeypatch
     monkeypatch.setattr(sql, "set_expiries", AsyncMock(side_effect=[5, 0]))
     monkeypatch.setattr(sql, "delete_expired", delete := AsyncMock(return_value=Swept(0, "")))
     assert ((await sweep(access)).expiries_set, delete.await_count) == (5, 2)
+
+
+@pytest.mark.parametrize("part", ["set_expiries", "trim"])
+async def test_payloads_are_deleted_while_another_part_fails(
+    device: Device, access: Access, monkeypatch: pytest.MonkeyPatch, part: str
+):
+    monkeypatch.setattr(sql, part, AsyncMock(side_effect=OSError))
+    add_expired(access, device, 1500)
+    with pytest.raises(OSError):  # noqa: PT011 - the error above
+        await sweep(access)
+    assert payloads(access) == 0
+
+
+async def test_a_failure_at_shutdown_ends_the_step(access: Access, monkeypatch: pytest.MonkeyPatch):
+    stop = asyncio.Event()
+
+    async def fail(*_: object, **__: object) -> int:
+        stop.set()
+        raise Unavailable("no response")
+
+    monkeypatch.setattr(sql, "set_expiries", fail)
+    monkeypatch.setattr(sql, "delete_expired", delete := AsyncMock())
+    async with composed_sweep(QUICK, access) as sweeper:
+        await sweeper.run(stop)
+    assert not delete.await_count

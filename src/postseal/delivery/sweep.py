@@ -10,24 +10,26 @@ could take it. A settlement is locked before its payload.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import LiteralString
+from typing import LiteralString, TypeVar
 
-import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import SET_PLANS, Connection
-from postseal.errors import Unavailable
+from postseal.logs import cause_of
 from postseal.registry.feed import FeedKey, trim
 from postseal.settings import Settings
 from postseal.tasks import in_background, wait_until_set
+
+T = TypeVar("T")
 
 SWEEP_CONNECTIONS = 2  # one per database role
 MIN_BATCH = 10
@@ -218,18 +220,17 @@ class Sweeper:
         self._after = ""
         self._after_feed: FeedKey | None = None
         self._has_changed = self._has_skipped = False  # in the current round
-        self._batch = MAX_BATCH
+        self._batches: dict[str, int] = {}  # by part of a step
+        self._retry_at_s: dict[str, float] = {}
+        self._failure: Exception | None = None
+        self._stop = asyncio.Event()
         self.counts = Counts()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Sweep until `stop` is set. Failures are logged and retried."""
+        self._stop = stop
         while not stop.is_set():
-            try:
-                wait_s = self._pause_s if await self._step() else IDLE_S
-            except (Unavailable, psycopg.Error) as error:
-                _log.warning("sweep_failed", error=type(error).__name__, next_batch=self._batch)
-                wait_s = IDLE_S
-            await wait_until_set(stop, wait_s)
+            await wait_until_set(stop, self._pause_s if await self._step() else IDLE_S)
 
     async def once(self, on_step: Callable[[int], None] = lambda _deleted: None) -> Counts:
         """Sweep until nothing is left, passing each step's number of deletions to `on_step`. Raises Unavailable."""
@@ -237,36 +238,52 @@ class Sweeper:
             before = self.counts.swept
             has_more = await self._step()
             on_step(self.counts.swept - before)
+            if not has_more and self._failure:
+                raise self._failure
             if not has_more and not self._has_skipped:
                 return self.counts
             await asyncio.sleep(self._pause_s)
 
     async def _step(self) -> bool:
-        """Run one step. Returns False at the end of a round that changed nothing."""
+        """Run one step. Returns False at the end of a round that changed nothing, or if nothing works."""
         if not self._after:
             self._has_changed = self._has_skipped = False
-        clock, batch = asyncio.get_running_loop().time, self._batch
-        started_s = clock()
-        self._batch = max(batch // 2, MIN_BATCH)
-        expire = partial(set_expiries, default_retention_s=self._default_retention_s, most=batch)
-        try:
-            expiries = await self._admin.transact(expire, tenant=None)
-            self.counts.expiries_set += expiries
-            self._has_changed |= expiries > 0  # They can belong to tenants that this round has already passed.
-            swept = await self._sweep.transact(partial(delete_expired, after=self._after, most=batch), tenant=None)
-            trim_feeds = partial(trim, after=self._after_feed, most=batch)
-            trimmed, self._after_feed = await self._sweep.transact(trim_feeds, tenant=None)
-        except (Unavailable, psycopg.Error):
-            self.counts.failed += 1
-            raise
-        if clock() - started_s <= SLOW_STEP_S:
-            self._batch = min(batch * 2, MAX_BATCH)
+        expiries = await self._attempt(
+            "expire", self._admin, set_expiries, default_retention_s=self._default_retention_s
+        )
+        swept = await self._attempt("delete", self._sweep, delete_expired, after=self._after)
+        trimming = await self._attempt("trim", self._sweep, trim, after=self._after_feed)
+        trimmed, self._after_feed = trimming or (0, self._after_feed)
 
+        self.counts.expiries_set += expiries or 0
+        self._has_changed |= bool(expiries or trimmed)  # Expiries can belong to tenants that this round has passed.
+        if swept is None:
+            return bool(expiries or trimmed)
         self.counts.swept += swept.payloads
-        self._has_changed |= swept.payloads + trimmed > 0
+        self._has_changed |= swept.payloads > 0
         self._has_skipped |= swept.has_skipped
         self._after = swept.through
         return bool(self._after) or self._has_changed
+
+    async def _attempt(
+        self, part: str, database: Database, work: Callable[..., Awaitable[T]], **values: object
+    ) -> T | None:
+        """Run one part of a step. A part that fails returns None for IDLE_S seconds, and the other parts continue."""
+        started_s, batch = time.monotonic(), self._batches.get(part, MAX_BATCH)
+        # At shutdown, each part would wait its own deadline for a database that does not respond.
+        if started_s < self._retry_at_s.get(part, started_s) or (self._failure and self._stop.is_set()):
+            return None
+        self._batches[part] = max(batch // 2, MIN_BATCH)
+        try:
+            result = await database.transact(partial(work, most=batch, **values), tenant=None)
+        except Exception as error:  # noqa: BLE001 - the sweep must outlive any error
+            self.counts.failed += 1
+            self._failure, self._retry_at_s[part] = error, time.monotonic() + IDLE_S
+            _log.warning("sweep_failed", part=part, next_batch=self._batches[part], **cause_of(error))
+            return None
+        if time.monotonic() - started_s <= SLOW_STEP_S:
+            self._batches[part] = min(batch * 2, MAX_BATCH)
+        return result
 
 
 @asynccontextmanager
