@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 from receivers import NO_CONTENT, Receiver, delayed, hang, receiving, response
 from standardwebhooks import Webhook
+from structlog.testing import capture_logs
 
 from fleet import Device, as_owner, enrol
 from outgoing import audited
@@ -278,3 +279,49 @@ async def test_repeated_timeouts_shrink_the_batch(project: Project):
             project.pass_time(10)
             await project.drain()
     assert positions(receiver) == [[1, 2, 3, 4], [1, 2, 3, 4], [1, 2], [1], [2, 3], [4]]
+
+
+async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project: Project):
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    async with receiving(hang) as stuck, receiving(NO_CONTENT) as healthy:
+        for n in range(pusher.MAX_TENANT_PUSHES):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"stuck-{n}", stuck.url))
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: len(stuck.requests) == pusher.MAX_TENANT_PUSHES)
+            await project.create(healthy)
+            await until_async(lambda: bool(healthy.requests))
+
+
+def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
+    slow = range(1000)
+    one = [DueWebhook("one", n, is_failing=False) for n in range(100)]
+    assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
+    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, is_failing=False) for n in range(pusher.MAX_IN_FLIGHT - 1))
+    assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
+    assert choose(one, [*many, quiet, DueWebhook("last", 999, is_failing=False)], slow) == []
+
+
+async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):
+    """Each restart delayed the webhook by a minute."""
+    monkeypatch.setattr(pusher, "RELEASE_TIMEOUT_S", 30.0, raising=False)
+    async with receiving(hang, NO_CONTENT) as receiver:
+        await project.create(receiver)
+        async with running_worker(project.service.settings, project.access):
+            await until_async(lambda: bool(receiver.requests))
+        await project.drain()
+    assert (positions(receiver), len(ids(receiver))) == ([[1, 2, 3]] * 2, 1)
+
+
+async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure(project: Project):
+    async with receiving(response(500), response(500), NO_CONTENT, response(429)) as receiver:
+        await project.create(receiver, max_items=1)
+        with capture_logs() as logged:
+            for _ in range(4):
+                project.pass_time(10)
+                await project.pusher.once()
+    assert [(line["event"], line["examples"], line.get("codes")) for line in logged if "examples" in line] == [
+        ("destinations_failing", ["acme/apollo/subscription/billing"], {"status_5xx": 1}),
+        ("destinations_recovered", ["acme/apollo/subscription/billing"], None),
+    ]
+    status = await project.status()
+    assert (status.last_code, status.failing_since_ms) == ("status_429", None)

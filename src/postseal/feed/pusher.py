@@ -21,7 +21,7 @@ from msgspec import Struct, structs
 from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
-from postseal.delivery.worker import Targets
+from postseal.delivery.worker import Reports, Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
@@ -31,7 +31,11 @@ from postseal.tasks import wait_until_set
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
-"""Concurrent webhooks per process. Failing webhooks get half of both limits."""
+"""Concurrent webhooks per process, except those that wait for a slow receiver. Failing webhooks get half of both."""
+SLOW_S: Final = 0.25
+MAX_IN_FLIGHT: Final = 128
+"""Including slow receivers. Each push keeps its batch in memory. A tenant gets at most as many as it leaves free."""
+RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
 BACKOFF: Final = Backoff(base_s=1.0, cap_s=300.0)
@@ -67,6 +71,7 @@ class WebhookLease(Struct, frozen=True):
     envelopes: bool
     device: str | None
     kind: str | None
+    was_failing: bool
 
     def __repr__(self) -> str:
         return f"WebhookLease({self.stream})"  # keeps the URL out of logs
@@ -81,6 +86,8 @@ class Pusher:
         self._targets = targets
         self._settings = settings
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
+        self._sent_at_s: dict[int, float] = {}  # by stream, for the requests in flight
+        self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
 
@@ -96,11 +103,14 @@ class Pusher:
             for task in (scheduling, *running):
                 task.cancel()
             await asyncio.wait([scheduling, *running])
+            self._reports.flush()
 
     async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
         while not stop.is_set():
             with logging_errors("webhooks_not_read"):
-                for webhook in choose(await self._database.transact(find_due, tenant=None), running.values()):
+                due = await self._database.transact(find_due, tenant=None)
+                slow = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > SLOW_S}
+                for webhook in choose(due, running.values(), slow):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     running[task] = webhook
                     task.add_done_callback(running.pop)
@@ -121,7 +131,10 @@ class Pusher:
     async def once(self) -> int:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
         due = await self._database.transact(find_due, tenant=None)
-        return sum(await asyncio.gather(*map(self._push, choose(due, []))))
+        try:
+            return sum(await asyncio.gather(*map(self._push, choose(due, []))))
+        finally:
+            self._reports.flush()
 
     async def _push(self, webhook: DueWebhook) -> bool:
         """Attempt one batch. Returns False if the webhook is no longer due."""
@@ -138,11 +151,19 @@ class Pusher:
                 items = [item for item in page.items if item.position <= lease.batch_end or item.type == "trimmed"]
                 reached = max([min(page.next, lease.batch_end), *(item.position for item in items)])
                 result = await self._send(lease, items, reader.traceparents) if items else AttemptResult()
+        except asyncio.CancelledError:  # The process stops. Another one should not have to wait for the lease.
+            with logging_errors("webhook_not_pushed", tenant=tenant):
+                async with asyncio.timeout(RELEASE_TIMEOUT_S):
+                    await self._database.transact(lambda c: c.execute(RELEASE, structs.asdict(lease)), tenant=tenant)
+            raise
         except Exception as error:  # noqa: BLE001 - the webhook backs off and shows as failing
             _log.warning("webhook_not_pushed", tenant=tenant, **cause_of(error))
             items, reached, result = [], lease.position, AttemptResult(Code.SENDER_FAILED)
         record = partial(settle, lease=lease, result=result, items=len(items), reached=reached)
-        await self._database.transact(record, tenant=tenant)
+        is_failing = await self._database.transact(record, tenant=tenant)
+        if is_failing not in (None, lease.was_failing):
+            path = f"{tenant}/{lease.project}/subscription/{lease.subscription}"
+            self._reports.add("failing" if is_failing else "recovered", path, result.code)
         return True
 
     async def _send(self, lease: WebhookLease, items: list[FeedItem], commits: dict[int, str]) -> AttemptResult:
@@ -160,24 +181,35 @@ class Pusher:
         request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
         with tracing.span("webhook", "CLIENT", [commits.get(item.position) for item in items]):
             tracing.describe(**feed._asdict(), subscription=name, events=len(items), attempt=request.attempt)
-            result = await self._sender.send(request)
+            self._sent_at_s[lease.stream] = time.monotonic()
+            try:
+                result = await self._sender.send(request)
+            finally:
+                self._sent_at_s.pop(lease.stream, None)
             tracing.describe({"http.response.status_code": result.status}, error=result.code)
         self.totals["delivered" if result.delivered else "failed"] += 1
         return result
 
 
-def choose(due: list[DueWebhook], running: Collection[DueWebhook]) -> list[DueWebhook]:
-    """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second."""
+def choose(due: list[DueWebhook], running: Collection[DueWebhook], slow: Collection[int] = ()) -> list[DueWebhook]:
+    """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
+
+    `slow` has the streams of the running webhooks that wait for their receivers.
+    """
     active = {each.stream: each for each in running}
-    pushes = Counter(each.tenant for each in running)
+    in_flight = Counter(each.tenant for each in running)
+    pushes = Counter(each.tenant for each in running if each.stream not in slow)
     failing = Counter(each.tenant for each in running if each.is_failing)
     for share in range(MAX_TENANT_PUSHES):
         for each in due:
-            if len(active) >= MAX_PUSHES or each.stream in active or pushes[each.tenant] > share:
+            if each.stream in active or in_flight[each.tenant] >= MAX_IN_FLIGHT - len(active):
+                continue
+            if pushes[each.tenant] > share or pushes.total() >= MAX_PUSHES:
                 continue
             if each.is_failing and (2 * failing.total() >= MAX_PUSHES or 2 * failing[each.tenant] >= MAX_TENANT_PUSHES):
                 continue
             active[each.stream] = each
+            in_flight[each.tenant] += 1
             pushes[each.tenant] += 1
             failing[each.tenant] += each.is_failing
     return list(active.values())[len(running) :]
@@ -194,9 +226,9 @@ c.position < f.head AND (
 FIND_DUE: LiteralString = """
 SELECT tenant, stream, is_failing
 FROM (
-    SELECT tenant, w.stream, w.failures > 0 AS is_failing, w.claimed_at, is_due,
+    SELECT tenant, w.stream, w.failing_since IS NOT NULL AS is_failing, w.claimed_at, is_due,
            max(w.claimed_at) OVER (PARTITION BY tenant) AS tenant_claimed_at,
-           row_number() OVER (PARTITION BY tenant, is_due, w.failures > 0 ORDER BY w.claimed_at) AS ordinal
+           row_number() OVER (PARTITION BY tenant, is_due, w.failing_since IS NULL ORDER BY w.claimed_at) AS ordinal
     FROM webhooks w
     JOIN subscription_cursors c USING (tenant, project, subscription)
     JOIN feeds f USING (tenant, project)
@@ -235,7 +267,7 @@ SET token = d.token, claimed_at = now(), leased_until = now() + make_interval(se
     batch_end = CASE WHEN is_retry THEN w.batch_end ELSE d.head END
 FROM due d WHERE w.tenant = %(tenant)s AND w.stream = %(stream)s
 RETURNING w.tenant, w.stream, w.project, w.subscription, w.token, d.position, w.batch, w.batch_end, w.batch_items,
-          w.failures, w.url, w.format, w.envelopes, d.device, d.kind
+          w.failures, w.url, w.format, w.envelopes, d.device, d.kind, w.failing_since IS NOT NULL
 """.replace("{is_due}", IS_DUE)
 
 
@@ -258,29 +290,44 @@ WITH released AS (
 UPDATE subscription_cursors c SET position = %(reached)s, acknowledged_at = now()
 FROM released r WHERE (c.tenant, c.project, c.subscription, c.reader) = (r.tenant, r.project, r.subscription, r.token)
 """
+RELEASE: LiteralString = """
+UPDATE webhooks SET leased_until = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+"""
 SHRINK: LiteralString = """
 UPDATE webhooks SET leased_until = NULL, batch_items = least(batch_items, %(items)s / 2)
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
 """
+# A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 BACK_OFF: LiteralString = """
 UPDATE webhooks
-SET leased_until = NULL, failures = failures + 1, failing_since = coalesce(failing_since, now()), last_code = %(code)s,
-    last_status = %(status)s, retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,
+SET leased_until = NULL, failures = failures + 1, last_code = %(code)s, last_status = %(status)s,
+    failing_since = CASE WHEN %(is_throttled)s AND last_success_at > now() - interval '10 minutes' THEN failing_since
+                         ELSE coalesce(failing_since, now()) END,
+    retry_at = CASE WHEN url = %(url)s THEN now() + make_interval(secs => %(delay_s)s) END,
     batch_items = CASE WHEN %(is_too_slow)s THEN least(batch_items, greatest(1, %(items)s / 2)) ELSE batch_items END
 WHERE tenant = %(tenant)s AND stream = %(stream)s AND token = %(token)s
+RETURNING failing_since IS NOT NULL
 """
 
 
-async def settle(connection: Connection, lease: WebhookLease, result: AttemptResult, items: int, reached: int) -> None:
-    """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing."""
+async def settle(
+    connection: Connection, lease: WebhookLease, result: AttemptResult, items: int, reached: int
+) -> bool | None:
+    """Record an attempt with `items` items that ends at position `reached`. A lost lease changes nothing.
+
+    Returns whether the webhook is failing now, or None if the attempt does not tell.
+    """
     values = structs.asdict(lease) | {"items": items, "reached": reached, "code": result.code, "status": result.status}
     if result.delivered:
         await connection.execute(ADVANCE, values)
-    elif result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
+        return False
+    if result.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and items > 1:
         await connection.execute(SHRINK, values)
-    else:
-        delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
-        requested_s = min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S)
-        # A receiver may never finish a full batch in time. The first retry keeps its size, and so its `webhook-id`.
-        is_too_slow = lease.failures > 0 and (result.code is Code.SEND_TIMEOUT or result.status in TIMEOUT_STATUSES)
-        await connection.execute(BACK_OFF, values | {"delay_s": max(delay_s, requested_s), "is_too_slow": is_too_slow})
+        return None
+    delay_s = BACKOFF.delay_s(lease.failures + 1, random.random())  # noqa: S311 - jitter
+    delay_s = max(delay_s, min(result.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+    # A receiver may never finish a full batch in time. The first retry keeps its size, and so its `webhook-id`.
+    is_too_slow = lease.failures > 0 and (result.code is Code.SEND_TIMEOUT or result.status in TIMEOUT_STATUSES)
+    values |= {"delay_s": delay_s, "is_too_slow": is_too_slow, "is_throttled": result.throttled}
+    row = await (await connection.execute(BACK_OFF, values)).fetchone()
+    return row[0] if row else None
