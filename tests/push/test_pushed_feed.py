@@ -23,6 +23,7 @@ from postseal.database.access import Access
 from postseal.errors import AdminError, Refused
 from postseal.feed import pusher, subscriptions, webhooks
 from postseal.feed.pusher import DueWebhook, Pusher, choose
+from postseal.fleet import alerts
 from postseal.registry.operation import Operation, Operator
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.compose import Service, running_service
@@ -325,3 +326,14 @@ async def test_failure_and_recovery_are_logged_once_and_throttling_is_no_failure
     ]
     status = await project.status()
     assert (status.last_code, status.failing_since_ms) == ("status_429", None)
+
+
+async def test_a_seek_past_the_refused_events_ends_the_alert(project: Project):
+    """With nothing left to send, no success could end it."""
+    async with receiving(response(400)) as receiver:
+        await project.create(receiver)
+        await project.pusher.once()
+    with as_owner(project.access) as owner:
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 1
+        await project.run(subscriptions.seek_subscription, position=3)
+        assert owner.execute(alerts.WEBHOOK_FAILS, {"tenant": "acme"}).rowcount == 0

@@ -89,6 +89,7 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
         INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
         INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
         INSERT INTO webhooks VALUES ('acme', 'apollo', 'billing', 99, 'https://127.0.0.1:1/', 'json', false, 1, 1);
+        INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
         INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now(), false);
         UPDATE presence SET reported_at = now(), disk_free_bytes = 1e9, waiting = 5, last_event_at = now(),
                             oldest_waiting_at = now() - interval '1 day'"""
@@ -199,3 +200,13 @@ def test_the_documented_rules_match():
     assert re.findall(r"\| `(\w+)` \| (\d+) min", page) == [
         (each.kind, str(each.delay_s // 60)) for each in alerts.RULES
     ]
+
+
+async def test_alerts_for_a_deleted_destination_are_logged(watched: Watched, access: Access):
+    new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
+    watched.execute("UPDATE destinations SET mode = 'pull', url = NULL")
+    watched.execute(CLONE)
+    with capture_logs() as logged:
+        await watched.evaluator().once()
+    assert [(line["event"], line["code"]) for line in logged] == [("alerts_not_pushed", "destination_unknown")]

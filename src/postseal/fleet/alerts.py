@@ -116,8 +116,9 @@ SELECT d.project, 'destination/' || d.destination, concat('fails with ', h.last_
   AND (d.disabled_reason = 'gone' OR (d.disabled_at IS NULL AND {FAILING}))
 """
 WEBHOOK_FAILS: LiteralString = """
-SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code) FROM webhooks
-WHERE tenant = %(tenant)s AND failing_since IS NOT NULL
+SELECT project, 'subscription/' || subscription, concat('has a webhook that fails with ', last_code)
+FROM webhooks JOIN subscription_cursors c USING (tenant, project, subscription) JOIN feeds f USING (tenant, project)
+WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
 """
 PUSH_STALLED: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that no worker sends' {destinations}
@@ -213,6 +214,7 @@ class _Webhook(Struct):
     project: str
     destination: str
     pushed: int
+    exists: bool
 
 
 CREATE_FEEDS: LiteralString = """
@@ -275,10 +277,11 @@ WHERE tenant = %(tenant)s AND position < (SELECT min(position) + %(limit)s FROM 
 """
 # After the destination is deleted, a device can take its name, and must not get the alerts.
 FIND_WEBHOOK: LiteralString = """
-SELECT project, destination, pushed FROM alert_feeds f WHERE tenant = %(tenant)s AND EXISTS (
+SELECT project, destination, pushed, EXISTS (
     SELECT FROM destinations d
     WHERE (d.tenant, d.project, d.destination) = (f.tenant, f.project, f.destination) AND d.url IS NOT NULL
 )
+FROM alert_feeds f WHERE tenant = %(tenant)s AND destination IS NOT NULL
 """
 ADVANCE: LiteralString = "UPDATE alert_feeds SET pushed = greatest(pushed, %(position)s) WHERE tenant = %(tenant)s"
 
@@ -323,6 +326,9 @@ class Evaluator:
             [webhook] = webhooks
             entries = (await read_alert_feed(operator, AlertFeedQuery(after=webhook.pushed, limit=MAX_ENQUEUED))).items
             if not entries:
+                return
+            if not webhook.exists:
+                _log.warning("alerts_not_pushed", tenant=operator.tenant, code=EnqueueCode.DESTINATION_UNKNOWN.value)
                 return
             # An alert about the webhook would add to the failures that it reports.
             itself = (webhook.project, f"destination/{webhook.destination}")
