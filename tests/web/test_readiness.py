@@ -52,6 +52,15 @@ def test_write_locked_table_fails_readiness(site: Site) -> None:
     assert not fault(site)
 
 
+def test_a_revoked_privilege_fails_readiness_before_a_request_does(site: Site) -> None:
+    """A newer schema may lack a grant that this release lists, and must not take the old processes out of service."""
+    with as_owner(site.access) as owner:
+        owner.execute("REVOKE INSERT ON holds FROM postseal_admin")
+        assert "postseal verify" in fault(site)
+        owner.execute("INSERT INTO schema_migrations VALUES (1000, 'newer')")
+        assert not fault(site)
+
+
 def test_missing_signing_folder_fails_readiness(site: Site, tmp_path: Path) -> None:
     """An empty mount point counts too. One tenant's missing file does not."""
     folder = tmp_path / "signing"

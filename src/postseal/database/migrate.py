@@ -8,6 +8,7 @@ import re
 import secrets
 import time
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import LiteralString
 
@@ -223,7 +224,8 @@ END $$;
 """
 
 
-def listed_grants(prefix: str) -> set[str]:
+@cache
+def listed_grants(prefix: str) -> frozenset[str]:
     """Return the privileges and policies that the migrations create, as lines of `object: role privilege`."""
     text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
     text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", prefix)
@@ -236,7 +238,7 @@ def listed_grants(prefix: str) -> set[str]:
             targets = [f"column {name}.{column}" for name in names for column in columns.split(",") if column]
             for target in targets or [f"{kind.lower() or 'table'} {name}" for name in names]:
                 lines.update(f"{target}: {role} {privilege}" for role in roles.split(","))
-    return lines
+    return frozenset(lines)
 
 
 # Reads the catalogues, because the information schema omits some grants.
@@ -279,6 +281,9 @@ ORDER BY r.rolname
 """
 
 
+MISSING_GRANT = "missing grant: "
+
+
 async def compare_grants(connection: Connection) -> list[str]:
     """Describe each privilege that differs from the migrations. The schema must be in the search path."""
     cursor = await connection.execute("SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'postseal'")
@@ -290,7 +295,7 @@ async def compare_grants(connection: Connection) -> list[str]:
     special = await connection.execute(SPECIAL, {"roles": [owner, *(f"{prefix}_{part}" for part in Part)]})
     return [
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
-        *(f"missing grant: {grant}" for grant in sorted(expected - actual)),
+        *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),
         *(f"the role {role} has privileges beyond its grants" for (role,) in await special.fetchall()),
     ]
 

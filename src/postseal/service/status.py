@@ -15,7 +15,7 @@ from psycopg.rows import TupleRow
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
-from postseal.database.migrate import NOT_DURABLE, SETTINGS_OFF
+from postseal.database.migrate import MISSING_GRANT, NOT_DURABLE, SETTINGS_OFF, compare_grants, migrations
 from postseal.database.pool import OPTIONAL, Database, describe_error
 from postseal.database.transaction import SET_PLANS, Connection, Session
 from postseal.delivery.destination_secrets import deployment_key, read_fingerprint
@@ -383,8 +383,8 @@ class Readiness:
     """Probes whether every kind of request would succeed. At most one probe starts per second.
 
     The probe commits to the write-ahead log on each pool, which detects a server in recovery, a full disk, an
-    unresponsive standby and a failed login. It also checks table locks, durability settings, key files and the commit
-    queue. Repeated failures of one kind of real request fail the probe too.
+    unresponsive standby and a failed login. It also checks table locks, grants, durability settings, key files and the
+    commit queue. Repeated failures of one kind of real request fail the probe too.
     """
 
     def __init__(
@@ -430,6 +430,8 @@ class Readiness:
         try:
             async with asyncio.timeout(PROBE_DEADLINE_S):
                 await asyncio.gather(*(each.transact(_probe_writes, tenant=None) for each in self._databases))
+                for database in self._databases[:1]:  # Every role can read the grants of all roles.
+                    await database.transact(_probe_grants, tenant=None)
                 await self._committer.probe()
                 if self._check_keys is not None:
                     await self._check_keys()
@@ -453,6 +455,13 @@ async def _probe_writes(connection: Connection) -> None:
     [[off]] = await (await connection.execute(SETTINGS_OFF)).fetchall()
     if off:
         raise Unavailable(NOT_DURABLE.format(off))
+
+
+async def _probe_grants(connection: Connection) -> None:
+    [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
+    # During an upgrade, the newer schema may have other grants than this release lists.
+    if version == len(migrations()) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
+        raise Unavailable("a database role lacks a privilege: run `postseal verify` to see which, and grant it")
 
 
 async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
