@@ -309,6 +309,15 @@ def test_broadcasts_replace_and_return_results_by_device(plane: Plane, device: D
     assert commands.results(second)["sensor"].value == {"number": 2}
 
 
+def test_a_cancelled_broadcast_does_not_run(device: Device, commands: Commands):
+    broadcast = commands.send_all("heartbeat", beat(1))
+    commands.cancel_all(broadcast)
+    send(commands, 2)
+    assert device.receive(echo, wait_s=30).handled == 1
+    status = commands.results(broadcast)["sensor"]
+    assert (status.state, status.code) == ("refused", "cancelled")
+
+
 def test_results_do_not_wait_for_a_refused_device(device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch):
     broadcast = commands.send_many(["sensor", "nobody"], "heartbeat", beat(1))
     send(commands, 2)  # This signs the broadcast.

@@ -1,6 +1,7 @@
 """A broadcast reaches each device once, and before any later command."""
 
 import asyncio
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,12 +11,15 @@ from test_enqueue import FailingKeys, enqueue_one, enqueued, refuse
 from fleet import as_owner
 from outgoing import PROJECT, TENANT, Destination, delivery_request, new_destination, require_whole
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import broadcasts
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
+from postseal.registry.operation import Operator
+from postseal.settings import Settings
 from postseal.wire.payload import Kind
+from until import until
 
 pytestmark = pytest.mark.anyio
 
@@ -142,3 +146,55 @@ async def test_a_project_at_its_limit_does_not_block_another(
     new_destination(access, "a", mode="pull", project="zeus")
     await send(outbox, "command-1")
     assert (await broadcasts.accept(outbox, TENANT, "zeus", None, delivery_request(""), "owner-1")).new
+
+
+async def cancel(access: Access, outbox: Outbox, broadcast: str) -> tuple[int, dict[str, int]]:
+    """Cancel a broadcast. Return the number of cancelled commands, and the states that then have devices."""
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT, delivery_database=outbox.database, outbox=outbox)
+        request = broadcasts.OneBroadcast(PROJECT, broadcast)
+        result = await broadcasts.cancel_broadcast(operator, request)
+        shown = await broadcasts.show_broadcast(operator, request)
+    return result.cancelled, {state: count for state, count in shown.states.items() if count}
+
+
+async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)
+    unsigned = [new_destination(access, name, mode="pull") for name in "de"]
+    await send(outbox, "before")
+    mistake = await send(outbox, "mistake")
+    for device in devices:
+        await enqueued(outbox, delivery_request(device.name, idempotency_key="after"))
+    devices[0].end(2, "delivered")
+
+    states = {"delivered": 1, "cancelled": 2, "refused": 2}
+    assert await cancel(access, outbox, mistake.broadcast) == (4, states)
+    assert await cancel(access, outbox, mistake.broadcast) == (0, states)
+    await drain(outbox)
+    assert [keys(device) for device in unsigned] == [["before"]] * 2
+    with as_owner(access) as owner:
+        queued = owner.execute("SELECT idempotency_key FROM queue JOIN deliveries USING (tenant, stream, sequence)")
+        assert Counter(key for (key,) in queued) == {"before": 5, "after": 3}
+        audited = owner.execute("SELECT detail FROM audit_events WHERE action = 'broadcast.cancel'")
+        assert sum(detail["devices"] for (detail,) in audited) == 4
+
+
+async def test_cancelling_waits_for_a_transaction_that_is_signing(
+    outbox: Outbox, devices: list[Destination], access: Access
+):
+    mistake = await send(outbox, "mistake")
+
+    def is_blocked() -> bool:
+        with as_owner(access) as owner:
+            waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+            return owner.execute(waiting).rowcount > 0
+
+    async def sign(connection: Connection) -> asyncio.Task[tuple[int, dict[str, int]]]:
+        await outbox.enqueue_in(connection, TENANT, [(PROJECT, "owner-1", delivery_request(devices[0].name))])
+        cancelling = asyncio.create_task(cancel(access, outbox, mistake.broadcast))
+        await asyncio.to_thread(until, is_blocked)
+        return cancelling
+
+    assert await (await outbox.database.transact(sign, tenant=TENANT)) == (3, {"cancelled": 1, "refused": 2})

@@ -257,6 +257,8 @@ def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, A
     yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": body}
     yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
     yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
+    yield "POST /v1/projects/{project}/broadcasts/{broadcast}/cancel", "sender", one
+    yield "POST /v1/admin/projects/{project}/broadcasts/{broadcast}/cancel", "operator", one
 
 
 def good_fleets(world: World) -> Iterator[tuple[str, str | None, dict[str, Any]]]:

@@ -205,6 +205,10 @@ class Commands:
         """Cancel a pending command. Raises Refused (`conflict`) if the device is handling it or has handled it."""
         self._request("POST", f"/commands/{command}/cancel", CommandStatus)
 
+    def cancel_all(self, broadcast: Broadcast) -> None:
+        """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
+        self._request("POST", f"/broadcasts/{broadcast.broadcast}/cancel", Struct)
+
     def _post(
         self,
         path: str,

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.rules.delivery import State
 
 MAX_TARGETS: Final = 1_000  # per transaction
 MAX_DESTINATIONS: Final = 200  # per transaction of the relay
@@ -97,6 +98,36 @@ async def record_results(connection: Connection, tenant: str, targets: Sequence[
         "codes": arrays.texts([target.code for target in targets]),
     }
     await connection.execute(RECORD_RESULTS, parameters)
+
+
+LOCK_TARGETS: LiteralString = """
+SELECT d.stream
+FROM (
+    SELECT tenant, stream FROM broadcast_queue WHERE tenant = %(tenant)s AND number = %(number)s
+    ORDER BY stream LIMIT %(limit)s
+) AS q
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = q.tenant AND d.stream BETWEEN q.stream AND q.stream
+    ORDER BY d.stream LIMIT 1 FOR NO KEY UPDATE
+) AS d
+"""
+STILL_WAITING: LiteralString = """
+SELECT stream FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = ANY (%(streams)s) AND number = %(number)s
+"""
+
+
+async def cancel_some(connection: Connection, tenant: str, number: int) -> int | None:
+    """Refuse some targets of a broadcast as cancelled, and return how many. Returns None if it had no target left."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    values = {"tenant": tenant, "number": number, "limit": MAX_DESTINATIONS}
+    locked = [stream async for (stream,) in await connection.execute(LOCK_TARGETS, values)]
+    if not locked:
+        return None
+    # The transaction that held a lock before may have signed the target.
+    waiting = await connection.execute(STILL_WAITING, values | {"streams": arrays.int8s(locked)})
+    targets = [Target(stream, number, code=State.CANCELLED) async for (stream,) in waiting]
+    await record_results(connection, tenant, targets)
+    return len(targets)
 
 
 FINISH: LiteralString = """

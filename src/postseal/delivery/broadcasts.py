@@ -6,6 +6,7 @@ into ordinary deliveries, which all have the broadcast's idempotency key.
 
 import hashlib
 from collections.abc import Collection
+from functools import partial
 from typing import Annotated, Any, Final, LiteralString
 from uuid import uuid4
 
@@ -14,9 +15,11 @@ from msgspec import Meta
 
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_data
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
+from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.operation import (
@@ -146,10 +149,10 @@ async def accept(
 
 
 class RefusedDevice(Result):
-    """A device for which the command was not enqueued."""
+    """A device for which the command was not enqueued. `code` is one of the codes of intents, or `cancelled`."""
 
     device: str
-    code: EnqueueCode
+    code: str
 
 
 class Broadcast(Result):
@@ -192,12 +195,16 @@ ORDER BY r.stream LIMIT %(limit)s
 """
 
 
-async def describe(connection: Connection, tenant: str, project: str, broadcast: str) -> Broadcast:
-    """Return the progress of a broadcast. Raises Refused (`not_found`)."""
+async def _find(connection: Connection, tenant: str, project: str, broadcast: str) -> tuple[Any, ...]:
     row = await (await connection.execute(FIND, [tenant, project, broadcast])).fetchone()
     if row is None:
         raise Refused(Reason.NOT_FOUND, "the project has no such broadcast")
-    number, key, created_at, devices, unknown = row
+    return row
+
+
+async def describe(connection: Connection, tenant: str, project: str, broadcast: str) -> Broadcast:
+    """Return the progress of a broadcast. Raises Refused (`not_found`)."""
+    number, key, created_at, devices, unknown = await _find(connection, tenant, project, broadcast)
     values = {"tenant": tenant, "number": number, "limit": MAX_REFUSALS_SHOWN}
     await connection.execute(f"SELECT {SET_PLANS}")
     states = dict.fromkeys(("waiting", "refused", *map(str, State)), 0)
@@ -267,3 +274,60 @@ def _view(broadcast: Document) -> View:
 async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast:
     """Show the progress of a broadcast."""
     return await describe(operator.connection, operator.tenant, request.project, request.broadcast)
+
+
+LIST_QUEUED: LiteralString = """
+SELECT r.stream, r.sequence
+FROM broadcast_results r
+JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
+WHERE r.tenant = %(tenant)s AND r.number = %(number)s AND r.stream > %(after)s
+ORDER BY r.stream LIMIT %(limit)s
+"""
+
+
+@operation(
+    "POST",
+    PATH + "/{broadcast}/cancel",
+    atomic=False,
+    sends=True,
+    for_senders=True,
+    command="broadcast cancel TENANT PROJECT BROADCAST",
+    show=format_cancelled,
+)
+async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> CancelledDeliveries:
+    """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
+    tenant, project, account = operator.tenant, request.project, operator.account
+    number, *_ = await operator.transact(lambda step: _find(step.connection, tenant, project, request.broadcast))
+
+    async def audit(connection: Connection, count: int | None) -> None:
+        if count:
+            detail = {"broadcast": request.broadcast, "devices": count}
+            await record_event(
+                connection, tenant=tenant, project=project, account=account, action="broadcast.cancel", detail=detail
+            )
+
+    async def cancel_unsigned(connection: Connection) -> int | None:
+        count = await broadcast_queue.cancel_some(connection, tenant, number)
+        await audit(connection, count)
+        return count
+
+    async def cancel_signed(connection: Connection, after: int) -> dict[int, pending.Step]:
+        values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_DESTINATIONS}
+        queued = await (await pending.execute_indexed(connection, LIST_QUEUED, values)).fetchall()
+        steps = {
+            stream: await pending.cancel(connection, tenant, stream, after=sequence - 1, through=sequence)
+            for stream, sequence in queued
+        }
+        await audit(connection, sum(step.changed for step in steps.values()))
+        return steps
+
+    # The unsigned commands go first, so that none is signed after the second loop has passed its device.
+    result, after = CancelledDeliveries(0, 0), 0
+    while (count := await operator_outbox(operator).database.transact(cancel_unsigned, tenant=tenant)) is not None:
+        result.cancelled += count
+    while steps := await operator.database.transact(partial(cancel_signed, after=after), tenant=tenant):
+        result.cancelled += sum(step.changed for step in steps.values())
+        result.in_flight += sum(step.in_flight for step in steps.values())
+        after = max(steps)
+    return result

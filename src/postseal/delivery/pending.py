@@ -299,7 +299,8 @@ class CancelledDeliveries(Result):
     in_flight: int
 
 
-def _format_cancelled(result: Document) -> str:
+def format_cancelled(result: Document) -> str:
+    """Format `CancelledDeliveries` for people."""
     warning = f", including {result['inFlight']} in flight that may still arrive but will not be retried"
     return f"{result['cancelled']} cancelled{warning if result['inFlight'] else ''}"
 
@@ -317,7 +318,7 @@ def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
     command="delivery cancel [TENANT] [PROJECT] --all",
     preview=count_pending,
     confirm=confirm_count("Cancel", "deliveries"),
-    show=_format_cancelled,
+    show=format_cancelled,
 )
 async def cancel_all(operator: Operator, request: PendingDeliveries) -> CancelledDeliveries:
     """Cancel all matching deliveries. An attempt in flight may still arrive, but is not retried."""
