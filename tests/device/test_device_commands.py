@@ -337,6 +337,27 @@ def test_broadcast_results_name_refused_devices(device: Device, commands: Comman
     }
 
 
+def test_broadcast_results_omit_other_devices_with_the_same_key(
+    plane: Plane, device: Device, commands: Commands, tmp_path: Path
+):
+    plane.enrol(tmp_path / "canary", "canary")
+    send(commands, 1, "canary", idempotency_key="rollout")
+    broadcast = commands.send_many(["sensor"], "heartbeat", beat(1), idempotency_key="rollout")
+    send(commands, 2)  # This signs the broadcast.
+    device.receive(echo, wait_s=30)
+    assert list(commands.results(broadcast, wait_s=0)) == ["sensor"]
+
+
+@pytest.mark.usefixtures("device")
+def test_an_empty_idempotency_key_is_refused(plane: Plane, commands: Commands):
+    """A random key in its place would let a repeated call take effect twice."""
+    with pytest.raises(Refused, match="Idempotency-Key"):
+        send(commands, idempotency_key="")
+    with pytest.raises(Refused, match="Idempotency-Key"):
+        commands.send_all("heartbeat", beat(1), idempotency_key="")
+    assert states(plane) == []
+
+
 def lose_commands(plane: Plane) -> None:
     """Act like a restore from a backup that has no deliveries."""
     plane.query("DELETE FROM payloads WHERE tenant = %s AND delivery IS NOT NULL")

@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from uuid import uuid4
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postseal.consumer.transport import Transport, run_in_thread
 from postseal.errors import PostsealError, Unavailable
@@ -45,11 +45,12 @@ class CommandStatus(Struct, frozen=True, rename="camel"):
 
 
 class Broadcast(Struct, frozen=True, rename="camel"):
-    """A command that was accepted for a number of devices."""
+    """A command that was accepted for a number of devices. `names` is None if it went to all of them."""
 
     broadcast: str
     idempotency_key: str
     devices: int
+    names: frozenset[str] | None = None
 
 
 class _Sent(Struct):
@@ -145,7 +146,8 @@ class Commands:
     ) -> Broadcast:
         """Send a command to each of these devices in one request."""
         names = [devices] if isinstance(devices, str) else list(devices)
-        return self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
+        broadcast = self._post("/broadcasts", Broadcast, {"devices": names, "kind": kind}, data, **options)
+        return structs.replace(broadcast, names=frozenset(names))
 
     def send_all(self, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> Broadcast:
         """Send a command to every device of the project."""
@@ -183,7 +185,7 @@ class Commands:
         deadline_s = time.monotonic() + wait_s
         while True:
             progress = self._request("GET", f"/broadcasts/{broadcast.broadcast}", _Progress)
-            statuses = {status.device: status for status in self._list(broadcast.idempotency_key)}
+            statuses = {status.device: status for status in self._list(broadcast)}
             for each in progress.refused:  # After a conflict, the listed command is not the broadcast's.
                 statuses[each.device] = CommandStatus(
                     "", each.device, "refused", done=True, value=None, code=each.code, text=None
@@ -193,11 +195,12 @@ class Commands:
                 return statuses
             self._closed.wait(MIN_POLL_S)
 
-    def _list(self, idempotency_key: str) -> Iterable[CommandStatus]:
-        after = None
+    def _list(self, broadcast: Broadcast) -> Iterable[CommandStatus]:
+        """A key is unique only per device, so commands to other devices can have the broadcast's key."""
+        key, names, after = broadcast.idempotency_key, broadcast.names, None
         while True:
-            page = self._request("GET", "/commands", _Page, query={"idempotencyKey": idempotency_key, "after": after})
-            yield from page.items
+            page = self._request("GET", "/commands", _Page, query={"idempotencyKey": key, "after": after})
+            yield from (status for status in page.items if names is None or status.device in names)
             if (after := page.next) is None:
                 return
 
@@ -225,7 +228,7 @@ class Commands:
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key
-        headers = {"Idempotency-Key": idempotency_key or str(uuid4())}
+        headers = {"Idempotency-Key": str(uuid4()) if idempotency_key is None else idempotency_key}
         return self._request("POST", path, schema, document=document, headers=headers)
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
