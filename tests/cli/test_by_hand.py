@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from ran import Cli
 
 from postseal.wire import ed25519
@@ -53,3 +54,11 @@ def test_invalid_key_or_data_fails_signing_in_one_line(cli: Cli, tmp_path: Path)
     key.write_bytes(ed25519.seed_to_pem(ed25519.generate()))
     assert "one JSON object" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", "[]").why
     assert "cannot be signed" in cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, "--data", '{"é":1}').why
+
+
+@pytest.mark.parametrize(("option", "member"), [("--idempotency-key", "idempotencyKey"), ("--event-id", "eventId")])
+def test_an_empty_identity_is_not_replaced_by_a_random_one(cli: Cli, tmp_path: Path, option: str, member: str):
+    """The service refuses the empty value. It would accept a random value each time."""
+    (key := tmp_path / "key.pem").write_bytes(ed25519.seed_to_pem(ed25519.generate()))
+    sealed = cli("envelope", "seal", "--key", key, "acme", "main", "d1", 1, option, "").text
+    assert json.loads(unwrap(sealed.strip().encode()).payload)[member] == ""
