@@ -39,3 +39,9 @@ def test_infer_merges_examples_and_names_what_it_cannot_describe(cli: Cli):
     assert "#/properties/a/type" in cli("kind", "infer", '{"a": null}').why
     assert "with a dot" in cli("kind", "infer", "{}", "--kind", "reading").why
     assert "expected a JSON object" in cli("kind", "infer", "[]").why
+
+
+@pytest.mark.parametrize("number", [1e20, 10**20, -(2**53)])
+def test_infer_takes_a_large_whole_number_for_a_double(cli: Cli, number: float):
+    """The feed shows the double 1e20 without an exponent, and an integer schema would refuse it."""
+    assert json.loads(cli("kind", "infer", json.dumps({"a": number})).text)["properties"]["a"] == {"type": "number"}

@@ -353,7 +353,7 @@ def _infer(values: list[Any]) -> dict[str, Any]:
         branches.append({"type": "array", "maxItems": max(100, 2 * max(map(len, arrays))), "items": items})
     if strings := by_type.get("str"):
         branches.append({"type": "string", "maxLength": max(1000, 2 * max(map(len, strings)))})
-    if "float" in by_type:
+    if "float" in by_type or any(abs(each) > MAX_INTEGER for each in by_type.get("int", ())):
         branches.append({"type": "number"})
     elif "int" in by_type:
         branches.append({"type": "integer", "minimum": -MAX_INTEGER, "maximum": MAX_INTEGER})
