@@ -16,6 +16,8 @@ from typed import Typed, commands, shell, staged
 from ports import free_port
 from postseal.cli.own_device import parser
 from postseal.database.embedded import BUFFERS_VARIABLE, Home, server_lives
+from postseal.settings import Settings
+from postseal.wire.envelope import MAX_PAYLOAD_BYTES
 from until import until
 
 PAGE = (tables.DOCS / "device.md").read_text()
@@ -79,6 +81,12 @@ def test_the_walkthrough_prints_the_documented_output(typed: Typed, folder: Path
                 theirs, ours = (COUNTS.sub("N", text) for text in (theirs, ours))
             assert ours == theirs, command
     typed.run("kill $SERVICE; wait $SERVICE", "")
+
+
+def test_the_limits_come_before_the_first_section():
+    top = PAGE.partition("\n## ")[0]
+    limits = (f"{Settings().max_payload_bytes // 1024} KiB", f"{MAX_PAYLOAD_BYTES // 1024} KiB", "1 to 128 characters")
+    assert [limit for limit in limits if limit not in top] == []
 
 
 def test_every_block_is_run():

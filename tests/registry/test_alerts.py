@@ -76,7 +76,9 @@ async def watched(
         yield watched
 
 
-async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: Access):
+async def test_every_rule_fires_only_for_its_problem_and_both_ends_are_pushed(watched: Watched, access: Access):
+    webhook = new_destination(access, "on-call")
+    await alerts.set_alert_webhook(watched.operator, ON_CALL)
     orders, idle = new_destination(access), new_destination(access, "idle")
     await watched.outbox.enqueue("acme", "apollo", [delivery_request(), delivery_request("idle")], "test")
     consumer = issue(access, "acme", None, ["apollo"], "consumer").credential_id
@@ -130,6 +132,25 @@ async def test_every_rule_fires_only_for_its_problem(watched: Watched, access: A
     first = await alerts.list_alerts(watched.operator, AlertQuery(limit=8))
     rest = await alerts.list_alerts(watched.operator, AlertQuery(after=first.next or ""))
     assert first.items + rest.items == (await alerts.list_alerts(watched.operator, AlertQuery())).items
+
+    watched.is_disk_low = False
+    repaired = f"""
+        {RETURN}, cloned_at = NULL, disk_free_bytes = 1e9, waiting = 0;
+        UPDATE destination_health SET failing_since = NULL, last_success_at = now();
+        DELETE FROM settlements;
+        UPDATE webhooks SET failing_since = NULL;
+        UPDATE subscription_cursors SET acknowledged_at = now();
+        UPDATE credentials SET revoked_at = NULL, expires_at = now() + interval '90 days';
+        UPDATE keys SET state = 'active', accept_until = NULL;
+        UPDATE signing_keys SET state = 'active', accept_until = NULL
+    """  # noqa: S608 - the test's own values
+    await watched.evaluate(repaired, WAIT)
+    assert not await watched.firing()
+    pushed = [row.event["data"] for row in webhook.rows()]
+    assert sorted((each["incident"], each["state"]) for each in pushed) == sorted(
+        (each.incident, state) for each in first.items + rest.items for state in ("firing", "resolved")
+    )
+    assert {each["alert"] for each in pushed} == set(alerts.AlertKind)
 
 
 async def test_an_incident_is_announced_once_and_once_more_at_its_end(watched: Watched):
