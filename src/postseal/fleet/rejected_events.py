@@ -90,7 +90,7 @@ class EventsToRetry(DeviceName):
     sends=True,
     errors=ENQUEUE_REASONS,
     command="rejected-event retry TENANT PROJECT DEVICE",
-    show="command {delivery} tells device {device} to retry",
+    show="command {delivery} tells device {device} to retry, after its earlier commands in `postseal command list`",
 )
 async def retry_rejected_events(operator: Operator, request: EventsToRetry) -> StoredDelivery:
     """Send the command that makes a device queue its rejected events again."""
