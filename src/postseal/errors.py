@@ -160,6 +160,13 @@ class StartupError(PostsealError):
     """The service cannot start. The message is one line with the problem and its fix."""
 
 
+class TaskCrashed(StartupError):
+    """A bug has ended a background task, so the service stops."""
+
+    def __init__(self, task: str) -> None:
+        super().__init__(f"The background task {task} crashed. Restart postseal, and report `task_crashed`.")
+
+
 class DeviceError(PostsealError):
     """A device operation failed. `code` is stable; `problem` and `advice` make up the message."""
 

@@ -116,7 +116,7 @@ def cause_of(error: Exception) -> dict[str, object]:
     return {"error": type(error).__name__, "sqlstate": getattr(error, "sqlstate", None), "why": why, "at": where(error)}
 
 
-def where(error: Exception) -> list[str]:
+def where(error: BaseException) -> list[str]:
     """Return an error's innermost frames. Log them instead of its message, which may quote request data."""
     frames = traceback.extract_tb(error.__traceback__)[-TRACED_FRAMES:]
     return [f"{frame.filename.rpartition('/')[2]}:{frame.lineno} {frame.name}" for frame in frames]

@@ -7,7 +7,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 
-from postseal.logs import logging_errors
+import structlog
+
+from postseal.errors import TaskCrashed
+from postseal.logs import logging_errors, where
+
+_log = structlog.get_logger("postseal")
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> bool:
@@ -25,28 +30,52 @@ async def in_background(
     """Run coroutines during the block. Leaving the block cancels them and waits for their end.
 
     With `stop`, leaving the block sets that event instead. The coroutines are then cancelled only if the wait is.
-    A coroutine that raises is logged and not restarted.
+    A coroutine that raises ends the block, as in `watching`.
     """
-    tasks = [asyncio.create_task(loop, name=loop.__qualname__) for loop in loops]
+    tasks = [asyncio.create_task(loop) for loop in loops]
+    with watching(*tasks):
+        try:
+            yield
+        finally:
+            try:
+                if stop:
+                    stop.set()
+                    await asyncio.wait(tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+            await asyncio.wait(tasks)
+
+
+@contextmanager
+def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
+    """Cancel the block and raise TaskCrashed if a task raises. A restart could continue with damaged state."""
+    owner = asyncio.current_task()
+    assert owner is not None  # noqa: S101 - always called in a task
+    crashes: list[str] = []
+
+    def on_done(task: asyncio.Task[None]) -> None:
+        try:
+            task.result()
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - reported below
+            if task.cancelled() and task.cancelling():  # Otherwise the task awaited a cancelled future.
+                return
+            name = getattr(task.get_coro(), "__qualname__", "")
+            _log.error("task_crashed", task=name, error=type(error).__name__, at=where(error))
+            if not crashes and is_watching:
+                crashes.append(name)
+                owner.cancel()
+
+    is_watching = True
     for task in tasks:
-        task.add_done_callback(_log_crash)
+        task.add_done_callback(on_done)
     try:
         yield
     finally:
-        try:
-            if stop:
-                stop.set()
-                await asyncio.wait(tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
-        await asyncio.wait(tasks)
-
-
-def _log_crash(task: asyncio.Task[None]) -> None:
-    if not task.cancelled():
-        with logging_errors("task_crashed", task=task.get_name()):
-            task.result()
+        is_watching = False
+        if crashes:
+            owner.uncancel()
+            raise TaskCrashed(crashes[0]) from None
 
 
 @asynccontextmanager

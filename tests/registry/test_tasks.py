@@ -5,8 +5,9 @@ import asyncio
 import pytest
 from structlog.testing import CapturingLogger
 
+from postseal.errors import TaskCrashed
 from postseal.tasks import in_background, repeating
-from until import until_async
+from until import WAIT_LIMIT_S, until_async
 
 pytestmark = pytest.mark.anyio
 
@@ -34,13 +35,15 @@ async def test_a_last_call_that_hangs_does_not_block_the_exit():
     assert started.is_set()
 
 
-async def test_a_crash_is_logged_at_once_and_a_cancellation_is_not(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError])
+async def test_a_crash_ends_the_block(error: type[BaseException], monkeypatch: pytest.MonkeyPatch):
     log = CapturingLogger()
-    monkeypatch.setattr("postseal.logs._log", log)
+    monkeypatch.setattr("postseal.tasks._log", log)
 
     async def crash() -> None:
-        raise KeyError
+        raise error
 
-    async with in_background(crash(), asyncio.sleep(3600)):
-        await until_async(lambda: any(call.args == ("task_crashed",) for call in log.calls))
-    assert [call.kwargs["error"] for call in log.calls if call.args == ("task_crashed",)] == ["KeyError"]
+    with pytest.raises(TaskCrashed, match=r"<locals>\.crash crashed"):
+        async with in_background(crash(), asyncio.sleep(3600)):
+            await asyncio.sleep(WAIT_LIMIT_S)
+    assert [call.kwargs["error"] for call in log.calls] == [error.__name__]

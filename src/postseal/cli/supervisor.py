@@ -105,6 +105,7 @@ async def run(
                 async with listening(service, console, routes=Console(service).routes()):
                     await shutdown.requested.wait()
 
+        stack.callback(shutdown.request)  # After a crash, too, the shutdown has a time limit.
         await asyncio.gather(serve_api(), serve_console())
 
 

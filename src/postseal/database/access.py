@@ -18,6 +18,7 @@ from postseal.database.migrate import Migration, check_durability, migrate, read
 from postseal.database.pool import Part, connect, conninfo_for
 from postseal.database.transaction import SET_UP, Connection, Session, first_line, within_deadline
 from postseal.errors import StartupError, Unavailable
+from postseal.logs import logging_errors
 from postseal.settings import Settings
 
 COMMITTING_PARTS = (Part.ADMIN, Part.INGEST, Part.DELIVERY)
@@ -195,7 +196,7 @@ class Reaper:
         with asyncio.Runner() as runner:  # A new loop for each attempt would need free descriptors.
             while not stop.wait(CHECK_EVERY_S):
                 # The rest of the process already reports a database that is unreachable.
-                with suppress(Unavailable, psycopg.Error, OSError):
+                with logging_errors("task_failed", task="reaper"), suppress(Unavailable, psycopg.Error, OSError):
                     runner.run(self._watch(conninfo, stop))
 
     async def _watch(self, conninfo: str, stop: threading.Event) -> None:

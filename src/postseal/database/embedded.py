@@ -34,6 +34,7 @@ from structlog.typing import FilteringBoundLogger
 
 from postseal.database.transaction import first_line
 from postseal.errors import StartupError
+from postseal.logs import logging_errors
 from postseal.private_files import close_to_group, sync_folder, write_private
 from postseal.process import exit_if_signalled
 from postseal.settings import Settings
@@ -631,10 +632,15 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
     def run() -> None:
         answered_at = time.monotonic()
         while not done.wait(CHECK_SECONDS):
-            disk.check()
+            with logging_errors("task_failed", task="disk"):
+                disk.check()
             if ping(home) == pq.Ping.OK:
                 answered_at = time.monotonic()
-                with suppress(OSError, StartupError), _change_lock(home, 0):  # one process at a time
+                with (
+                    logging_errors("task_failed", task="log rotation"),
+                    suppress(OSError, StartupError),
+                    _change_lock(home, 0),  # one process at a time
+                ):
                     rotate_log(home)
                 continue
             with suppress(OSError):  # the data directory may be gone

@@ -34,7 +34,7 @@ from postseal.limits import Cache, Rate, RateLimiter
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.counters import Outcomes
 from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
-from postseal.tasks import wait_until_set
+from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import wrap
 
 PUSHES_PER_BATCH = 256
@@ -171,6 +171,7 @@ class Worker:
         self._running: set[_Batch] = set()
         self._finished = Counts()
         self._loop_tasks: set[asyncio.Task[None]] = set()
+        self._watching = ExitStack()
         self._batch_tasks: set[asyncio.Task[None]] = set()
         self._woken = asyncio.Event()
         self._is_waiting_for_room = False
@@ -192,6 +193,7 @@ class Worker:
 
     async def __aenter__(self) -> Self:
         self._loop_tasks = {asyncio.create_task(self._dispatch()), asyncio.create_task(self._expire())}
+        self._watching.enter_context(watching(*self._loop_tasks))
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -202,8 +204,9 @@ class Worker:
         finally:
             tasks = self._loop_tasks | self._batch_tasks
             _cancel(tasks)
-            await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
-            self._reports.flush()
+            with self._watching:
+                await asyncio.wait(tasks, timeout=CANCEL_TIMEOUT_S + FINAL_SETTLE_TIMEOUT_S)
+                self._reports.flush()
 
     async def run_once(self) -> BatchReport | None:
         """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""

@@ -27,7 +27,7 @@ from postseal.logs import cause_of, logging_errors
 from postseal.registry.feed import FeedKey
 from postseal.rules.delivery import AttemptResult, Backoff, Code
 from postseal.settings import Settings
-from postseal.tasks import wait_until_set
+from postseal.tasks import wait_until_set, watching
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
@@ -96,7 +96,8 @@ class Pusher:
         running: dict[asyncio.Task[None], DueWebhook] = {}
         scheduling = asyncio.create_task(self._schedule(running, stop))
         try:
-            await stop.wait()
+            with watching(scheduling):
+                await stop.wait()
             scheduling.cancel()
             await asyncio.wait([scheduling, *running], timeout=self._settings.stop_grace_s)
         finally:

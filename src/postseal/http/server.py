@@ -21,6 +21,7 @@ from postseal.http.routing import Route
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
 from postseal.settings import Settings
+from postseal.tasks import watching
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
@@ -143,8 +144,9 @@ async def listening(
                 serving.result()
         url, key = service.settings.nats_url, service.nats_key
         consumer = NatsConsumer(app, service.authenticator, url, key) if url and key and not routes else None
-        async with consumer.running() if consumer else nullcontext():
-            yield
+        with watching(serving):
+            async with consumer.running() if consumer else nullcontext():
+                yield
     finally:
         if acceptor:
             await acceptor.close()
@@ -152,7 +154,7 @@ async def listening(
         service.waiting.waiters.end()
         service.pulling.end()
         abort = asyncio.get_running_loop().call_later(GRACE_S, guard.abort_all)
-        await serving
+        await asyncio.wait([serving])
         while guard.connections:  # noqa: ASYNC110 - the last responses are still being read
             await asyncio.sleep(0.02)
         abort.cancel()

@@ -37,6 +37,7 @@ from postseal.logs import cause_of, where
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import StreamKey, decide
+from postseal.tasks import in_background
 
 GROUP_ENTRIES = 256
 """A group of this size takes no further submission. This bounds how long its streams are locked."""
@@ -86,7 +87,6 @@ class Committer:
         self._new_connection = new_connection
         self._connection_count = connections
         self._metrics = metrics
-        self._tasks: list[asyncio.Task[None]] = []
         self._queues: OrderedDict[str, _TenantQueue] = OrderedDict()  # in round-robin order, none empty
         self.queued_entries = 0
         self._arrived = asyncio.Event()
@@ -95,13 +95,13 @@ class Committer:
         self._is_stopping = False
 
     async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.create_task(self._run()) for _ in range(self._connection_count)]
+        self._running = in_background(*(self._run() for _ in range(self._connection_count)), stop=self._arrived)
+        await self._running.__aenter__()
         return self
 
     async def __aexit__(self, *error: object) -> None:
         self._is_stopping = True
-        self._arrived.set()
-        await asyncio.gather(*self._tasks)
+        await self._running.__aexit__(None, None, None)
 
     async def commit(self, entries: Sequence[Entry]) -> list[Verdict]:
         """Commit one caller's entries in order and return a verdict for each, `unavailable` if the outcome is unknown.
