@@ -212,6 +212,13 @@ async def test_backoff_doubles_from_5_seconds_to_5_minutes(relay: Relay, access:
             assert before <= due_at - timedelta(seconds=delay_s) <= after
 
 
+async def test_size_is_checked_before_content(relay: Relay, access: Access, destination: Destination):
+    insert_intent(access, data=json.dumps({"é": "x" * relay._outbox.max_payload_bytes}))
+    assert await relay.once() == 1
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM intents WHERE detail LIKE 'data has more than %'").rowcount == 1
+
+
 async def test_a_batch_has_room_for_new_intents_and_skips_locked_ones(database: Database, access: Access):
     retries, new = ([insert_intent(access, tries=tries) for _ in range(4)] for tries in (1, 0))
 

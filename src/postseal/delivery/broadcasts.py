@@ -16,8 +16,8 @@ from msgspec import Meta
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue, pending
-from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_data
-from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, operator_outbox, parse_data
+from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_kind
+from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
@@ -232,7 +232,7 @@ class BroadcastToSend(Request):
     def __post_init__(self) -> None:
         if self.all_devices == (self.devices is not None):
             raise ValueError("choose either a list of devices or all devices")
-        check_data(self.kind, self.data)
+        check_kind(self.kind, self.data)
 
 
 @operation(
@@ -246,6 +246,7 @@ class BroadcastToSend(Request):
 )
 async def send_broadcast(operator: Operator, request: BroadcastToSend) -> AcceptedBroadcast:
     """Send one command to many devices."""
+    check_data(operator, request.data)
     item = DeliveryRequest(
         destination="",
         data={**(request.data or {}), "kind": request.kind},

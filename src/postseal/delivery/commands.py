@@ -166,9 +166,8 @@ async def show_command(operator: Operator, request: OneCommand) -> Command:
     return await find_command(operator.connection, operator.tenant, request.project, request.command)
 
 
-def check_data(kind: str, data: dict[str, Any] | None) -> None:
-    """Raise ValueError if a command's data has no canonical form or names another kind."""
-    deliveries.check_canonical(data)
+def check_kind(kind: str, data: dict[str, Any] | None) -> None:
+    """Raise ValueError if a command's data names another kind."""
     if data and data.get("kind", kind) != kind:
         raise ValueError("data.kind differs from kind; leave it out")
 
@@ -185,7 +184,7 @@ class CommandToSend(Request):
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
 
     def __post_init__(self) -> None:
-        check_data(self.kind, self.data)
+        check_kind(self.kind, self.data)
 
 
 class SentCommand(Result):
@@ -222,6 +221,7 @@ def _failure(command: Document) -> str | None:
 )
 async def send_command(operator: Operator, request: CommandToSend) -> SentCommand:
     """Send a command to a device."""
+    deliveries.check_data(operator, request.data)
     item = DeliveryRequest(
         destination=request.device,
         data={**(request.data or {}), "kind": request.kind},

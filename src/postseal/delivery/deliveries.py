@@ -6,7 +6,6 @@ See `queue` for the lock order and the BETWEEN joins.
 import sys
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Literal, LiteralString, TypeVar
@@ -41,8 +40,8 @@ from postseal.registry.operation import (
 )
 from postseal.rules.delivery import Code
 from postseal.settings import MAX_ATTEMPTS
-from postseal.wire.envelope import MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES, canonical_json
-from postseal.wire.payload import ID, IDEMPOTENCY_KEY
+from postseal.wire.envelope import MAX_ENVELOPE_BYTES, canonical_json
+from postseal.wire.payload import ID, IDEMPOTENCY_KEY, describe_excess
 
 MAX_ATTEMPTS_SHOWN = 100
 MAX_PAGE_ROWS = 100
@@ -93,13 +92,14 @@ def parse_data(text: str) -> dict[str, Any]:
         raise ValueError('expected a JSON object, such as {"kind":"acknowledgement",…}') from None
 
 
-def check_canonical(data: dict[str, Any] | None) -> None:
-    """Raise ValueError if the data is too large or has no canonical form, before other code recurses into it."""
-    # The size comes first, because the canonical form is much slower. `canonical_json` reports the suppressed errors.
-    with suppress(RecursionError, TypeError):
-        if len(msgspec.json.encode(data)) > MAX_PAYLOAD_BYTES:
-            raise ValueError(f"data has more than {MAX_PAYLOAD_BYTES} bytes: send less data")
-    canonical_json(data)
+def check_data(operator: Operator, data: dict[str, Any] | None) -> None:
+    """Raise AdminError if the data is too large or has no canonical form."""
+    if problem := describe_excess(data, operator.settings.max_payload_bytes):
+        raise AdminError(Reason.PAYLOAD_INVALID, problem)
+    try:
+        canonical_json(data)
+    except ValueError as error:
+        raise AdminError(Reason.REQUEST_INVALID, str(error)) from None
 
 
 def _read_envelope(name: str) -> str:
@@ -116,9 +116,6 @@ class DataToEnqueue(DestinationName):
     data: Annotated[dict[str, Any], doc("The data, including its kind.", metavar="JSON", parse=parse_data)]
     idempotency_key: Annotated[IdempotencyKey | None, doc("Makes a retry safe. Default: random.", metavar="KEY")] = None
     attempt_limit: Annotated[AttemptLimit | None, doc("Attempts before it is dead-lettered.", metavar="N")] = None
-
-    def __post_init__(self) -> None:
-        check_canonical(self.data)
 
 
 class EnvelopeToEnqueue(Request):
@@ -177,6 +174,7 @@ _ENQUEUES: dict[str, Any] = {
 @operation("POST", PATH, command="delivery enqueue TENANT PROJECT DESTINATION", **_ENQUEUES)
 async def enqueue(operator: Operator, request: DataToEnqueue) -> StoredDelivery:
     """Sign and enqueue a delivery."""
+    check_data(operator, request.data)
     key = request.idempotency_key or str(uuid4())
     item = DeliveryRequest(
         destination=request.destination, data=request.data, idempotency_key=key, attempt_limit=request.attempt_limit

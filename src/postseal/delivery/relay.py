@@ -40,6 +40,7 @@ from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
+from postseal.wire.payload import describe_excess
 
 CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
@@ -205,19 +206,25 @@ class Relay:
         enqueued: list[UUID] = []
         refused: list[RefusedIntent] = []
         requests: dict[WaitingIntent, DeliveryRequest] = {}
+        max_bytes = self._outbox.max_payload_bytes
         for intent in intents:
             try:
-                requests[intent] = DeliveryRequest(
-                    destination=intent.destination,
-                    data=_DATA.decode(intent.data),
-                    idempotency_key=intent.idempotency_key,
-                    attempt_limit=intent.attempt_limit,
-                    expires_at_ms=intent.expires_at_ms,
-                    delivery=intent.delivery,
-                )
+                data = _DATA.decode(intent.data)
             except (ValueError, RecursionError):
-                detail = "data is not a valid JSON object"
-                refused.append(RefusedIntent(intent.delivery, EnqueueCode.PAYLOAD_INVALID, detail, intent.tries))
+                data, problem = {}, "data is not a valid JSON object"
+            else:
+                problem = describe_excess(data, max_bytes) if len(intent.data) > max_bytes else None
+            if problem:
+                refused.append(RefusedIntent(intent.delivery, EnqueueCode.PAYLOAD_INVALID, problem, intent.tries))
+                continue
+            requests[intent] = DeliveryRequest(
+                destination=intent.destination,
+                data=data,
+                idempotency_key=intent.idempotency_key,
+                attempt_limit=intent.attempt_limit,
+                expires_at_ms=intent.expires_at_ms,
+                delivery=intent.delivery,
+            )
         items = [(intent.project, f"login:{intent.login}", request) for intent, request in requests.items()]
         results = await self._outbox.enqueue_in(connection, tenant, items, budget_s=SIGNING_BUDGET_S) if items else []
         for intent, result in zip(requests, results, strict=True):

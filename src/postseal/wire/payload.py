@@ -10,6 +10,7 @@ gives the reason. If a member is repeated, both stages read the last value, and 
 import json
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import resources
 from typing import Annotated, Any, Final, Literal, cast, get_args
@@ -140,7 +141,17 @@ class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result")
 
     def __post_init__(self) -> None:
         if self.value is not UNSET:
+            if problem := describe_excess(self.value, MAX_VALUE_BYTES):
+                raise ValueError(problem)
             encode_value(self.value)
+
+
+def describe_excess(data: object, max_bytes: int) -> str | None:
+    """Say if decoded data is too large. Call this before any work on the canonical form, which is much slower."""
+    with suppress(RecursionError):  # `canonical_json` reports this.
+        if len(msgspec.json.encode(data)) > max_bytes:
+            return f"data has more than {max_bytes} bytes: send less data"
+    return None
 
 
 def encode_value(value: object) -> bytes:
