@@ -119,9 +119,9 @@ def no_timed_presence_writes() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def no_accidental_tenant_pauses() -> Iterator[None]:
-    """A garbage collection in the test process would count as a tenant's long step, and reorder its requests."""
+    """A garbage collection in the test process would make a tenant busy, and reorder its requests."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("postseal.limits.LONG_STEP_S", 86_400.0)
+        patched.setattr("postseal.limits.TIME_SLICE_S", 86_400.0)
         yield
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import ipaddress
+import math
 import time
 import types
 from collections import OrderedDict
@@ -13,6 +14,8 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
+from postseal.errors import Unavailable
+
 T = TypeVar("T")
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -20,71 +23,111 @@ MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
 
 TIME_SLICE_S = 0.005
-"""A tenant's time slice in one pass of the event loop."""
-LONG_STEP_S = 0.01
-"""Work that takes more CPU time without yielding pauses its tenant for the same time, if other tenants are active."""
-MAX_PAUSE_S = 1.0
-ACTIVE_S = 60.0
-"""How long a tenant counts as active after its first request."""
+"""A tenant is busy while its debt exceeds this. The debt grows while its code runs, and shrinks at all other times."""
+MAX_DEBT_S = 1.0
+CONTENDED_S = 0.02
+"""Busy tenants pause for this long after a step of another tenant, which probably waits for the database."""
+PAUSE_S = 0.001
+MAX_WAIT_S = 5.0
+"""A request that has waited this long for its turn is `unavailable`."""
+KEEP_SHARE_S = 60.0
 
 
-class _LoopShare:
-    """The time that one tenant's requests used in this pass of the event loop."""
+@dataclass(slots=True)
+class _Steps:
+    """A step is the code between two suspensions. It is light if its tenant is not busy."""
 
-    def __init__(self) -> None:
-        self.used_s = 0.0
-        self.next = asyncio.Lock()
-        """Held by the request that runs next. The others wait behind it, first come, first served."""
-        self.paused_until_s = 0.0
-        self.resuming = asyncio.Lock()
-        """Keeps the paused requests in order."""
-        asyncio.get_running_loop().call_later(ACTIVE_S, lambda: self, context=Context())  # Keeps the share alive.
+    began_s: float = math.inf
+    """The start of the part of the current step that is not charged yet."""
+    light_tenant: str = ""
+    light_s: float = -math.inf
+    other_light_s: float = -math.inf
+    """The last light step of any tenant but `light_tenant`."""
 
-    def pause(self, began_s: float) -> None:
-        now_s = time.monotonic()
-        remaining_s = max(0.0, self.paused_until_s - began_s)  # The step itself was no pause.
-        self.paused_until_s = now_s + min(remaining_s + now_s - began_s, MAX_PAUSE_S)
-
-    async def wait_if_paused(self) -> None:
-        if time.monotonic() < self.paused_until_s:
-            async with self.resuming:
-                while (remaining_s := self.paused_until_s - time.monotonic()) > 0:  # noqa: ASYNC110 - it can grow
-                    await asyncio.sleep(remaining_s)
-
-    def add(self, used_s: float) -> None:
-        if not self.used_s:
-            asyncio.get_running_loop().call_soon(self._begin_pass)
-        self.used_s += used_s
-
-    def _begin_pass(self) -> None:
-        self.used_s = 0.0
+    def add_light(self, tenant: str, now_s: float) -> None:
+        if self.light_tenant != tenant:
+            self.light_tenant, self.other_light_s = tenant, self.light_s
+        self.light_s = now_s
 
 
-_loop_shares: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _LoopShare] = WeakValueDictionary()
-"""By event loop and tenant, while the tenant is active or has requests."""
+_steps = _Steps()
 
 
-def _share_of(tenant: str) -> _LoopShare:
+class LoopShare:
+    """A tenant's share of the event loop. Only code that `metered` runs is charged.
+
+    A busy tenant runs for one time slice in each pass of the loop. A request needs dozens of passes, so a busy tenant
+    also pauses while a tenant that is not busy has work. It then gets half of the time.
+    """
+
+    def __init__(self, tenant: str) -> None:
+        self._tenant = tenant
+        self._repaid_at_s = 0.0
+        self._beginning = asyncio.Lock()
+        self._continuing = asyncio.Lock()
+        asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
+
+    async def begin(self) -> bool:
+        """Wait for a new request's turn, and return whether there was a wait. Raises Unavailable."""
+        if not self.charge():
+            return False
+        give_up_s = time.monotonic() + MAX_WAIT_S
+        async with self._beginning:
+            if time.monotonic() > give_up_s:
+                raise Unavailable("the tenant is using its full share of processor time: send fewer requests at once")
+            await self.yield_if_used()
+        return True
+
+    async def yield_if_used(self) -> None:
+        """Wait while the tenant is busy, ahead of its new requests. Await this between steps of CPU-bound work."""
+        if not self.charge():
+            return
+        async with self._continuing:
+            while (debt_s := self._repaid_at_s - time.monotonic()) > TIME_SLICE_S:
+                light_s = _steps.other_light_s if _steps.light_tenant == self._tenant else _steps.light_s
+                is_contended = time.monotonic() - light_s < CONTENDED_S + debt_s
+                await asyncio.sleep(PAUSE_S if is_contended else 0)
+                if not is_contended:
+                    self._repaid_at_s -= TIME_SLICE_S
+
+    def charge(self) -> bool:
+        """Add the current step so far to the debt, and return whether the tenant is busy."""
+        now_s, began_s = time.monotonic(), _steps.began_s
+        if began_s <= now_s:
+            debt_s = min(max(0.0, self._repaid_at_s - began_s) + now_s - began_s, MAX_DEBT_S)
+            self._repaid_at_s, _steps.began_s = now_s + debt_s, now_s
+            if debt_s <= TIME_SLICE_S:
+                _steps.add_light(self._tenant, now_s)
+        return self._repaid_at_s - now_s > TIME_SLICE_S
+
+
+_loop_shares: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], LoopShare] = WeakValueDictionary()
+_lines: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock] = WeakValueDictionary()
+
+
+def share_of(tenant: str) -> LoopShare:
+    """Return the tenant's share of the running event loop."""
     key = asyncio.get_running_loop(), tenant
-    return _loop_shares.get(key) or _loop_shares.setdefault(key, _LoopShare())
+    return _loop_shares.get(key) or _loop_shares.setdefault(key, LoopShare(tenant))
 
 
 @types.coroutine
 def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generator[Any, None, T]:
-    """Await `work`, and pause its tenant after each long step. A step is the code between two suspensions."""
+    """Await `work`, and charge each of its steps to its tenant."""
     steps, share = work.__await__(), None
     thrown: list[BaseException] = []
     while True:
-        began_s, cpu_s = time.monotonic(), time.thread_time()
+        _steps.began_s = time.monotonic()
         try:
             awaited = steps.throw(thrown.pop()) if thrown else next(steps)
         except StopIteration as end:
             return end.value
         finally:
             if share is None and (tenant := get_tenant()):
-                share = _share_of(tenant)
-            if share and len(_loop_shares) > 1 and time.thread_time() - cpu_s > LONG_STEP_S:
-                share.pause(began_s)
+                share = share_of(tenant)
+            if share:
+                share.charge()
+            _steps.began_s = math.inf
         try:
             yield awaited
         except BaseException as error:  # noqa: BLE001 - the next step raises it in `work`
@@ -93,40 +136,19 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
 
 
 async def wait_if_paused(tenant: str | None) -> None:
-    """Wait for the end of a pause that `metered` has started. Await this before work whose cost a caller chooses."""
+    """Like `yield_if_used`, unless there is no tenant. Await this before work whose cost a caller chooses."""
     if tenant:
-        await _share_of(tenant).wait_if_paused()
+        await share_of(tenant).yield_if_used()
 
 
-class TimeSlice:
-    """A request's part of its tenant's time slice, which keeps a busy tenant from delaying others.
-
-    Await `begin` first, and `yield_if_used` after each step of CPU-bound work.
-    """
-
-    def __init__(self, tenant: str) -> None:
-        self._share = _share_of(tenant)
-        self._began_s = time.perf_counter()
-
-    async def begin(self) -> None:
-        """Wait until the tenant has time left and its earlier requests have run."""
-        async with self._share.next:
-            if self._share.used_s > TIME_SLICE_S:
-                await asyncio.sleep(0)
-            await self._share.wait_if_paused()
-        self._began_s = time.perf_counter()
-
-    async def yield_if_used(self) -> None:
-        """Yield to other requests if the tenant has used its time slice."""
-        self.end_step()
-        if self._share.used_s > TIME_SLICE_S:
-            await self.begin()
-
-    def end_step(self) -> None:
-        """Count the time since `begin`, or since the last step."""
-        now_s = time.perf_counter()
-        self._share.add(now_s - self._began_s)
-        self._began_s = now_s
+async def wait_in_line(*names: str) -> None:
+    """Queue in each line in turn, without leaving the earlier ones. One caller leaves a line in each pass."""
+    line = _lines.setdefault((asyncio.get_running_loop(), names[0]), asyncio.Lock())
+    is_long = line.locked()
+    async with line:
+        if is_long:  # A busy tenant would make each pass long.
+            _steps.add_light(names[0], time.monotonic())
+        await (wait_in_line(*names[1:]) if names[1:] else asyncio.sleep(0))
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,20 +4,26 @@ import asyncio
 import json
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
+from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 from feed_project import Project
 from served import Site
+from starlette.types import Message
 from wire import request
 
 from fleet import as_owner, issue
 from postseal import limits
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
-from postseal.registry import kinds
+from postseal.http.app import App
+from postseal.http.request import Request
+from postseal.service.compose import running_service
+from postseal.settings import Settings
 from postseal.tasks import Waiters
+from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult
 from until import WAIT_LIMIT_S, until_async, waits_for_lock
 
 STALLED_LOG = """
@@ -40,27 +46,89 @@ def test_an_unread_log_drops_lines_and_counts_them() -> None:
     assert (again["event"], report["event"], report["lines"]) == ("again", "log_lines_dropped", 600 - written)
 
 
-def test_a_long_step_delays_the_next_request_of_its_tenant(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    busy, other, step_s, times = Project.create(site), Project.create(site), 0.3, list[float]()
+def test_requests_that_waited_too_long_for_their_turn_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    project = Project.create(site)
+    monkeypatch.setattr(limits.LoopShare, "charge", lambda _share: True)
+    monkeypatch.setattr(limits, "MAX_WAIT_S", -1.0)
+    assert "processor time" in project.get("events").document["detail"]
 
-    def slow(_examples: object) -> dict[str, object]:
-        times.append(time.monotonic())
-        time.sleep(step_s)
-        return {}
 
-    monkeypatch.setattr(kinds, "infer_schema", slow)
-    monkeypatch.setattr(limits, "LONG_STEP_S", -1.0)
-    other.read()
-    for _ in range(2):
-        busy.operate("infer-kind", examples=[{}])
-    assert times[1] - times[0] >= 2 * step_s
+class Clock:
+    """Stands in for `time` in `limits`. Only work and pauses move it."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        """Return the time."""
+        return self.now_s
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock, sleep = Clock(), asyncio.sleep
+
+    async def pause(delay_s: float) -> None:
+        clock.now_s += delay_s
+        await sleep(0)
+
+    monkeypatch.setattr(limits, "time", clock)
+    monkeypatch.setattr(limits, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": pause}))
+    monkeypatch.setattr(limits, "_steps", limits._Steps())
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.005)
+    return clock
+
+
+async def work(clock: Clock, tenant: str, step_s: float, steps: int = 1) -> float:
+    """Run a request whose steps each need a pass of the event loop, and return the time of its end."""
+
+    async def handle() -> None:
+        await limits.share_of(tenant).begin()
+        for _ in range(steps):
+            clock.now_s += step_s
+            await asyncio.sleep(0)
+
+    await limits.metered(handle(), lambda: tenant)
+    return clock.now_s
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("step_s", [0.001, 0.009, 0.03])
+async def test_a_flood_delays_a_neighbour_by_few_steps(clock: Clock, step_s: float) -> None:
+    busy, other = uuid4().hex, uuid4().hex
+    *_, ended_s = await asyncio.gather(*(work(clock, busy, step_s) for _ in range(50)), work(clock, other, 0, steps=10))
+    assert ended_s <= 0.02 + step_s
+
+
+@pytest.mark.anyio
+async def test_a_tenant_whose_neighbours_are_idle_is_not_paused(clock: Clock) -> None:
+    busy, other = uuid4().hex, uuid4().hex
+    await work(clock, other, 0)
+    clock.now_s = 1.0
+    assert max(await asyncio.gather(*(work(clock, busy, 0.01) for _ in range(50)))) == pytest.approx(1.5)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("path", ["/healthz", "/nowhere"])
+async def test_anonymous_responses_take_turns_by_peer(access: Access, path: str) -> None:
+    peers: list[str] = []
+
+    async def ask(peer: str) -> None:
+        scope = {"method": "GET", "path": path, "raw_path": path.encode(), "headers": [], "client": (peer, 0)}
+        await app.respond(Request(scope, asyncio.Queue[Message]().get, app.proxies, app.budget, None))
+        peers.append(peer)
+
+    async with running_service(Settings(), access) as service:
+        app = App(service)
+        await asyncio.gather(*map(ask, ["192.0.2.1"] * 50 + ["192.0.2.2"]))
+    assert peers.index("192.0.2.2") <= 2
 
 
 @pytest.mark.parametrize(
     ("role", "path", "body", "detail"),
     [
         ("sender", "projects/apollo/broadcasts", {"devices": ["!"] * 10_001}, "at most 10000"),
-        ("operator", "admin/projects/apollo/deliveries", {"destination": "a", "data": {"é": "x" * 2**18}}, "more than"),
+        ("operator", "admin/projects/apollo/deliveries", {"destination": "a", "data": {"é": "x" * 2**16}}, "more than"),
+        ("sender", "projects/apollo/deliveries?" + "a&" * 64, {}, "more than 64"),
     ],
 )
 def test_size_is_checked_before_content(site: Site, role: str, path: str, body: object, detail: str) -> None:
@@ -69,6 +137,11 @@ def test_size_is_checked_before_content(site: Site, role: str, path: str, body: 
         "POST", f"/v1/{path}", json.dumps(body).encode(), credential=credential, content_type="application/json"
     )
     assert detail in site.ask(raw).document["detail"]
+
+
+def test_the_size_of_a_result_is_checked_before_its_content() -> None:
+    with pytest.raises(ValueError, match="more than"):
+        CommandResult(command=uuid4(), status="succeeded", value={"é": "x" * MAX_VALUE_BYTES})
 
 
 def test_two_tenants_cannot_take_all_long_polls() -> None:

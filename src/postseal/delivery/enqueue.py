@@ -39,7 +39,7 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import TimeSlice, wait_if_paused
+from postseal.limits import share_of, wait_if_paused
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
 from postseal.registry.kinds import TenantKinds
@@ -404,7 +404,7 @@ class _Batch:
             and destination.pending + len(items) > destination.max_pending
         ]:
             self.replaceable = await find_replaceable(connection, self.tenant, replacing)
-        time_slice = TimeSlice(self.tenant)
+        time_slice = share_of(self.tenant)
         for item in items:
             results.append(await self.add(*item))
             await time_slice.yield_if_used()

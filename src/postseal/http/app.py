@@ -30,7 +30,7 @@ from postseal.http.request import BodyBudget, InvalidRequest, Request, TrustedPr
 from postseal.http.responses import LIMITED_DELAY_S, NO_STORE, Refusals, Response, from_content
 from postseal.http.routing import JSON, Content, Handler, Route, Router, json_response, operation_routes, public_route
 from postseal.http.streams import StreamEndpoints
-from postseal.limits import metered
+from postseal.limits import metered, peer_key, wait_in_line
 from postseal.logs import cause_of
 from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
@@ -98,19 +98,30 @@ class App:
         return response
 
     async def _respond(self, request: Request) -> Response:
+        def get_tenant() -> str | None:
+            return request.caller.tenant if request.caller else self._authenticator.recall_tenant(request.credential)
+
+        delay_s = 0.0
         try:
             handlers = self._exact.get(request.scope["raw_path"]) or self._match(request)
             if handle := handlers.get(request.scope["method"]):
-                return await metered(handle(request), lambda: request.caller.tenant if request.caller else None)
-            refused = Refused(Reason.METHOD_NOT_ALLOWED, f"use {' or '.join(handlers)}")
-            return self.refuse(request, refused, (b"allow", ", ".join(handlers).encode()))
+                response = await metered(handle(request), get_tenant)
+            else:
+                refused = Refused(Reason.METHOD_NOT_ALLOWED, f"use {' or '.join(handlers)}")
+                response = self.refuse(request, refused, (b"allow", ", ".join(handlers).encode()))
         except RateLimited as error:
             response, delay_s = self.refuse(request, error), min(error.quota.retry_after_s, LIMITED_DELAY_S)
         except Exception as error:  # noqa: BLE001 - every error gets a response
-            return self.refuse(request, error)
+            response = self.refuse(request, error)
         finally:
             request.release()
-        await asyncio.sleep(delay_s)
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        # These requests may not have waited for a turn. A connection sends its next request only after the response.
+        if request.caller is None:
+            await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
+        elif response.status >= HTTPStatus.BAD_REQUEST:
+            await wait_in_line(request.caller.tenant)
         return response
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:

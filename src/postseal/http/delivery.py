@@ -42,7 +42,7 @@ from postseal.http.routing import (
     json_response,
     read_headers,
 )
-from postseal.limits import TimeSlice
+from postseal.limits import share_of
 from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
@@ -308,7 +308,7 @@ class SenderEndpoints:
         refusals: dict[int, Refusal] = {}
         is_small = sum(len(item.data) for item in items) <= SMALL_BATCH_BYTES
         async with (self._small_batches if is_small else self._batches).permit(caller.tenant):
-            time_slice = TimeSlice(caller.tenant)
+            time_slice = share_of(caller.tenant)
             await time_slice.begin()
             for index, item in enumerate(items):
                 try:

@@ -8,7 +8,7 @@ from postseal.http.request import BodyRefused, Request
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
-from postseal.limits import TimeSlice
+from postseal.limits import wait_if_paused
 from postseal.registry.authentication import Role
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -57,14 +57,11 @@ class EnvelopeEndpoints:
         if isinstance(verdicts, Refusal):
             return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
-        time_slice = TimeSlice(inbound.caller.tenant)
-        await time_slice.begin()
+        await wait_if_paused(inbound.caller.tenant)
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, request.caller, request.peer)
-        response = responses.from_batch(verdicts)
-        time_slice.end_step()
-        return response
+        return responses.from_batch(verdicts)
 
     async def _read(self, request: Request, media_type: str, max_bytes: int) -> Inbound | Refusal:
         """Authenticate the caller and read the body. A Refusal is returned once its audit event is committed."""

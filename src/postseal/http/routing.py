@@ -20,7 +20,7 @@ from postseal.database.pool import Database
 from postseal.errors import Reason, Refused, broken_rule
 from postseal.http.request import Request
 from postseal.http.responses import NO_STORE, Response, from_content
-from postseal.limits import wait_if_paused
+from postseal.limits import share_of
 from postseal.registry.authentication import (
     BYTES_A_PERMIT,
     CALL_PERMITS,
@@ -47,6 +47,7 @@ JSON: Final = "application/json"
 SCHEMAS: Final = "#/components/schemas/"
 ENVELOPE_SCHEMA: Final = {"$ref": f"{SCHEMAS}Envelope"}
 MAX_BODY_BYTES: Final = 16 * 1024
+MAX_PARAMETERS: Final = 64
 SIGNATURE_REASONS: Final = (Reason.KEY_UNKNOWN, Reason.SIGNATURE_INVALID, Reason.KEY_REVOKED, Reason.KEY_RETIRED)
 PATH_TYPES: Final[dict[str, Any]] = {
     "keyid": Keyid,
@@ -206,6 +207,8 @@ class Router:
         expected_bytes = min(request.declared_bytes, body.max_bytes if body else 0)
         self.authenticator.take_permits(caller, CALL_PERMITS + expected_bytes // BYTES_A_PERMIT)
         require_role(caller, *roles)
+        share = share_of(caller.tenant)
+        has_waited = await share.begin()
         path, query = _read_path(request), _read_query(request, query_type)
 
         async def authenticate() -> str:
@@ -218,14 +221,18 @@ class Router:
 
         if body is None:
             _require_scope(caller, path, headers)
-            await wait_if_paused(caller.tenant)
+            if has_waited:
+                await authenticate()
             return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
         if not request.declared_bytes:
             self.authenticator.charge_caller(caller, len(raw) // BYTES_A_PERMIT)
-        await wait_if_paused(caller.tenant)
+        if request.deadline is not None:  # Many bodies can arrive at once.
+            await share.begin()
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
+        if caller.role is Role.OPERATOR:  # One verification can resume many requests.
+            await share.yield_if_used()
         return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
 
 
@@ -300,6 +307,8 @@ def _empty_query(schema: type[Q]) -> Q:
 
 
 def _parse_query(text: bytes, schema: type[Q], *, is_post: bool) -> Q:
+    if text.count(b"&") >= MAX_PARAMETERS:
+        raise Refused(Reason.REQUEST_INVALID, f"the query has more than {MAX_PARAMETERS} parameters: send fewer")
     parameters = QueryParams(text)
     # Ignoring a misplaced filter would widen a bulk change.
     if is_post and parameters.keys() - set(schema.__struct_encode_fields__):

@@ -29,7 +29,7 @@ from postseal.database.pool import Database
 from postseal.errors import Reason, Refusal, Refused, Unavailable, Verdict, unavailable
 from postseal.ingest.commit import Committer
 from postseal.ingest.store import ENVELOPE, Arrival, AuditOnly, Entry, find_addressee
-from postseal.limits import Cache, Lookups, Rate, RateLimiter, TimeSlice
+from postseal.limits import Cache, Lookups, Rate, RateLimiter, share_of
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity, caller_key, require_role
 from postseal.registry.keys import Signer, find_signer
 from postseal.registry.kinds import TenantKinds
@@ -102,10 +102,8 @@ class Inbox:
         """Return a Receipt once the envelope is committed, or a Refusal. Raises RateLimited and Unavailable."""
         self.require_room()
         self._take_permits(inbound.caller, 1)  # 1
-        time_slice = TimeSlice(inbound.caller.tenant)
-        await time_slice.begin()
+        await share_of(inbound.caller.tenant).begin()
         entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
-        time_slice.end_step()
         [verdict] = await self._committer.commit([entry])  # 5 to 7
         self._presence.on_verdict(entry.caller, entry.project, verdict)
         return verdict
@@ -124,12 +122,12 @@ class Inbox:
             return await self._committer.audit(_undecodable(caller, inbound.body, refused))
         entries: list[Entry] = []
         unknown_kinds: set[str] = set()
-        time_slice = TimeSlice(caller.tenant)
-        await time_slice.begin()
+        share = share_of(caller.tenant)
+        await share.begin()
         try:
             for line in lines:
                 entries.append(await self._check(caller, line, unknown_kinds))
-                await time_slice.yield_if_used()
+                await share.yield_if_used()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
         return await self._commit_batch(entries)

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
-from postseal.limits import Cache, TimeSlice
+from postseal.limits import Cache, wait_if_paused
 from postseal.registry.kind_schemas import (
     MAX_KINDS,
     MAX_SCHEMA_BYTES,
@@ -52,12 +52,10 @@ class TenantKinds:
         if missing := wanted - found.keys():
             query = "SELECT kind, schema::text FROM kinds WHERE tenant = %s AND kind = ANY (%s)"
             rows = await (await connection.execute(query, [tenant, list(missing)])).fetchall()
-            time_slice = TimeSlice(tenant)
             for name, text in rows:
-                await time_slice.yield_if_used()
+                await wait_if_paused(tenant)
                 found[name] = _compile(name, text)
                 self._cache.put((tenant, name), found[name])
-            time_slice.end_step()
         return found
 
 

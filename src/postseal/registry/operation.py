@@ -30,7 +30,7 @@ from psycopg import AsyncCursor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Reason, Refused, broken_rule
-from postseal.limits import wait_if_paused
+from postseal.limits import share_of, wait_if_paused
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID
@@ -430,6 +430,8 @@ class Operation(Generic[In, Out]):
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._authorise, request)
+            if operator.tenant_filter:  # No connection is held, so any number of requests can be here.
+                await share_of(operator.tenant_filter).begin()
             return await self.function(operator, request)
 
         async def run(operator: Operator) -> Out:
