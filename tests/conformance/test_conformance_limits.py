@@ -41,11 +41,11 @@ def test_rate_limits_and_body_timeout_are_enforced(world: World):
         json_body = {"Content-Type": "application/json"}
         for answer in (
             Caller(address, "ps_3").send(b"{}"),
-            Caller(address, world.consumer.credential).send(b"{}"),
             Caller(address).get(f"/v1/projects/{PROJECT}/streams"),
             Caller(address).call("POST", "/v1/enrolments", b"no JSON", json_body),
         ):
             assert_refused(answer, "peer_rate_limited")
+        assert Caller(address, world.consumer.credential).get(f"/v1/projects/{PROJECT}/streams").status == 200
         assert_refused(device.send(b"{"), "sync_rate_limited")
     assert_refused(slow, "request_timeout")
     world.expect_audit(slow.body, audited_undecodable(device, "request_timeout", b"half"))

@@ -19,7 +19,7 @@ from postseal import logs
 from postseal.database import pool, transaction
 from postseal.database.access import Access
 from postseal.database.exchange import Statement, exchange
-from postseal.database.pool import UNKNOWN_TENANT, Connection, Database, Part, Shares, connect
+from postseal.database.pool import Connection, Database, Part, Shares, connect
 from postseal.errors import Unavailable
 from postseal.registry.authentication import TokenVerifier
 from postseal.wire.identity import generate_credential
@@ -195,21 +195,12 @@ async def test_waiting_for_a_connection_share_times_out(database: Database, monk
     assert gate.inside == 1
 
 
-async def test_invalid_credentials_do_not_delay_known_callers(access: Access) -> None:
-    device, gate = enrol(access), Gate()
-    async with Database(access.of(Part.INGEST), prepare=True, size=4) as ingest:
+async def test_invented_credentials_do_not_delay_a_valid_one(access: Access) -> None:
+    credentials = [*(generate_credential() for _ in range(500)), enrol(access).token]
+    async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         verifier = TokenVerifier(ingest)
-        assert await verifier.verify(device.token.reveal()) is not None
-        strangers = [asyncio.create_task(ingest.transact(gate.wait, tenant=UNKNOWN_TENANT)) for _ in range(2)]
-        await until_async(lambda: gate.inside == 2)
-        guess = asyncio.create_task(verifier.verify(generate_credential().reveal()))
-        try:
-            assert await verifier.verify(device.token.reveal()) is not None
-            assert not guess.done()
-        finally:
-            gate.open.set()
-            await asyncio.gather(*strangers)
-        assert await guess is None
+        *invented, valid = await asyncio.gather(*(verifier.verify(each.reveal()) for each in credentials))
+        assert (any(invented), bool(valid), ingest._pool.get_stats()["requests_num"]) == (False, True, 1)
 
 
 @pytest.mark.parametrize("after_steps", range(6))

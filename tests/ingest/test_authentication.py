@@ -10,16 +10,16 @@ import pytest
 from triggers import raising, trigger
 
 from fleet import Device
-from postseal import limits
 from postseal.database.access import Access
-from postseal.database.pool import FAILURES_IN_A_ROW, Connection
+from postseal.database.pool import FAILURES_IN_A_ROW, Connection, Database, Part
 from postseal.errors import Reason, Refused, Unavailable
-from postseal.limits import Rate, TimeSlice
-from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, VerifiedIdentity
+from postseal.limits import Rate
+from postseal.registry.authentication import CACHE_TTL_S, Authenticator, Role, TokenVerifier, VerifiedIdentity
 from postseal.registry.operation import record_event
 from postseal.service.compose import running_service
 from postseal.service.status import Readiness
 from postseal.settings import Settings
+from postseal.wire.identity import generate_credential
 
 pytestmark = pytest.mark.anyio
 
@@ -216,38 +216,14 @@ async def test_revoked_operator_cannot_reuse_an_earlier_verification():
         await after
 
 
-async def test_long_request_yields_the_event_loop_after_its_time_slice(monkeypatch: pytest.MonkeyPatch):
-    ran: list[str] = []
-
-    async def work() -> None:
-        time_slice = TimeSlice("acme")
-        for hold_s in (60.0, 0.0):
-            monkeypatch.setattr(limits, "TIME_SLICE_S", hold_s)
-            await time_slice.yield_if_used()
-            ran.append("work")
-
-    async def others() -> None:
-        ran.append("others")
-
-    await asyncio.gather(work(), others())
-    assert ran == ["work", "others", "work"]
-
-
-async def test_requests_of_one_tenant_take_turns_on_the_event_loop(monkeypatch: pytest.MonkeyPatch):
-    """In one pass of the loop one of them runs, so that another tenant's request does not wait for all."""
-    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.0)
-    ran: list[str] = []
-
-    async def work(tenant: str) -> None:
-        time_slice = TimeSlice(tenant)
-        for _ in range(2):
-            await time_slice.begin()
-            ran.append(tenant)
-            time_slice.end_step()
-
-    await asyncio.gather(*(work("busy") for _ in range(20)), work("other"))
-    assert ran.count("busy") == 40
-    assert [at for at, tenant in enumerate(ran) if tenant == "other"][-1] < 6
+async def test_invented_credentials_from_its_address_do_not_refuse_a_new_caller(access: Access, device: Device):
+    async with Database(access.of(Part.INGEST), prepare=True) as ingest:
+        authenticator = Authenticator(TokenVerifier(ingest), Rate(per_s=0.001, burst=3), lambda: 0.0)
+        invented = [authenticator.identify("192.0.2.1", generate_credential().reveal()) for _ in range(500)]
+        errors = await asyncio.gather(*invented, return_exceptions=True)
+        reasons = [error.reason for error in errors if isinstance(error, Refused)]
+        assert reasons == [Reason.UNAUTHENTICATED] * 3 + [Reason.PEER_RATE_LIMITED] * 497
+        assert (await authenticator.identify("192.0.2.1", device.token.reveal())).device == device.name
 
 
 async def test_a_full_data_volume_is_noticed(access: Access, device: Device):

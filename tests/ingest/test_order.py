@@ -76,10 +76,14 @@ def _fault(answer: Outcome | Reason, inputs: str, spoil: Callable[[Draft], objec
     return Fault(answer, PAYLOAD if inputs == "payload" else frozenset(inputs.split()), spoil)
 
 
+def _guess_from_limited_peer(draft: Draft) -> None:
+    draft.peer, draft.credential = LIMITED_PEER, "unknown"
+
+
 FOREIGN_ROUTE = {"tenant": "globex", "project": "apollo", "producer": "device-01"}
 FAULTS = [
     # step 0
-    _fault(Reason.PEER_RATE_LIMITED, "peer", _sets("peer", LIMITED_PEER)),
+    _fault(Reason.PEER_RATE_LIMITED, "credential", _guess_from_limited_peer),
     # step 1
     _fault(Reason.UNAUTHENTICATED, "credential", _sets("credential", "unknown")),
     _fault(Reason.SYNC_RATE_LIMITED, "rate", _sets("limited", value=True)),
@@ -119,7 +123,7 @@ STATEMENTS = {
     AUDIT: "%INSERT INTO audit_events%",
 }
 RAN: dict[Outcome | Reason, set[str]] = {
-    Reason.PEER_RATE_LIMITED: set(),
+    Reason.PEER_RATE_LIMITED: {CREDENTIAL},
     Reason.UNAUTHENTICATED: {CREDENTIAL},
     Reason.SYNC_RATE_LIMITED: {CREDENTIAL},
     Reason.ROLE_FORBIDDEN: {CREDENTIAL, AUDIT},

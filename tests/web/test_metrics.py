@@ -132,15 +132,14 @@ def test_counters_are_exact(fresh: Site) -> None:
     assert changes(before, after, "postseal_limiter_requests_total") == {
         "{decision=granted}{limiter=sync}": 4,
         "{decision=refused}{limiter=sync}": 1,
-        "{decision=granted}{limiter=peer}": 6,
+        "{decision=granted}{limiter=peer}": 5,
         "{decision=refused}{limiter=peer}": 2,
     }
     assert changes(before, after, "postseal_limiter_permits_total") == {
         "{decision=granted}{limiter=sync}": 9,
         "{decision=refused}{limiter=sync}": 95,
-        "{decision=granted}{limiter=peer}": 6,
+        "{decision=granted}{limiter=peer}": 5,
         "{decision=refused}{limiter=peer}": 2,
-        "{decision=returned}{limiter=peer}": 1,
     }
     assert changes(before, after, "postseal_signatures_verified_total") == {"": 6}
     lookups = changes(before, after, "postseal_cache_lookups_total")

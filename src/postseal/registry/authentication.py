@@ -1,8 +1,8 @@
 """Authentication and rate limits of callers (protocol section 4, checks 0 and 1), and devices' request signatures.
 
-The peer limit counts only credentials that were not valid within the last day, and refunds each that proves valid. So
-neither a fleet nor one bad host locks out other callers behind the same address. A peer over its limit is delayed
-first, and refused only if too many of its requests wait.
+The peer limit counts invalid credentials. `TokenVerifier` is asked first, so it never delays a valid one. Another
+verifier may be costly: a credential that was not valid within the last day then takes a permit, and gets it back if it
+is valid. A peer over its limit is delayed first, and refused only if too many of its requests wait.
 
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 """
@@ -10,14 +10,16 @@ Envelopes and claims have their own limits per caller. All other calls share CAL
 import asyncio
 import hashlib
 import hmac
-import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import LiteralString, Protocol
+from typing import Any, LiteralString, Protocol
+from uuid import UUID
 
 from postseal.correlation import new_correlation_id
-from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
+from postseal.database import arrays
+from postseal.database.pool import Connection, Database
 from postseal.errors import Reason, Refused, TenantFenced
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
 from postseal.wire.identity import parse_credential, parse_signature
@@ -73,21 +75,27 @@ class CredentialVerifier(Protocol):
         ...
 
 
-FIND_CREDENTIAL: LiteralString = """
-SELECT secret_hash, tenant, account, device, role, projects,
-       (SELECT true FROM fences WHERE fences.tenant = credentials.tenant)
-FROM credentials
-WHERE credential_id = %(id)s AND revoked_at IS NULL AND clock_timestamp() < expires_at
+FIND_CREDENTIALS: LiteralString = """
+SELECT credential_id, secret_hash, tenant, account, device, role, projects,
+       (SELECT true FROM fences WHERE fences.tenant = c.tenant)
+FROM unnest(%(ids)s::uuid[]) AS wanted (id)
+CROSS JOIN LATERAL (SELECT * FROM credentials WHERE credential_id = wanted.id LIMIT 1) AS c
+WHERE revoked_at IS NULL AND clock_timestamp() < expires_at
 """
+_Rows = dict[UUID, tuple[Any, ...]]
 
 
 class TokenVerifier:
-    """The default `CredentialVerifier`, which looks credentials up in PostgreSQL."""
+    """The default `CredentialVerifier`, which looks credentials up in PostgreSQL.
+
+    One query runs at a time, for all credentials that arrived during the previous query. Any number of invented
+    credentials therefore uses one connection, and delays a valid credential by one query.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        # A credential that was valid uses its tenant's share of connections, so forged credentials cannot delay it.
-        self._tenants: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=time.monotonic)
+        self._querying = asyncio.Lock()
+        self._next: tuple[set[UUID], asyncio.Task[_Rows]] | None = None
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
         """See `CredentialVerifier`."""
@@ -95,25 +103,41 @@ class TokenVerifier:
             token = parse_credential(credential)
         except ValueError:
             return None
+        if self._next is None:
+            wanted = set[UUID]()
+            self._next = wanted, asyncio.create_task(self._find(wanted))
+            self._next[1].add_done_callback(_retrieve_error)
+        wanted, finding = self._next
+        wanted.add(token.credential_id)
+        row = (await asyncio.shield(finding)).get(token.credential_id)
+        # An unknown id costs the same comparison as a known one.
+        if not hmac.compare_digest(token.secret_hash, row[1] if row else bytes(32)) or row is None:
+            return None
+        _, _, tenant, account, device, role, projects, is_fenced = row
+        if is_fenced:
+            raise TenantFenced
+        return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
 
-        async def find(connection: Connection) -> VerifiedIdentity | None:
-            row = await (await connection.execute(FIND_CREDENTIAL, {"id": token.credential_id})).fetchone()
-            # An unknown id costs the same comparison as a known one.
-            if not hmac.compare_digest(token.secret_hash, row[0] if row else bytes(32)) or row is None:
-                return None
-            _, tenant, account, device, role, projects, is_fenced = row
-            if is_fenced:
-                # The fleet keeps retrying, and must not fill the share in which other tenants first authenticate.
-                self._tenants.put(token.secret_hash, tenant)
-                raise TenantFenced
-            return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
+    async def _find(self, wanted: set[UUID]) -> _Rows:
+        async def find_credentials(connection: Connection) -> _Rows:
+            self._close(wanted)  # Before the query starts, so that it sees every revocation that its callers know of.
+            cursor = await connection.execute(FIND_CREDENTIALS, {"ids": arrays.uuids([each.bytes for each in wanted])})
+            return {row[0]: row for row in await cursor.fetchall()}
 
-        identity = await self._database.transact(find, tenant=self._tenants.peek(token.secret_hash) or UNKNOWN_TENANT)
-        if identity is None:
-            self._tenants.discard(token.secret_hash)
-        else:
-            self._tenants.put(token.secret_hash, identity.tenant)
-        return identity
+        try:
+            async with self._querying:
+                return await self._database.transact(find_credentials, tenant=None)
+        finally:
+            self._close(wanted)
+
+    def _close(self, wanted: set[UUID]) -> None:
+        if self._next and self._next[0] is wanted:
+            self._next = None
+
+
+def _retrieve_error(task: asyncio.Task[Any]) -> object:
+    """Keep asyncio from logging a traceback if every caller has left."""
+    return task.cancelled() or task.exception()
 
 
 class RateLimited(Refused):
@@ -139,6 +163,7 @@ class Authenticator:
         on_verified: Callable[[VerifiedIdentity], object] = lambda _caller: None,
     ) -> None:
         self._verifier = verifier
+        self._is_cheap = type(verifier) is TokenVerifier
         self._on_verified = on_verified
         self.limiter = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
@@ -189,6 +214,16 @@ class Authenticator:
         """Return the tenant of a credential that was valid lately. Use it to share resources, never to authorise."""
         return self._once_valid.peek(_digest(credential))
 
+    async def look_up(self, credential: str | None) -> None:
+        """Let `recall_tenant` know a new credential, if that is cheap. `identify` reports any error."""
+        digest = _digest(credential)
+        if credential and self._is_cheap and not self._refused.peek(digest):
+            with suppress(Exception):
+                if identity := await self._verify(credential, digest):
+                    self._once_valid.put(digest, identity.tenant)
+                else:
+                    self._refused.put(digest, value=True)
+
     async def identify(self, peer: str, credential: str | None) -> VerifiedIdentity:
         """Return the caller's identity. Raises Refused `peer_rate_limited` or `unauthenticated`, and Unavailable."""
         digest = _digest(credential)
@@ -196,7 +231,9 @@ class Authenticator:
         if identity is not None:
             return identity
         was_refused = bool(self._refused.peek(digest))
-        charged = None if self._once_valid.peek(digest) else await self.charge(peer, was_refused=was_refused)
+        is_exempt = bool(self._once_valid.peek(digest))
+        pays_first = not is_exempt and (was_refused or not self._is_cheap)
+        charged = await self.charge(peer, was_refused=was_refused) if pays_first else None
         try:
             identity = await self._verify(credential, digest) if credential else None
         except Exception:
@@ -206,6 +243,8 @@ class Authenticator:
         if identity is None:
             self._once_valid.discard(digest)
             self._refused.put(digest, value=True)
+            if not (is_exempt or pays_first):
+                await self.charge(peer)
             why = "the credential is missing, unknown, expired or revoked: send a valid one as `Authorization: Bearer`"
             raise Refused(Reason.UNAUTHENTICATED, why)
         self.refund(charged)
@@ -228,8 +267,7 @@ class Authenticator:
         if running is None:
             running = self._verifying[digest] = asyncio.ensure_future(self._verifier.verify(credential))
             running.add_done_callback(lambda _: self._verifying.pop(digest))
-            # Retrieve the error, or asyncio logs a traceback if every caller has left.
-            running.add_done_callback(lambda done: done.cancelled() or done.exception())
+            running.add_done_callback(_retrieve_error)
         # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
 
