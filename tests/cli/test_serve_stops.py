@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -106,6 +107,32 @@ def test_second_signal_forces_an_exit(access: Access, processes: int) -> None:
         assert not any(lives(child) for child in children)
         with pytest.raises(ConnectionError):
             release()
+
+
+CRASHES = """
+import asyncio, sys
+from postseal.cli import main, supervisor
+from postseal.delivery.worker import Worker
+from postseal.feed.pusher import Pusher
+from postseal.http.nats import NatsConsumer
+from postseal.ingest.commit import Committer
+serving = asyncio.Event()
+async def crash(*_):
+    await serving.wait()
+    raise KeyError
+supervisor.collect_rarely = serving.set
+{} = crash
+main()
+"""
+
+
+@pytest.mark.parametrize("loop", ["Committer._run", "Worker._dispatch", "Pusher._schedule", "NatsConsumer._run"])
+def test_a_crashed_loop_ends_the_process(access: Access, loop: str) -> None:
+    command = [sys.executable, "-c", CRASHES.format(loop), "serve", "--port", "0", "--nats", "nats://127.0.0.1:1"]
+    environment = os.environ | on(access)
+    ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (ended.returncode, "Traceback" in ended.stderr) == (1, False)
+    assert ended.stderr.splitlines()[-1].startswith("postseal: The background task ")
 
 
 def test_signal_cancels_a_pending_restart(access: Access) -> None:

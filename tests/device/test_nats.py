@@ -206,6 +206,46 @@ async def test_flood_of_one_tenant_does_not_delay_another(
     assert await ask(client, key, loud.token.reveal(), loud.envelope(2)) == ["unavailable"]
 
 
+async def test_invented_credentials_leave_room_for_a_new_one(
+    plane: Plane, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    sensor, stalled, respond = fleet.enrol(plane.access), list[None](), App.respond
+
+    async def stall_the_flood(app: App, request: Any) -> Any:
+        if request.credential != sensor.token.reveal():
+            stalled.append(None)
+            await asyncio.Event().wait()
+        return await respond(app, request)
+
+    monkeypatch.setattr(App, "respond", stall_the_flood)
+    monkeypatch.setattr(inbound, "IN_FLIGHT_BYTES", 8 * inbound.MIN_BATCH_BYTES)
+    for count in range(4):
+        await client.publish(SUBJECT, Exchange.start(key.public).encrypt_batch(b"Bearer %d" % count, b"flood"))
+        await until_async(lambda count=count: len(stalled) > count)
+    assert await ask(client, key, sensor.token.reveal(), sensor.envelope(1)) == ["accepted"]
+
+
+async def test_only_a_few_batches_of_a_flood_run_at_once(
+    plane: Plane, client: Client, key: ServiceKey, monkeypatch: pytest.MonkeyPatch
+):
+    loud, quiet = fleet.enrol(plane.access), fleet.enrol(plane.access, tenant="other")
+    assert await ask(client, key, loud.token.reveal(), loud.envelope(1)) == ["accepted"]
+    respond, started = App.respond, list[None]()
+
+    async def count_the_flood(app: App, request: Any) -> Any:
+        if request.credential == loud.token.reveal():
+            started.append(None)
+            await asyncio.Event().wait()
+        return await respond(app, request)
+
+    monkeypatch.setattr(App, "respond", count_the_flood)
+    message = Exchange.start(key.public).encrypt_batch(f"Bearer {loud.token.reveal()}".encode(), b"flood")
+    for _ in range(100):
+        await client.publish(SUBJECT, message)
+    assert await ask(client, key, quiet.token.reveal(), quiet.envelope(1)) == ["accepted"]
+    assert len(started) == inbound.RUNNING_BATCHES
+
+
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"

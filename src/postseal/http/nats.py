@@ -11,8 +11,8 @@ All tenants share one queue, so the consumer never waits for a tenant: it refuse
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import TYPE_CHECKING
@@ -24,6 +24,7 @@ from starlette.types import Message
 
 from postseal import broker
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import POOL_WAIT_S, Shares
 from postseal.errors import Reason, Refusal, Unavailable
 from postseal.http.app import App
 from postseal.http.ingest import LINES
@@ -32,6 +33,7 @@ from postseal.http.responses import Response
 from postseal.ingest.receive import MAX_BATCH_BYTES
 from postseal.logs import cause_of
 from postseal.registry.authentication import Authenticator
+from postseal.tasks import wait_until_set, watching
 from postseal.wire.nats import BATCH_PATH, SUBJECT, Exchange, Reply, ServiceKey
 
 if TYPE_CHECKING:
@@ -42,12 +44,14 @@ STREAM, CONSUMER = "POSTSEAL_ENVELOPES", "postseal"
 PULL_SUBJECT = f"$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{CONSUMER}"
 PULL_EXPIRED = "408"
 PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
+LOOKING_UP = "new credentials"  # Has a share like a tenant.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
 MAX_STREAM_BYTES = 256 << 20
 MAX_AGE_S = 600
 PULL_MESSAGES = 32  # The broker disconnects a client for which it buffers 64 MiB.
 IN_FLIGHT_BYTES = 64 << 20  # per process
 MIN_BATCH_BYTES = 64 << 10  # Smaller batches count as this size, which bounds their number.
+RUNNING_BATCHES = 16  # per tenant
 MAX_ATTEMPTS = 5
 ACK_WAIT_S = 10.0
 RETRY_S = 2.0
@@ -61,16 +65,19 @@ class NatsConsumer:
 
     def __init__(self, app: App, authenticator: Authenticator, url: str, key: ServiceKey) -> None:
         self._app, self._authenticator, self._url, self._key = app, authenticator, url, key
-        self._used_bytes = Counter[str | None]()  # by tenant; None stands for credentials that are not known yet
+        self._used_bytes = Counter[str | None]()  # by tenant; None stands for invalid credentials
         self._handlers: set[asyncio.Task[None]] = set()
         self._is_connected: bool | None = None
+        self._running = Shares(RUNNING_BATCHES, wait_s=POOL_WAIT_S)
+        self._caught_up = asyncio.Event()
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:
         """Consume during the block, without waiting for the broker. Messages in flight at exit are delivered again."""
         consuming = asyncio.create_task(self._run())
         try:
-            yield
+            with watching(consuming):
+                yield
         finally:
             # The library swallows some cancellations, and a message can arrive while the connection closes.
             while tasks := [task for task in (consuming, *self._handlers) if task.cancel()]:
@@ -100,6 +107,7 @@ class NatsConsumer:
                     async with asyncio.timeout(CHECK_EVERY_S):  # The broker does not report every expired pull.
                         await self._start_handlers(client, arrived)
                 except TimeoutError:
+                    self._caught_up.set()  # Another process may have taken the backlog.
                     await ensure_consumer(client)  # The check also detects a dead connection.
                 if not self._is_connected:
                     _log.info("nats_connected")
@@ -114,6 +122,10 @@ class NatsConsumer:
             message = await arrived.get()
             # Acknowledging publishes to `reply`, which the publisher chooses if a message bypasses the stream.
             if message.reply.startswith("$JS.ACK."):
+                if message.metadata.num_pending > PULL_MESSAGES:
+                    self._caught_up.clear()
+                else:
+                    self._caught_up.set()
                 handler = asyncio.create_task(self._handle(client, message))
                 self._handlers.add(handler)
                 handler.add_done_callback(self._on_handled)
@@ -149,13 +161,31 @@ class NatsConsumer:
         return Reply(response.status, fields | {"date": formatdate(usegmt=True)}, response.body.decode())
 
     async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
+        authenticator, credential = self._authenticator, request.credential
+        try:
+            # Refusals wait for the peer's limit, so a new valid credential must not share their room.
+            if not authenticator.recall_tenant(credential):
+                with self._reserve(LOOKING_UP, size_bytes):
+                    await authenticator.look_up(credential)
+            tenant = authenticator.recall_tenant(credential)
+            with self._reserve(tenant, size_bytes):
+                async with self._running.permit(tenant):
+                    # Other tenants' batches may be in the backlog, and refusing a flood is faster than processing it.
+                    if tenant and self._used_bytes[tenant] > RUNNING_BATCHES * size_bytes:
+                        await wait_until_set(self._caught_up, POOL_WAIT_S)
+                    return await self._app.respond(request)
+        except Unavailable as error:
+            return self._app.refuse(request, error)
+
+    @contextmanager
+    def _reserve(self, tenant: str | None, size_bytes: int) -> Generator[None]:
         """Let a tenant use at most as much as remains free, so that several floods still leave room for the others."""
-        tenant, used = self._authenticator.recall_tenant(request.credential), self._used_bytes
+        used = self._used_bytes
         if used[tenant] + size_bytes > IN_FLIGHT_BYTES - used.total():
-            return self._app.refuse(request, Unavailable("Too many batches are in flight. Use HTTP, or retry later."))
+            raise Unavailable("Too many batches are in flight. Use HTTP, or retry later.")
         used[tenant] += size_bytes
         try:
-            return await self._app.respond(request)
+            yield
         finally:
             if remaining := used.pop(tenant) - size_bytes:
                 used[tenant] = remaining
