@@ -74,6 +74,15 @@ def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytes
         assert first.ask(get("/healthz")).status == 200
 
 
+def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        greedy = [stack.enter_context(Client(small.port, source="127.0.0.2")) for _ in range(4)]
+        assert [client.ask(get("/healthz")).status for client in greedy] == [200] * 4
+        assert small.ask(get("/healthz")).status == 200
+        assert greedy[-1].is_closed()
+
+
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
     """Run another server on the same database with a connection limit."""
     monkeypatch.setattr("postseal.http.server._max_connections", lambda _settings: connections)

@@ -38,8 +38,10 @@ class Answer:
 class Client:
     """One connection. `buffer_bytes` is the size of the socket's receive buffer."""
 
-    def __init__(self, port: int, buffer_bytes: int | None = None) -> None:
+    def __init__(self, port: int, buffer_bytes: int | None = None, source: str | None = None) -> None:
         self._socket = socket.socket()
+        if source:
+            self._socket.bind((source, 0))
         if buffer_bytes:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
         self._socket.settimeout(ANSWER_S)

@@ -23,6 +23,7 @@ from postseal.errors import Reason, Refusal, Refused
 from postseal.http import responses
 from postseal.http.app import App
 from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
+from postseal.limits import peer_key
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
@@ -30,6 +31,7 @@ MAX_CHUNKS = 2048  # Each chunk costs event loop time, however small it is.
 MAX_PIPELINED_BYTES = 64 * 1024
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
+PEER_SHARES = 16  # In a full process, a peer may lose connections beyond this part.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -51,6 +53,7 @@ class Guard:
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
+        self.by_peer: dict[str, dict[Connection, None]] = {}
         # Both are ordered oldest first.
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
@@ -66,6 +69,14 @@ class Guard:
             return False
         del self.idle_since[oldest]
         oldest.transport.abort()
+        return True
+
+    def evict_greedy(self, peer: str) -> bool:
+        """Close the newest connection of a peer that has far more than `peer`. Return whether there was one."""
+        most = max(self.by_peer.values(), key=len)
+        if len(most) <= max(self.max_connections // PEER_SHARES, 2 * len(self.by_peer[peer])):
+            return False
+        most.popitem()[0].transport.abort()
         return True
 
     def add_unread(self, connection: "Connection") -> None:
@@ -181,8 +192,10 @@ class Connection(asyncio.Protocol):
         self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
         self._http.connection_made(cast("asyncio.Transport", self))
         self._guard.connections.add(self)
+        self._peer_key = peer_key(self.peer)
+        self._guard.by_peer.setdefault(self._peer_key, {})[self] = None
         excess = len(self._guard.connections) - self._guard.max_connections
-        if excess > 0 and not self._guard.evict_idle():
+        if excess > 0 and not (self._guard.evict_idle() or self._guard.evict_greedy(self._peer_key)):
             self._is_discarding = excess <= MAX_EXCESS
             self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
         else:
@@ -193,6 +206,9 @@ class Connection(asyncio.Protocol):
         """Cancel the handler and release the connection's resources."""
         self._is_closed = True
         self._guard.connections.discard(self)
+        self._guard.by_peer.get(self._peer_key, {}).pop(self, None)
+        if not self._guard.by_peer.get(self._peer_key):
+            self._guard.by_peer.pop(self._peer_key, None)
         self._guard.idle_since.pop(self, None)
         self._cancel_timer()
         self._detach()
