@@ -1,5 +1,6 @@
 """Who gets into the console, and what a session can see and change."""
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from outgoing import decision, new_destination
 from postseal.console.app import PAGES
 from postseal.console.sessions import end_sessions
 from postseal.console.visit import operations
+from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
 from until import until
@@ -44,6 +46,17 @@ def test_links_and_sessions_end(site: ConsoleSite, tenant: Tenant, cause: str):
     assert visitor.get(tenant.base + "audit").status == 303
     assert visitor.post("/sign-in", secret=link).status == 401
     assert other.get(tenant.base + "audit").status == 200
+
+
+def test_strangers_cannot_take_the_connections_of_a_known_session(site: ConsoleSite, tenant: Tenant):
+    visitor = site.sign_in(site.link(tenant.name))
+    assert visitor.get(tenant.base + "audit").status == 200
+    with ExitStack() as stack:
+        for _ in range(POOL_SIZE // TENANT_SHARES):
+            stack.enter_context(
+                site.portal.wrap_async_context_manager(site.service.admin._shares.permit(UNKNOWN_TENANT))
+            )
+        assert visitor.get(tenant.base + "audit").status == 200
 
 
 def test_signing_out_ends_a_copied_cookie(site: ConsoleSite):

@@ -114,7 +114,8 @@ class Sessions:
         self._authenticator = authenticator
         self._settings = settings
         # Behind a tunnel all visitors are one peer. Sessions that were valid are exempt from its limit.
-        self._once_valid: Cache[bytes, bool] = Cache(
+        # They also use their tenant's share of connections, which invented cookies and codes cannot fill.
+        self._once_valid: Cache[bytes, Grant] = Cache(
             entries=MAX_KNOWN_SESSIONS, ttl_s=SESSION_LIFETIME.total_seconds(), clock=time.monotonic
         )
 
@@ -153,14 +154,15 @@ class Sessions:
         async def find_session(connection: Connection) -> list[Grant]:
             return await decode_rows(await connection.execute(FIND, [digest]), Grant)
 
-        charged = None if self._once_valid.peek(digest) else await self._authenticator.charge(peer)
-        grants = await self._database.transact(find_session, tenant=UNKNOWN_TENANT)
+        known = self._once_valid.peek(digest)
+        charged = None if known else await self._authenticator.charge(peer)
+        grants = await self._database.transact(find_session, tenant=known.tenant if known else UNKNOWN_TENANT)
         if not grants:
             self._once_valid.discard(digest)
             raise Refused(Reason.UNAUTHENTICATED, "the session has ended: sign in again")
         self._authenticator.refund(charged)
-        self._once_valid.put(digest, value=True)
         [grant] = grants
+        self._once_valid.put(digest, structs.replace(grant, projects=None))
         if grant.encrypted_credential:
             caller = await self._authenticator.identify(peer, _box(cookie).decrypt(grant.encrypted_credential).decode())
             require_role(caller, Role.OPERATOR)
