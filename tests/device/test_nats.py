@@ -246,6 +246,25 @@ async def test_only_a_few_batches_of_a_flood_run_at_once(
     assert len(started) == inbound.RUNNING_BATCHES
 
 
+async def test_a_flood_waits_for_the_consumer_to_catch_up(
+    access: Access, broker: Broker, client: Client, key: ServiceKey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    loud, waits = fleet.enrol(access), list[None]()
+
+    async def count_wait(_event: asyncio.Event, _timeout_s: float) -> None:
+        waits.append(None)
+
+    monkeypatch.setattr(inbound, "wait_until_set", count_wait)
+    monkeypatch.setattr(inbound, "RUNNING_BATCHES", 1)
+    await inbound.ensure_consumer(client)
+    message = Exchange.start(key.public).encrypt_batch(f"Bearer {loud.token.reveal()}".encode(), b"flood")
+    for _ in range(20):
+        await client.publish(SUBJECT, message)
+    await client.flush()
+    with running_plane(access, tmp_path, nats_url=broker.url):
+        await until_async(lambda: bool(waits))
+
+
 async def test_publisher_cannot_make_the_broker_purge_deliveries(broker: Broker, client: Client):
     """The broker would send its acknowledgement to any subject, and the JetStream API would take it for a request."""
     jetstream, purge = client.jetstream(), "$JS.API.STREAM.PURGE.POSTSEAL_DELIVERIES_acme"
