@@ -108,7 +108,7 @@ def logging_errors(event: str, **context: object) -> Generator[None]:
         _log.warning(event, **context, **cause_of(error))
 
 
-def cause_of(error: Exception) -> dict[str, object]:
+def cause_of(error: BaseException) -> dict[str, object]:
     """Describe an error as log fields. Only our own errors give their message: others may quote a row or a request."""
     if isinstance(error, PostsealError):
         return {"error": type(error).__name__, "why": str(error)}

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from postseal.errors import TaskCrashed
-from postseal.logs import logging_errors, where
+from postseal.logs import cause_of, logging_errors
 
 _log = structlog.get_logger("postseal")
 
@@ -61,7 +61,7 @@ def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
             if task.cancelled() and task.cancelling():  # Otherwise the task awaited a cancelled future.
                 return
             name = getattr(task.get_coro(), "__qualname__", "")
-            _log.error("task_crashed", task=name, error=type(error).__name__, at=where(error))
+            _log.error("task_crashed", task=name, **cause_of(error))
             if not crashes and is_watching:
                 crashes.append(name)
                 owner.cancel()
