@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import re
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -17,17 +18,19 @@ from uuid import uuid4
 import pytest
 from plane import PROJECT, Opened, Plane, beat, run_program, running_plane, set_url
 
+from disks import in_own_namespace, mounted
 from fleet import issue
 from outgoing import new_destination
 from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Commands, CommandTimeout, Feed, Refused
 from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
-from postseal.device import Command, Device, OutboxFull, Reject
+from postseal.device import Command, Device, HomeUnusable, OutboxFull, Reject, results
 from postseal.device.store import Store
 from postseal.errors import PostsealError
 from postseal.registry.authentication import Authenticator, VerifiedIdentity
 from postseal.registry.kinds import put_kind
+from postseal.wire.payload import MAX_VALUE_BYTES
 
 
 def credential(plane: Plane, role: str = "sender", project: str = PROJECT) -> str:
@@ -176,18 +179,82 @@ def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, comman
     assert commands.status(command).state == "succeeded"
 
 
-def test_result_waits_in_memory_while_the_disk_is_full(device: Device, commands: Commands):
-    def full(_store: Store, _reserve_bytes: int) -> None:
-        raise OutboxFull("the disk is full")
+def full(_store: Store, _reserve_bytes: int) -> None:
+    raise OutboxFull("the disk is full")
 
+
+def test_result_waits_in_memory_while_no_file_can_be_written(device: Device, commands: Commands):
     command = send(commands, 7)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)
+        patched.setattr(results, "write_waiting", lambda *_: False)
         assert device.receive(echo).handled == 1
     assert not commands.status(command).done
-    device.receive(echo)
     device.sync()
     assert commands.result(command) == {"number": 7}
+
+
+def test_result_outlives_its_process_on_a_disk_that_fills_in_the_handler(
+    plane: Plane, commands: Commands, tmp_path: Path, request: pytest.FixtureRequest
+):
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    value = {"log": "x" * 16_000}
+
+    def fill(_command: Command) -> object:
+        (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free))
+        return value
+
+    with mounted(tmp_path / "disk", 4) as disk:
+        plane.enrol(disk / "home", "sensor")
+        command = send(commands)
+        with Device(disk / "home") as device:
+            assert device.receive(fill).handled == 1
+        (disk / "filler").unlink()
+        with Device(disk / "home") as device:
+            device.sync()
+            assert device.status().conditions == []
+    assert commands.result(command, wait_s=0) == value
+
+
+def test_command_with_a_waiting_result_does_not_run_again(
+    plane: Plane, home: Path, opened: Opened, commands: Commands, monkeypatch: pytest.MonkeyPatch
+):
+    send(commands)
+    with Device(home) as device, pytest.raises(HomeUnusable):
+        device.receive(lambda _: device.close())
+    plane.make_due()
+    monkeypatch.setattr(Store, "growing", full)
+    assert opened(home).receive(echo).duplicates == 1
+
+
+@pytest.mark.usefixtures("unordered")
+def test_commands_wait_when_no_further_result_fits(plane: Plane, device: Device, commands: Commands):
+    sent = [send(commands, number) for number in (1, 2)]
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        patched.setattr(results, "FILE_BYTES", 2 * MAX_VALUE_BYTES + 100)
+        assert device.receive(echo).handled == 1
+        with pytest.raises(OutboxFull, match="too many results"):
+            device.receive(echo)
+    plane.make_due()
+    device.receive(echo)
+    assert [commands.result(command, wait_s=0) for command in sent] == [{"number": 1}, {"number": 2}]
+
+
+@pytest.mark.parametrize("project", [PROJECT, "gemini"], ids=["another tenant", "another project"])
+def test_waiting_result_does_not_follow_the_device(plane: Plane, home: Path, device: Device, project: str):
+    plane.deliver("sensor")
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        device.receive(lambda _: None)
+    if project == PROJECT:
+        plane.with_tenant().enrol(home, "sensor")
+    else:
+        plane.query("INSERT INTO projects VALUES (%s, %s)", project)
+        plane.enrol(home, "sensor", project, adds_key=True)
+    assert device.sync().settled == 0
+    assert device.status().conditions == []
 
 
 def test_device_cannot_answer_for_another(

@@ -22,6 +22,7 @@ from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter
+from postseal.device.results import Results
 from postseal.device.store import Store
 from postseal.device.sync import Batcher, Syncer, SyncReport, rejected_condition
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
@@ -83,9 +84,10 @@ class Device:
         self._reporter = Reporter(self._home, store, self.outbox, self._up)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
         renewer = Renewer(self._home, store, keys, self._down)
-        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._wake_sender)
+        self._results = Results(self._home, self.outbox, self._wake_sender)
+        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._results)
         # A sync fetches built-in commands itself, because many applications never receive.
-        self._built_ins = Receiver(self._home, store, self.outbox, self._up, self._renewer, self._wake_sender)
+        self._built_ins = Receiver(self._home, store, self.outbox, self._up, self._renewer, self._results)
         with _devices_lock:
             _devices.add(self)
 
@@ -134,6 +136,9 @@ class Device:
 
     def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
         """Send the events, report what is left, and retry rejected events if an operator has asked for that."""
+        if self._results.waiting():
+            with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
+                self._results.store()
         try:
             with tracing.span("sync", "CLIENT"):
                 result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)

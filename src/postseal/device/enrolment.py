@@ -25,6 +25,7 @@ from postseal.device.identity import (
 from postseal.device.outbox import Outbox, readdress
 from postseal.device.receive import Settlements, fetch_keyset
 from postseal.device.repair import can_repair
+from postseal.device.results import write_waiting
 from postseal.device.store import Store, create, retry_repaired
 from postseal.device.sync import Syncer, SyncReport
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, Reason, Unreachable
@@ -86,6 +87,8 @@ def enrol(home: Home, *, url: str, tenant: str, device: str, code: str, skip_syn
                 _save(database, identity, next_sequences, reset=is_replacement)
                 if is_replacement:
                     readdress(database, keys)
+                if previous is None or is_replacement:
+                    write_waiting(home, [])  # The previous device's results must not reach another tenant.
             home.enrolling.unlink(missing_ok=True)
             for condition in home.conditions.current():
                 home.conditions.clear(condition.subject)

@@ -64,6 +64,7 @@ class Home:
         self.keyring = self.root / "keyring"  # Exists if the private keys are in the system's keyring.
         self.enrolling = self.root / "enrolling"  # Describes an unfinished enrolment.
         self.handling = self.root / "handling"  # Exists while a handler runs, and after its process crashed.
+        self.results = self.root / "results"  # Results of commands that the outbox could not take.
         self.conditions = Conditions(self.root)
 
     def is_new(self) -> bool:

@@ -204,7 +204,7 @@ class Outbox:
     def adding_result(self, result: Event) -> Generator[sqlite3.Connection]:
         """Store a command's result in one transaction with the block. `max_pending` does not apply."""
         self._make_room(_estimate_pages(result))
-        with self._store.growing(RESERVE_BYTES // 8) as database:  # Unlike a send, a result cannot be repeated.
+        with self._store.growing(RESERVE_BYTES // 8) as database:
             with suppress(EventConflict):  # A repair lost the record of the command. The first result stands.
                 _Writer(database, self._keys).add(result, sys.maxsize)
             yield database

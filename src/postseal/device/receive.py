@@ -1,8 +1,8 @@
 """Receiving commands: claim, verify, skip duplicates, run the handler, record the result, settle.
 
-One transaction marks a command as handled and puts its result into the outbox. The handler sees a command again only if
-the process crashes before that commit. Duplicates are detected by idempotency key and content, because a restored
-service can reuse a sequence, or sign a command again. One process receives at a time.
+The handler sees a command again only if the process crashes before the result is on disk. Duplicates are detected by
+idempotency key and content, because a restored service can reuse a sequence, or sign a command again. One process
+receives at a time.
 """
 
 import logging
@@ -10,8 +10,7 @@ import math
 import os
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -25,9 +24,9 @@ from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, HttpClient, Response
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Event, Outbox, decode_payload
+from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
-    DeviceError,
     HomeUnusable,
     NotEnrolled,
     OutboxFull,
@@ -44,18 +43,12 @@ FIRST_CLAIM_SIZE: Final = 5  # A slow link transfers this many deliveries within
 MAX_CLAIM_SIZE: Final = 20
 MAX_SETTLEMENTS: Final = 100
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
-MAX_UNSAVED_RESULTS: Final = 1_000
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
-
-_Handled = tuple[str, int, bytes, bytes, bool]  # The values of _MARK_HANDLED.
-_MARK_HANDLED: Final = """
-    INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
-    VALUES (?, ?, ?, ?, ?)"""
 
 _log = logging.getLogger("postseal.device")
 
@@ -119,18 +112,12 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
 
 
 class Receiver:
-    """Receives the commands of one device. `on_result` is called when a result enters the outbox."""
+    """Receives the commands of one device."""
 
     def __init__(
-        self,
-        home: Home,
-        store: Store,
-        outbox: Outbox,
-        http: HttpClient,
-        renewer: Renewer,
-        on_result: Callable[[], None],
+        self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer, results: Results
     ) -> None:
-        self._outbox, self._on_result = outbox, on_result
+        self._outbox, self._results = outbox, results
         self._home, self._store, self._http, self._renewer = home, store, http, renewer
         self._conditions = home.conditions
         self._keyset_fetched_s = -math.inf
@@ -140,7 +127,6 @@ class Receiver:
         self._last_tokens: set[str] = set()
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: list[dict[str, object]] = []
-        self._unsaved = deque[tuple[_Handled, Event]](maxlen=MAX_UNSAVED_RESULTS)  # Results that the disk has refused.
 
     def receive(self, handler: Handlers | None, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
@@ -152,7 +138,7 @@ class Receiver:
             with self._home.lock("receiving", stop, waits=handler is not None) as is_locked:
                 if is_locked:
                     self._store.require_writable()  # Otherwise each event would be handled again and again.
-                    self._save_results()
+                    self._results.store()
                     self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
             if not stop.is_set():
                 self._renewer.renew_if_due()  # After a long absence, the device has only now learned the time.
@@ -163,6 +149,9 @@ class Receiver:
     ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
         for _ in range(MAX_CLAIMS):
+            if not self._results.has_room():
+                problem = "too many results of commands wait outside the outbox"
+                raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
             claim, received_s = self._claim(0 if report.claimed else wait_s)
             if handler is not None:
                 self._conditions.clear("receiver")
@@ -262,7 +251,7 @@ class Receiver:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
         settlements, released = list[dict[str, object]](), 0
         for delivery in claim.items:
-            if stop.is_set() or time.monotonic() > last_start_s:
+            if stop.is_set() or time.monotonic() > last_start_s or not self._results.has_room():
                 verdict = "release"
                 released += 1
             else:
@@ -315,14 +304,15 @@ class Receiver:
         except Refused as refused:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
-        key = (command.project, command.sequence, identity, digest)
         select = "SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?"
-        if rows := retry_repaired(self._store.query)(select, digest):
-            [(original, is_rejected)] = rows
+        rows = [
+            (each.event_identity, each.is_rejected) for each in self._results.waiting() if each.fingerprint == digest
+        ]
+        if rows := rows or retry_repaired(self._store.query)(select, digest):
+            original, is_rejected = rows[0]
             if original != identity:
-                result = self._copy_result(command, original, is_rejected=is_rejected)
-                self._unsaved.append(((*key, is_rejected), result))
-                self._save_results()
+                copy = self._copy_result(command, original, is_rejected=is_rejected)
+                self._results.store(Result(command.sequence, identity, digest, copy))
             report.duplicates += 1
             return "reject" if is_rejected else "delivered"
         if command.kind == OUTBOX_RETRY:
@@ -331,7 +321,7 @@ class Receiver:
             report.deferred += 1
             return "release"
         try:
-            result = run_handler(handler, command)
+            result = Result(command.sequence, identity, digest, run_handler(handler, command))
         except Exception as error:  # noqa: BLE001 - any failure of the handler means a retry
             _log.exception("command %s failed and will be retried", command.id)
             problem = f"the application's handler fails ({type(error).__name__})"
@@ -339,16 +329,11 @@ class Receiver:
             self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
+        self._results.store(result)
         self._conditions.clear(f"commands of {delivery.project}")
-        is_rejected = result.data["status"] == "rejected"
-        self._unsaved.append(((*key, is_rejected), result))
-        self._save_results()
-        if self._unsaved:
-            with suppress(OutboxFull, HomeUnusable):  # The settlement still prevents a redelivery.
-                retry_repaired(self._store.write)(_MARK_HANDLED, *key, is_rejected)
-        report.rejected += is_rejected
-        report.handled += not is_rejected
-        return "reject" if is_rejected else "delivered"
+        report.rejected += result.is_rejected
+        report.handled += not result.is_rejected
+        return "reject" if result.is_rejected else "delivered"
 
     def _refuse(self, delivery: _Delivery, refused: Refused, report: ReceiveReport) -> str:
         """Return the verdict for a delivery that failed verification."""
@@ -382,27 +367,6 @@ class Receiver:
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
-
-    def _save_results(self) -> None:
-        """Store the results that the disk has room for. A full disk must not block a command that frees space."""
-
-        @retry_repaired
-        def save(row: _Handled, result: Event) -> None:
-            with self._outbox.adding_result(result) as database:
-                database.execute(_MARK_HANDLED, row)
-
-        for entry in list(self._unsaved):
-            try:
-                save(*entry)
-            except DeviceError as error:
-                self._conditions.report(
-                    "results", error.code, f"results are kept only in memory: {error.problem}", error.advice
-                )
-            else:
-                self._unsaved.remove(entry)
-                self._on_result()
-        if not self._unsaved:
-            self._conditions.clear("results")
 
     def _verify(self, delivery: _Delivery) -> Command:
         envelope = unwrap(bytes(delivery.envelope))

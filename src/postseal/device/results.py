@@ -1,0 +1,100 @@
+"""Storing the results of commands. Unlike a send, a result cannot be repeated, so it must survive a full disk.
+
+One transaction marks a command as handled and puts its result into the outbox. If that fails, the result waits in a
+file that was allocated in advance and is overwritten in place. If that fails too, the result waits in memory.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import takewhile
+from typing import Final
+
+import msgspec
+
+from postseal.device.home import Home
+from postseal.device.outbox import Event, Outbox
+from postseal.device.store import retry_repaired
+from postseal.errors import DeviceError, EventInvalid
+from postseal.private_files import open_private
+from postseal.wire.payload import MAX_VALUE_BYTES
+
+FILE_BYTES: Final = 256 << 10  # About 14 of the largest results, or 500 small ones.
+
+
+class Result(msgspec.Struct, frozen=True):
+    """A handled command, and the event that answers it."""
+
+    sequence: int
+    event_identity: bytes
+    fingerprint: bytes
+    event: Event
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the handler refused the command."""
+        return self.event.data["status"] == "rejected"
+
+
+def write_waiting(home: Home, results: list[Result]) -> bool:
+    """Replace the waiting results, one per line. Return whether they are on disk."""
+    with suppress(OSError), os.fdopen(open_private(home.results), "r+b") as file:
+        file.write(msgspec.json.Encoder().encode_lines(results).ljust(FILE_BYTES, b"\n"))
+        file.flush()
+        os.fsync(file.fileno())
+        return True
+    return False
+
+
+class Results:
+    """The results of one device. `on_stored` is called when a result enters the outbox."""
+
+    def __init__(self, home: Home, outbox: Outbox, on_stored: Callable[[], None]) -> None:
+        self._home, self._outbox, self._on_stored = home, outbox, on_stored
+        self._in_memory: list[Result] = []
+
+    def waiting(self) -> list[Result]:
+        """Return the results that are not in the outbox yet, oldest first."""
+        results: list[Result] = []
+        with suppress(OSError), self._home.results.open("rb") as file:
+            for line in takewhile(bytes.strip, file):
+                with suppress(ValueError):  # The line is damaged.
+                    results.append(msgspec.json.decode(line, type=Result))
+        return results + [result for result in self._in_memory if result not in results]
+
+    def has_room(self) -> bool:
+        """Whether the file can take another result of any size."""
+        return len(msgspec.json.encode(self.waiting())) + 2 * MAX_VALUE_BYTES <= FILE_BYTES
+
+    def store(self, *new: Result) -> None:
+        """Put the waiting and the new results into the outbox if possible. The caller holds the `receiving` lock."""
+        waiting, left = self.waiting(), list[Result]()
+        for result in (*waiting, *new):
+            try:
+                self._insert(result)
+                self._on_stored()
+            except EventInvalid as error:  # The device has left the project.
+                logging.getLogger("postseal.device").warning("the result of a command is dropped: %s", error)
+            except DeviceError as error:
+                left.append(result)
+                text = f"results of commands wait outside the outbox: {error.problem}"
+                self._home.conditions.report("results", error.code, text, error.advice)
+        if left != waiting or self._in_memory or not self._is_allocated():
+            self._in_memory = [] if write_waiting(self._home, left) else left
+        if not left:
+            self._home.conditions.clear("results")
+
+    @retry_repaired
+    def _insert(self, result: Result) -> None:
+        insert = """
+            INSERT OR IGNORE INTO received (project, sequence, event_identity, fingerprint, is_rejected)
+            VALUES (?, ?, ?, ?, ?)"""
+        row = [result.event.project, result.sequence, result.event_identity, result.fingerprint, result.is_rejected]
+        with self._outbox.adding_result(result.event) as database:
+            database.execute(insert, row)
+
+    def _is_allocated(self) -> bool:
+        with suppress(OSError):
+            return self._home.results.stat().st_size >= FILE_BYTES
+        return False
