@@ -2,15 +2,18 @@
 
 import json
 import threading
+import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, listening, problem
 from plane import Opened, Plane, beat, send, set_url
 
-from postseal.device import Command, Device, Event, Unreachable, client, http
+from postseal.device import Command, Device, Event, Unreachable, client, http, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -204,3 +207,103 @@ def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device:
 
     with through(device, plane, intercept), device.connected():
         until(lambda: list(plane.retained("sensor")) == [3, 4, 5])
+
+
+def test_a_steady_flow_holds_up_nothing(plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch):
+    """Each request finds a new event, so a round without a time limit would never end."""
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device, requests = opened(tmp_path / "home"), list[bytes]()
+    credential = device.status().identity.credential
+
+    def produce(body: bytes) -> None:
+        requests.append(body)
+        if len(requests) == 2:
+            send(device, 1, project="zeus")
+            device._store.write("UPDATE device SET credential_renews_ms = 0")
+        if len(requests) < 20:
+            send(device, 1, project="apollo")
+
+    send(device, 1, project="apollo")
+    with through(device, plane, produce):
+        assert device.sync().pending
+        assert device.sync().pending
+    assert plane.cursor("sensor", "zeus") == (1, 1)
+    assert device.status().identity.credential != credential
+
+
+def test_a_backlog_is_sent_whole_and_delays_neither_status_nor_report(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 101)])
+    device._home.conditions.report("sending", "unreachable", "the network was down")
+    seen: list[tuple[bool, list[Any]]] = []
+
+    def look(_body: bytes) -> None:
+        seen.append((device.outbox.streams()[0].pending > 0, list(device.status().conditions)))
+
+    with through(device, plane, look, b"POST /v1/device/report"):
+        report = device.sync(retry_for_s=0)
+    assert (report.acknowledged, report.pending, seen[0]) == (100, 0, (True, []))
+
+
+def test_a_backlog_passes_a_stuck_event_in_short_rounds(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    send(device, 1, idempotency_key=LONG_KEY)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(2, 21)])
+    with (
+        through(device, plane, lambda body: answer("413 X", PAGE) if b"a2tra2tra2tr" in body else None),
+        pytest.raises(Unreachable, match="event 1 of apollo"),
+    ):
+        device.sync(retry_for_s=0)
+    assert device.outbox.streams()[0].pending == 1
+
+
+def test_two_stuck_projects_block_no_third(plane: Plane, tmp_path: Path, opened: Opened):
+    plane = plane.with_tenant("a1", "a2", "zeus")
+    plane.enrol(tmp_path / "home", "sensor", "a1", "a2", "zeus")
+    device, refusal = opened(tmp_path / "home"), answer("503 X", problem("unavailable", retryable=True))
+    send(device, 1, project="zeus")
+    with through(device, plane, lambda _: refusal, b"GET /v1/projects/a"):
+        for _ in range(2):
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+    assert plane.cursor("sensor", "zeus") == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("call", "took_s"), [(b"GET /v1/device/kinds", 30), (b"POST /v1/device/credential", 60)], ids=["kinds", "renewal"]
+)
+def test_upkeep_that_timed_out_is_not_repeated_at_once(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, call: bytes, took_s: int
+):
+    device.send("acme.unknown", {})
+    device.sync()
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+    clock = SimpleNamespace(monotonic=lambda: 1e9, time_ns=time.time_ns)
+    for module in ("sync", "identity"):
+        monkeypatch.setattr(f"postseal.device.{module}.time", clock)
+
+    def time_out(_body: bytes) -> bytes:
+        clock.monotonic = lambda: 1e9 + took_s
+        return b""
+
+    with through(device, plane, time_out, call) as attempts:
+        device.sync()
+        device.sync()
+    assert len(attempts) == 1
+
+
+def test_a_failed_project_is_retried_after_a_short_round(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    plane = plane.with_tenant("apollo", "zeus")
+    plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device, responses = opened(tmp_path / "home"), [b""]
+    for project in ("apollo", "zeus"):
+        send(device, 1, project=project)
+    with through(device, plane, lambda _: responses.pop() if responses else None, b"GET /v1/projects/apollo"):
+        assert device.sync(retry_for_s=600).acknowledged == 2

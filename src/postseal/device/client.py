@@ -131,7 +131,7 @@ class Device:
         self._wakeup.set()
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
-        """Send all pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
+        """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
         return self._sync(retry_for_s, threading.Event())
 
     def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
@@ -139,9 +139,10 @@ class Device:
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.store()
+        sync = partial(self._syncer.sync, stop=stop, between_rounds=partial(self._report, stop))
         try:
             with tracing.span("sync", "CLIENT"):
-                result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop)
+                result = sync(retry_for_s=retry_for_s)
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
         except DeviceError as error:
             # A small report may get through where the events did not. During an outage it would only add a wait.
@@ -149,14 +150,20 @@ class Device:
             if (is_reachable or self._syncer.batcher.is_partial) and not stop.is_set():
                 self._reporter.send_if_due()
             raise
-        if not stop.is_set() and self._reporter.send_if_due():
+        if self._report(stop):
             with suppress(DeviceError):  # The next sync continues.
-                if self._built_ins.receive(None, wait_s=0, stop=stop).handled:
-                    retried = self._syncer.sync(retry_for_s=0.0, stop=stop)
-                    result.acknowledged += retried.acknowledged
-                    result.pending = retried.pending
-                    self._reporter.send_if_due()
+                retried = sync(retry_for_s=0.0)
+                result.acknowledged += retried.acknowledged
+                result.pending = retried.pending
+                self._reporter.send_if_due()
         return result
+
+    def _report(self, stop: threading.Event) -> bool:
+        """Send a report if one is due. Return whether its response led to a built-in command."""
+        with suppress(DeviceError):  # The next report asks again.
+            if not stop.is_set() and self._reporter.send_if_due():
+                return self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
+        return False
 
     def receive(self, handler: Handlers, *, wait_s: int = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.

@@ -101,7 +101,7 @@ def _flush_outbox(home: Home, store: Store, keys: KeyStore) -> None:
         with closing(HttpClient(StoredSession(store, keys))) as http:
             syncer = Syncer(home, store, outbox, http, Renewer(home, store, keys, http))
             try:
-                syncer.send_round(SyncReport(), threading.Event())
+                syncer.send_round(SyncReport(), [], threading.Event())
             except Unreachable as error:
                 problem = f"cannot send the pending events of the previous device first: {error.problem}"
                 advice = "If its URL is gone for good, add --skip-sync. An event may then arrive under both names."

@@ -278,7 +278,6 @@ class Renewer:
                 conditions.clear(f"renewal of the {name}")
         if time.monotonic() < self._retry_at_s or not (identity.rotating or identity.is_renewal_due):
             return
-        self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S
         for name, renew in (("credential", self._renew_credential), ("key", self._finish_rotation)):
             try:
                 with self._home.lock("renewing"):
@@ -287,6 +286,8 @@ class Renewer:
             except DeviceError as error:
                 text = f"the device's {name} is not renewed yet, and the current one stays in use: {error.problem}"
                 conditions.report(f"renewal of the {name}", error.code, text, error.advice)
+            finally:
+                self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S  # The attempt itself may have taken as long.
 
     def rotate_key(self) -> str:
         """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""

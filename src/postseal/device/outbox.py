@@ -354,6 +354,17 @@ class Outbox:
         while self._store.query(used_pages)[0][0] * PAGE > RETAINED_BYTES and self._store.write(_EVICT, durable=False):
             pass
 
+    @retry_repaired
+    def newest_number(self) -> int:
+        """The number of the event that was stored last, or 0."""
+        return self._store.query("SELECT coalesce(max(id), 0) FROM events")[0][0]
+
+    @retry_repaired
+    def has_pending(self, project: str, newest: int) -> bool:
+        """Whether a filler, or an event with a number up to `newest`, is pending."""
+        select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
+        return bool(self._store.query(select, project, newest))
+
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""
         return any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams())

@@ -5,13 +5,17 @@
    of the device, block the stream: the device was cloned or restored.
 3. Send batches round-robin across the projects, and apply the verdict for each event.
 
+A round of these steps ends after ROUND_S, even if events remain. Otherwise a backlog or a steady flow of events would
+hold up the other projects, the renewal and the reports.
+
 One process syncs at a time. It may crash at any point: events without a recorded acknowledgement are sent again.
 """
 
+import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -37,6 +41,7 @@ from postseal.errors import (
 from postseal.rules.sending import RefusalAction
 from postseal.wire.envelope import unwrap
 
+ROUND_S: Final = 2.0
 BATCH_EVENTS: Final = 100
 PROBE_WINDOW: Final = 1_000  # The service accepts no events much further above a gap.
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
@@ -45,6 +50,7 @@ FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
 RECONCILE_INTERVAL_S: Final = 600.0
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
+KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the events for its whole timeout.
 MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
 MAX_DETAIL_CHARS: Final = 200
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
@@ -272,16 +278,37 @@ class Syncer:
         self._reconciled_inode = store.inode
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
         self._kinds_due_s = 0.0
+        self._failures = Counter[str]()  # A round ends after two failed projects, so the next starts with others.
         self.batcher = Batcher(outbox)
 
-    def sync(self, *, retry_for_s: float, stop: threading.Event) -> SyncReport:
-        """Send until nothing more can be sent or `stop` is set. Give up after `retry_for_s` without progress."""
-        report, conditions = SyncReport(), self._home.conditions
+    def sync(self, *, retry_for_s: float, stop: threading.Event, between_rounds: Callable[[], object]) -> SyncReport:
+        """Send the pending events unless `stop` is set. Give up after `retry_for_s` without progress."""
+        report, newest, deadline_s = SyncReport(), 0, time.monotonic() + retry_for_s
+        while True:
+            unfinished, failure = list[str](), None
+            try:
+                self._sync_locked(report, unfinished, retry_for_s, stop)
+            except Unreachable as error:
+                failure = error
+            if unfinished:
+                newest = newest or self._outbox.newest_number()  # Waiting for later events might never end.
+            if not stop.is_set() and any(self._outbox.has_pending(project, newest) for project in unfinished):
+                deadline_s = time.monotonic() + retry_for_s
+            elif failure is None:
+                return report
+            elif not unfinished or time.monotonic() >= deadline_s:
+                raise failure
+            between_rounds()
+
+    def _sync_locked(
+        self, report: SyncReport, unfinished: list[str], retry_for_s: float, stop: threading.Event
+    ) -> None:
+        conditions = self._home.conditions
         self.batcher.is_partial = False  # The sync may fail before its first round.
         try:
             with conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
-                    self._send_with_retries(report, retry_for_s, stop)
+                    self._send_with_retries(report, unfinished, retry_for_s, stop)
         except (OutboxFull, HomeUnusable):
             with suppress(DeviceError):  # The disk is the problem to report.
                 self._send_unrecorded(stop)
@@ -289,6 +316,7 @@ class Syncer:
         self._unrecorded.clear()
         if report.settled and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
+        report.pending, report.blocked = 0, {}
         for stream in self._outbox.streams():
             report.pending += stream.pending
             if reason := stream.blocked:
@@ -296,7 +324,6 @@ class Syncer:
                 conditions.report(f"project {stream.project}", reason, *explain_blocked(stream.project, reason))
             else:
                 conditions.clear(f"project {stream.project}")
-        return report
 
     def resume_streams(self) -> None:
         """Unblock every stream and continue after the service's highest sequence."""
@@ -306,24 +333,31 @@ class Syncer:
                     self._outbox.resume_at(stream.project, remote.highest + 1)
                     self._home.conditions.clear(f"project {stream.project}")
 
-    def _send_with_retries(self, report: SyncReport, retry_for_s: float, stop: threading.Event) -> None:
+    def _send_with_retries(
+        self, report: SyncReport, unfinished: list[str], retry_for_s: float, stop: threading.Event
+    ) -> None:
         backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
         while not stop.is_set():
             settled = report.settled
             try:
-                self.send_round(report, stop)
+                self.send_round(report, unfinished, stop, ROUND_S)
                 break
             except Unreachable as error:
                 if report.settled > settled:
                     backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
                 pause_s = backoff.pause_s(error.retry_after_s)
-                if time.monotonic() + pause_s > deadline_s:
+                if unfinished or time.monotonic() + pause_s > deadline_s:
                     raise
                 stop.wait(pause_s)
 
     @retry_repaired
-    def send_round(self, report: SyncReport, stop: threading.Event) -> None:
-        """Send everything that can be sent without waiting. The caller holds the `syncing` lock."""
+    def send_round(
+        self, report: SyncReport, unfinished: list[str], stop: threading.Event, limit_s: float = math.inf
+    ) -> None:
+        """Send what can be sent without waiting. The caller holds the `syncing` lock.
+
+        The projects that are still sending after `limit_s` are added to `unfinished`.
+        """
         self._renewer.renew_if_due()
         if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
             self._reconciled_inode = self._store.inode
@@ -331,7 +365,8 @@ class Syncer:
         self._retry_known_kinds(stop)
         self.batcher.begin_round()
         unchecked = {each.project: each for each in self._outbox.streams() if each.project not in self.batcher.skipped}
-        active, failed, stalled = list(unchecked), dict[str, Unreachable](), 0
+        active, failed, stalled = sorted(unchecked, key=self._failures.__getitem__), dict[str, Unreachable](), 0
+        deadline_s = time.monotonic() + limit_s
         deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
         while active and stalled <= MAX_STALLED_PASSES and not stop.is_set():
             steps: dict[str, _Step] = {}
@@ -341,11 +376,15 @@ class Syncer:
                         steps[project] = self._send_batch(project, report)
                 except Unreachable as error:
                     failed[project] = error
+                    self._failures[project] += 1
                     if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, RequestLost)):
                         raise  # The failure is not specific to one project.
             active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
             failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
             stalled = 0 if _Step.PROGRESS in steps.values() else stalled + (_Step.RETRY in steps.values())
+            if _Step.PROGRESS in steps.values() and time.monotonic() >= deadline_s:
+                unfinished += active
+                active = []
         self._renewer.renew_if_due()  # After a long absence, the device has only now learned the service's time.
         # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
         now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
@@ -361,11 +400,12 @@ class Syncer:
         if not (awaited := self._outbox.unknown_kinds()):
             conditions.clear(subject)
             return
-        self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
+        self._kinds_due_s = time.monotonic() + KINDS_RETRY_S
         # After a failure, the other events must still be sent.
         with suppress(Unreachable, OutboxFull, KeyUnusable), conditions.watch(subject, stop):
             for kind in sorted(awaited & self._http.get("/v1/device/kinds").read(_Kinds).kinds):
                 self._outbox.retry_kind(kind)
+            self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
 
     def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
         """Compare the stream with the service's, unless that was done recently. Return whether it may send."""
