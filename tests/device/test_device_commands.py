@@ -497,7 +497,7 @@ def test_sender_that_loses_the_project_while_waiting_is_refused(commands: Comman
 
     monkeypatch.setattr(Authenticator, "identify", identify_with_next_projects)
     with pytest.raises(Refused, match="not_found"):
-        commands._request("GET", f"/commands/{command}", dict, query={"wait": 1}, wait_s=1)
+        commands._request("GET", f"/commands/{command}", dict, wait_s=1)
 
 
 def test_child_of_a_handler_exits_instead_of_receiving(plane: Plane, home: Path):

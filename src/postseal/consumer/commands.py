@@ -11,9 +11,11 @@ from uuid import uuid4
 from msgspec import Struct, structs
 
 from postseal.consumer.transport import Transport, run_in_thread
-from postseal.errors import PostsealError, Unavailable
+from postseal.errors import PATTERNS, PostsealError, Unavailable
+from postseal.wire.payload import IDEMPOTENCY_KEY
 
 MAX_WAIT_S: Final = 25
+PAGE_ITEMS: Final = 100
 MIN_POLL_S: Final = 1.0  # A busy service ends long polls immediately.
 
 P = ParamSpec("P")
@@ -99,7 +101,7 @@ class CommandTimeout(CommandError, TimeoutError):
 
 
 class Commands:
-    """Sends commands with a sender's credential. Threads may share it.
+    """Sends commands with a sender's credential. Threads and forked children may share it.
 
     All methods raise Refused if a retry cannot help, and Unavailable after retrying for `retry_for_s` seconds.
 
@@ -115,7 +117,6 @@ class Commands:
         self._connect = partial(Transport, url, credential, project, retry_for_s=retry_for_s, allow_http=allow_http)
         self._transports = [self._connect()]
         self._idle = list(self._transports)
-        self._lock = threading.Lock()
         self._closed = threading.Event()
 
     def __enter__(self) -> Self:
@@ -126,8 +127,7 @@ class Commands:
 
     def close(self) -> None:
         """Close all connections. Calls in other threads raise Unavailable."""
-        with self._lock:
-            self._closed.set()
+        self._closed.set()
         for transport in self._transports:
             transport.close()
 
@@ -135,7 +135,12 @@ class Commands:
         self, device: str, kind: str, data: Data = None, *, wait_s: float = 30.0, **options: Unpack[CommandOptions]
     ) -> dict[str, Any] | None:
         """Send a command and return the value of the device's handler. See `result` for the errors."""
-        return self.result(self.send(device, kind, data, **options), wait_s=wait_s)
+        command = self.send(device, kind, data, **options)
+        try:
+            return self.result(command, wait_s=wait_s)
+        except Unavailable as error:
+            advice = f"The command is stored, so do not send it again: call result({command!r})."
+            raise Unavailable(f"{advice} The wait failed: {error}") from None
 
     def send(self, device: str, kind: str, data: Data = None, **options: Unpack[CommandOptions]) -> str:
         """Store a command durably on the service, and return its id."""
@@ -171,7 +176,7 @@ class Commands:
         while True:
             began_s = time.monotonic()
             poll_s = math.ceil(min(max(deadline_s - began_s, 0), MAX_WAIT_S))
-            status = self._request("GET", f"/commands/{command}", CommandStatus, query={"wait": poll_s}, wait_s=poll_s)
+            status = self._request("GET", f"/commands/{command}", CommandStatus, wait_s=poll_s)
             if status.done or time.monotonic() >= deadline_s:
                 return status
             self._closed.wait(began_s + MIN_POLL_S - time.monotonic())
@@ -199,7 +204,9 @@ class Commands:
         """A key is unique only per device, so commands to other devices can have the broadcast's key."""
         key, names, after = broadcast.idempotency_key, broadcast.names, None
         while True:
-            page = self._request("GET", "/commands", _Page, query={"idempotencyKey": key, "after": after})
+            page = self._request(
+                "GET", "/commands", _Page, query={"idempotencyKey": key, "after": after}, limit=PAGE_ITEMS
+            )
             yield from (status for status in page.items if names is None or status.device in names)
             if (after := page.next) is None:
                 return
@@ -228,18 +235,23 @@ class Commands:
             document["expiresInS"] = math.ceil(expires_in)
         if replace_key is not None:
             document["replaceKey"] = replace_key
-        headers = {"Idempotency-Key": str(uuid4()) if idempotency_key is None else idempotency_key}
-        return self._request("POST", path, schema, document=document, headers=headers)
+        key = str(uuid4()) if idempotency_key is None else idempotency_key
+        if not IDEMPOTENCY_KEY.fullmatch(key):
+            raise ValueError(f"The idempotency key is malformed. Use {PATTERNS[IDEMPOTENCY_KEY.pattern]}.")
+        try:
+            return self._request("POST", path, schema, document=document, headers={"Idempotency-Key": key})
+        except Unavailable as error:
+            advice = f"The command may be stored: repeat it only with idempotency_key={key!r}, or it may run twice."
+            raise Unavailable(f"{error} {advice}") from None
 
     def _request(self, method: str, path: str, schema: type[T], **arguments: Any) -> T:
-        """Use an idle connection, so that a long poll does not delay other threads."""
-        with self._lock:
-            if self._closed.is_set():
-                raise Unavailable("The client is closed. Create a new one.")
-            if not self._idle:
-                self._transports.append(self._connect())
-                self._idle.append(self._transports[-1])
+        """Use an idle connection, so that a long poll does not delay other threads. A lock would not survive a fork."""
+        try:
             transport = self._idle.pop()
+        except IndexError:
+            self._transports.append(transport := self._connect())
+        if self._closed.is_set():  # `close` may have missed a new connection.
+            transport.close()
         try:
             return transport.call(method, path, schema, **arguments)
         finally:

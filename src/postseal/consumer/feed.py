@@ -5,6 +5,7 @@ Both alternate between `_exchange`, which uses the network and fills a buffer, a
 
 import asyncio
 import math
+import os
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -98,6 +99,7 @@ class _Reader:
         self._partition, self._partitions = "{}/{}".format(*partition), partition[1]
         self._follow, self._on_missing = follow, on_missing
         self._reader: str | None = None
+        self._reader_pid = 0
         self._is_open = self._is_at_head = False
         self._buffer = deque[Event | Missing]()
         self._next_read_s = self._next_ack_s = 0.0
@@ -127,6 +129,7 @@ class _Reader:
             call("PUT", path, object, document={"from": self._after, "partitions": self._partitions, **self._filters})
             claim = call("POST", f"{path}/claim", _Claim, document={"partition": self._partition})
             self._reader, self._fetched, self._saved_position = claim.reader, Cursor(claim.position, ""), claim.position
+            self._reader_pid = os.getpid()
         elif self._after == "now":
             self._fetched = Cursor(call("GET", "/events", _Page, query={"limit": 1}).head, "")
         self._is_open = True
@@ -135,7 +138,7 @@ class _Reader:
         return self._transport.closed.is_set() or (self._is_at_head and not self._follow and not self._buffer)
 
     def _has_unsaved_ack(self) -> bool:
-        return self._reader is not None and self._handled.position > self._saved_position
+        return self._reader_pid == os.getpid() and self._handled.position > self._saved_position
 
     def _is_ack_due(self) -> bool:
         return self._has_unsaved_ack() and time.monotonic() >= self._next_ack_s
@@ -144,6 +147,8 @@ class _Reader:
         """Take buffered events up to the next missing item. An empty list means that an exchange comes first."""
         if limit < 1:
             raise ValueError("A batch cannot be empty. Pass a limit of at least 1.")
+        if self._reader_pid and self._reader_pid != os.getpid():  # Both processes would handle each event.
+            raise ValueError("The parent process has opened this subscription. Open the feed after the fork.")
         if self._buffer and self._is_ack_due():
             return []
         events: list[Event] = []
@@ -180,13 +185,13 @@ class _Reader:
         query = {
             "after": self._fetched.position,
             "check": self._fetched.check or None,
-            "limit": PAGE_ITEMS,
-            "wait": wait_s,
             "partition": self._partition,
             "envelope": "true" if self._verifier else None,
             **({"reader": self._reader} if self._reader else self._filters),
         }
-        page = self._transport.call("GET", f"{self._subscription_path}/events", _Page, query=query, wait_s=wait_s)
+        page = self._transport.call(
+            "GET", f"{self._subscription_path}/events", _Page, query=query, limit=PAGE_ITEMS, wait_s=wait_s
+        )
         try:
             for item in page.items:
                 self._buffer.append(self._verifier.verify(item) if self._verifier and isinstance(item, Event) else item)

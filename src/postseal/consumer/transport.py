@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -13,11 +14,12 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
-from postseal.errors import Reason, Refused, Unavailable, Unreachable
+from postseal.device.http import RETRIES, Backoff, HttpClient, Session, is_allowed_url
+from postseal.errors import Reason, Refused, RequestLost, Unavailable, Unreachable
 from postseal.wire.payload import ID
 
 T = TypeVar("T")
+MIN_SCALE: Final = 0.001
 log: Final = logging.getLogger("postseal.consumer")
 
 
@@ -43,6 +45,7 @@ class Transport:
         self._authorization = f"Bearer {credential}"
         self._prefix = f"/v1/projects/{project}"
         self._retry_for_s = retry_for_s
+        self._scale = 1.0  # Shortens pages for slow links, and long polls for proxies that end them.
 
     def close(self) -> None:
         """Close the connection permanently. A call in another thread raises Unavailable."""
@@ -58,37 +61,46 @@ class Transport:
         query: Mapping[str, object] | None = None,
         document: object = None,
         headers: Mapping[str, str] | None = None,
-        wait_s: float = 0,
+        limit: int = 0,
+        wait_s: int = 0,
     ) -> T:
         """Send a request that is safe to repeat, and decode the response. `path` is relative to the project.
 
-        Parameters that are None are left out of `query`. `wait_s` is the duration of a long poll.
+        Parameters that are None are left out of `query`. `limit` is the size of a page, and `wait_s` the duration
+        of a long poll. Both shrink after a lost request, and grow again.
         Raises Refused if a retry cannot help, and Unavailable once the request has failed for `retry_for_s` seconds.
         """
-        target = self._prefix + quote(path)
-        if query:
-            target += "?" + urlencode({name: value for name, value in query.items() if value is not None})
         body, fields = None, {"Authorization": self._authorization, **(headers or {})}
         if document is not None:
             body, fields["Content-Type"] = msgspec.json.encode(document), "application/json"
 
         backoff, deadline_s = Backoff(), None
         while not self.closed.is_set():
+            scaled = {
+                name: math.ceil(most * self._scale) for name, most in (("limit", limit), ("wait", wait_s)) if most
+            }
+            parameters = urlencode({name: value for name, value in (query or {}).items() if value is not None} | scaled)
+            target = self._prefix + quote(path) + (parameters and f"?{parameters}")
             try:
-                response = self._client.request(method, target, body, fields, wait_s)
+                response = self._client.request(method, target, body, fields, scaled.get("wait", 0))
                 if (problem := response.problem) is None:
-                    return response.read(schema)
+                    result = response.read(schema)
+                    self._scale = min(self._scale * 9 / 8, 1.0) if scaled else self._scale
+                    return result
                 if problem.retryable:
                     raise Unreachable(f"the service responded with {problem.reason}", response.retry_after_s)
                 raise _refusal(problem.reason, problem.detail)
             except Unreachable as error:
                 if self.closed.is_set():
                     break
+                if scaled and isinstance(error, RequestLost):
+                    self._scale = max(self._scale / 2, MIN_SCALE)
+                advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
                 if pause_s <= 0:
-                    raise Unavailable(f"{error.problem}. Check the URL and the service, then retry.") from None
-                log.warning("postseal: %s. Retrying in %.1f s.", error.problem, pause_s)
+                    raise Unavailable(f"{error.problem}. Try again. {advice}") from None
+                log.warning("postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
             finally:
                 if self.closed.is_set():

@@ -234,8 +234,6 @@ class Device:
             self._store.after_fork(in_child=in_child)
             if in_child:
                 self._wakeup = threading.Event()  # Another thread may have held the old event's lock.
-                self._up.after_fork()
-                self._down.after_fork()
         _devices_lock.release()
 
 

@@ -22,10 +22,12 @@ from http import HTTPStatus
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
+from weakref import WeakSet
 
 import msgspec
 
 from postseal import tracing
+from postseal.device import system
 from postseal.errors import UNKNOWN_PATH, NotEnrolled, Reason, RequestLost, Unreachable
 from postseal.wire import identity
 from postseal.wire.envelope import MAX_INTEGER
@@ -155,7 +157,7 @@ def _foreign_response(status: int) -> RequestLost:
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         problem = "a proxy refuses a request of this size (status 413)"
         return RequestLost(problem, advice="Raise its limit for request bodies to 1 MiB.", code="request_too_large")
-    advice = f"{RETRIES} look for a login page, gateway or proxy between this device and the service."
+    advice = f"{RETRIES} look for a login page, gateway or proxy between this machine and the service."
     return RequestLost(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
@@ -173,6 +175,7 @@ class HttpClient:
         self._url = ""
         self._connection: http.client.HTTPConnection | None = None
         self._socket: socket.socket | None = None
+        _clients.add(self)
 
     def close(self) -> None:
         """Close the client permanently. A request in another thread fails."""
@@ -182,12 +185,15 @@ class HttpClient:
             self._disconnect()
             self._lock.release()
 
-    def after_fork(self) -> None:
-        """Close the child's copy of the socket, which would keep the connection open after the parent exits."""
-        self._lock = threading.Lock()
-        if self._socket is not None:
-            os.close(self._socket.detach())  # `close` would wait for a response that another thread was reading.
-        self._connection = self._socket = None
+    @staticmethod
+    def after_fork() -> None:
+        """Close a child's copies of all sockets. It would otherwise read the responses to its parent's requests."""
+        for self in _clients:
+            self._lock = threading.Lock()
+            if self._socket is not None:
+                with suppress(OSError):  # Another thread has just closed it.
+                    os.close(self._socket.detach())  # `close` would wait for a response that a thread was reading.
+            self._connection = self._socket = None
 
     def abort(self, *, only_long_poll: bool = False) -> None:
         """Make another thread's request fail now."""
@@ -370,6 +376,10 @@ class HttpClient:
         self._connection = self._socket = None
         for resource in filter(None, resources):
             resource.close()
+
+
+_clients: Final = WeakSet[HttpClient]()
+system.register_at_fork(after_in_child=HttpClient.after_fork)
 
 
 def is_allowed_url(url: str, *, allow_http: bool = False) -> bool:
