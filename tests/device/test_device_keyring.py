@@ -7,6 +7,7 @@ from pathlib import Path
 import keyring
 import pytest
 from keyring.backends.fail import Keyring as NoKeyring
+from keyring.backends.null import Keyring as ForgetfulKeyring
 from keyrings.alt.file import PlaintextKeyring
 from plane import Plane, require_once, send
 
@@ -66,3 +67,17 @@ def test_missing_key_keyring_or_library_is_reported_and_nothing_is_stored(
     monkeypatch.setitem(sys.modules, "keyring", None)
     with pytest.raises(HomeUnusable, match="pip install"):
         Device(kept_home)
+
+
+def test_a_key_that_the_keyring_did_not_keep_replaces_no_key(kept_home: Path, ring: PlaintextKeyring):
+    with Device(kept_home) as device:
+        send(device, 1)
+        before = device.status().identity.keyid
+        keyring.set_keyring(ForgetfulKeyring())
+        with pytest.raises(HomeUnusable, match="a new key was not stored"):
+            device.rotate_key()
+        keyring.set_keyring(ring)
+        ring.file_path = "/"  # The backend raises an error of its own.
+        with pytest.raises(HomeUnusable, match="keyring diagnose"):
+            device.rotate_key()
+        assert device.status().identity.keyid == before

@@ -230,3 +230,12 @@ def test_a_service_restored_at_a_new_url_gets_its_lost_events(
             moved.enrol(tmp_path / "home", "sensor", adds_key=True)
             assert opened(tmp_path / "home").sync().lost == 1
             require_once(moved, device, "sensor", sent)
+
+
+def test_a_credential_is_recovered_with_the_key_that_a_restored_service_knows(plane: Plane, device: Device):
+    lost = device.rotate_key()
+    plane.query("DELETE FROM keys WHERE tenant = %s AND keyid = %s", lost)
+    plane.query("UPDATE keys SET state = 'active', accept_until = NULL WHERE tenant = %s")
+    plane.query("UPDATE credentials SET expires_at = now() - interval '1 day' WHERE tenant = %s")
+    send(device, 1)
+    assert device.sync().acknowledged == 1

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from postseal.device.home import Home
+from postseal.device.home import Home, file_error
 from postseal.device.http import NEW_CODE, HttpClient, Response, Session
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
@@ -71,14 +71,21 @@ class KeyStore:
             raise HomeUnusable("the system's keyring needs a library: pip install keyring") from None
 
     def generate(self) -> SigningKey:
-        """Create a key and store it durably."""
+        """Create a key, store it durably, and read it back: some keyrings accept a key and keep nothing."""
         key = SigningKey(ed25519.generate())
         if self._keyring:
             self._call_keyring("set_password", key.keyid, base64.b64encode(key.seed).decode("ascii"))
         else:
-            make_private_folder(self._folder)
-            write_private(self._folder / f"{key.keyid}.pem", ed25519.seed_to_pem(key.seed))
-        return key
+            try:
+                make_private_folder(self._folder)
+                write_private(self._folder / f"{key.keyid}.pem", ed25519.seed_to_pem(key.seed))
+            except OSError as error:
+                raise file_error(self._folder, "written", error) from None
+        try:
+            return self.find(key.keyid)
+        except KeyUnusable as error:
+            advice = "Use a keyring or a disk that keeps secrets private, and try again."
+            raise HomeUnusable(f"a new key was not stored: {error.problem}", advice) from None
 
     def find(self, keyid: str) -> SigningKey:
         """Return a key. Raises KeyUnusable if it is missing or damaged."""
@@ -106,8 +113,9 @@ class KeyStore:
     def _call_keyring(self, function: str, *args: str) -> str | None:
         try:
             return getattr(self._keyring, function)(KEYRING_SERVICE, *args)
-        except self._keyring.errors.KeyringError as error:
-            raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}") from None
+        except Exception as error:  # noqa: BLE001 - backends raise their own errors
+            advice = "Unlock it, and check its backend with `keyring diagnose`."
+            raise HomeUnusable(f"the system's keyring cannot be used: {type(error).__name__}", advice) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +213,8 @@ class StoredSession(Session):
         The caller may hold the `renewing` lock, so none is taken. Concurrent calls ask for the same credential.
         """
         identity = read_identity(self._store)
-        for keyid in filter(None, (identity.keyid, identity.rotating)):  # A rotation's response may have been lost.
+        # A rotation's response may have been lost, and a restored service may know only an earlier key.
+        for keyid in filter(None, (identity.keyid, identity.rotating, *earlier_keyids(self._store))):
             with suppress(KeyUnusable):
                 if self._recover(http, identity, self._keys.find(keyid)):
                     return
