@@ -184,12 +184,12 @@ def test_rejected_event_fails_sync_and_can_be_resent_or_dropped(device: Machine,
     assert device("sync").code == 1
     assert device("outbox", "drop", 1).text == "event 1 deleted\n"
     assert device("outbox", "list", "--json").document == {"events": [], "next": None}
-    assert device("outbox", "drop", 1).why == "postseal: there is no rejected event 1\n"
+    assert device("outbox", "drop", 1).why.startswith("postseal: there is no rejected event 1. See ")
     assert operator("stream", "show", tenant, "apollo", "d1", "--json").document["missing"] == []
 
 
 def test_events_from_stdin_are_queued_atomically(device: Machine):
-    lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n{HEARTBEAT}\n").lines
+    lines = device("send", "heartbeat", "-", "--json", stdin=f"{HEARTBEAT}\n\n{HEARTBEAT}\n").lines
     assert [sent["sequence"] for sent in lines] == [1, 2]
     assert "cannot be sent" in device("send", "heartbeat", "-", stdin=f"{HEARTBEAT}\n{{}}\n").why
     assert device("status", "--json").document["streams"][0]["next"] == 3
@@ -216,7 +216,12 @@ sys.exit(code)""")
     assert refused == f"postseal: command {second['command']} is rejected: unknown_job"
     assert failed.startswith(f"postseal: command {third['command']} failed and will be retried: ")
     assert summary == "postseal: commands to be retried later: 1"
-    assert device("receive", "--exec", "no-such-program").why == "postseal: there is no program 'no-such-program'\n"
+    assert "no program 'no-such-program'. Give its full path" in device("receive", "--exec", "no-such-program").why
+
+
+def test_unreadable_result_file_does_not_run_the_program_again(device: Machine, decide: Decide):
+    decide()
+    assert device("receive", "--exec", "sh -c 'mkdir $RESULT_FILE'").code == 0
 
 
 def test_receive_follow_sends_and_receives_until_sigterm(device: Machine, decide: Decide):
@@ -275,6 +280,7 @@ WRONG = {
     "no device": (["status"], "there is no device here yet"),
     "no object": (["send", "heartbeat", "[1]"], "one JSON object"),
     "no JSON": (["send", "heartbeat", "{"], "one JSON object"),
+    "too deep": (["send", "heartbeat", "[" * 50_000], "one JSON object"),
     "open quote": (["receive", "--exec", "cat '"], "not a valid command line"),
     "no way": (["init", "acme", "d1", "--url", "http://127.0.0.1:1", "--code", "c"], "the code is still valid"),
     "no TLS": (["init", "acme", "d1", "--url", "http://example.net", "--code", "c"], "must be https://"),
@@ -288,7 +294,17 @@ def test_error_is_one_line_without_a_traceback(machine: Machine, case: str):
 
 
 @pytest.mark.parametrize(
-    "line", ["init", "init --code c", "outbox", "outbox drop", "receive --wait 31", "send x", "outbox list --limit 0"]
+    "line",
+    [
+        "init",
+        "init --code c",
+        "outbox",
+        "outbox drop",
+        f"outbox drop {2**63}",
+        "receive --wait 31",
+        "send x",
+        "outbox list --limit 0",
+    ],
 )
 def test_usage_error_exits_with_2(machine: Machine, line: str):
     ran = machine(*line.split())

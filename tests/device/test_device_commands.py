@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from uuid import uuid4
 
 import pytest
@@ -561,3 +561,21 @@ def test_result_above_the_service_limit_arrives_without_its_value(plane: Plane, 
     assert (status.done, status.state, status.code, status.value) == (True, "succeeded", "value_invalid", None)
     assert commands.result(first) == value
     assert [(each.pending, each.blocked) for each in device.outbox.streams()] == [(0, None)]
+
+
+def test_odd_classes_and_waits_cause_no_retry(device: Device, commands: Commands):
+    class UnreadableValue(dict[str, int]):
+        def items(self) -> NoReturn:
+            raise RuntimeError("\ud800")
+
+    class OwnReject(Reject):
+        def __init__(self) -> None:
+            pass
+
+    def reject(_command: Command) -> None:
+        raise OwnReject
+
+    for handler, wait_s, code in ((lambda _: UnreadableValue(a=1), 0.5, "value_invalid"), (reject, -1, "rejected")):
+        command = send(commands)
+        device.receive(handler, wait_s=wait_s)
+        assert commands.status(command).code == code

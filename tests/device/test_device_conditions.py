@@ -110,6 +110,7 @@ def test_events_that_nobody_sends_are_a_condition(device: Device, monkeypatch: p
     )
     [condition] = device.status().conditions
     assert (condition.code, "for 2 hours" in condition.text) == ("unattended", True)
+    assert condition.text.startswith("by this machine's clock")
     device.sync()
     assert problems(device) == {}
 

@@ -540,3 +540,38 @@ def test_a_flipped_bit_is_repaired(plane: Plane, home: Path, page: int, before: 
         device.sync(retry_for_s=0)
         assert [condition.code for condition in device.status().conditions] == ["database_repaired"]
     assert list(filter(None, plane.numbers("sensor"))) == [1, 2, 3]
+
+
+def test_a_signal_handler_may_send_after_any_call_of_a_send(home: Path):
+    """Waking the sender took a lock, and the signal handler waited for it forever."""
+    code = """
+from postseal.device import DeviceError
+device = Device(home)
+def interrupt(frame, event, _):
+    if event == "call" and frame.f_code.co_filename.endswith("threading.py"):
+        try:
+            send(device, 1)
+        except DeviceError:
+            pass
+signal.alarm(30)
+sys.setprofile(interrupt)
+send(device, 2)"""
+    run_program(home, code)
+
+
+def test_a_relative_home_survives_a_change_of_directory(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(home.parent)
+    with Device(home.name) as device:
+        monkeypatch.chdir("/")
+        send(device, 1)
+
+
+def test_file_errors_name_a_remedy(home: Path, device: Device):
+    (home / "syncing").unlink()
+    (home / "syncing").mkdir()
+    with pytest.raises(HomeUnusable, match=r"Is a directory\. Check this path"):
+        device.sync()
+    send(device, 1)  # This loads the key.
+    device._renewer._keys._folder = home / "device.db"
+    with pytest.raises(HomeUnusable, match="cannot be written"):
+        device.rotate_key()

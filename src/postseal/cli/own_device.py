@@ -115,13 +115,14 @@ def parser() -> ArgumentParser:
     add("status", _status)
     add("rotate-key", _rotate_key)
     add("outbox", None)
+    event_number = _between(0, 2**63 - 1)
     option = add("outbox list", _list, "List rejected events, or the events in another state.")
     option("--state", choices=["rejected", "pending", "acknowledged"], default="rejected", help="Default: rejected.")
-    option("--after", metavar="NUMBER", type=int, default=0, help="Start after this event.")
+    option("--after", metavar="NUMBER", type=event_number, default=0, help="Start after this event.")
     option("--limit", metavar="N", type=_between(1, 1_000), default=100, help="Page size. Default: 100.")
     retry = add("outbox retry", _retry, "Queue rejected events again.")
     for option in (retry, add("outbox drop", _drop, "Delete rejected events.")):
-        option("numbers", metavar="NUMBER", type=int, nargs="+", help="An event number from `outbox list`.")
+        option("numbers", metavar="NUMBER", type=event_number, nargs="+", help="An event number from `outbox list`.")
     return root
 
 
@@ -139,7 +140,7 @@ def _init(args: Namespace) -> None:
         with Device(args.home) as device:
             device.recover()
     elif code := args.code or os.environ.get(CODE_VARIABLE):
-        _enrol(Home(args.home), args, code)
+        _enrol(Home(args.home), args, code.strip())  # A code from a file may end with a line break.
     else:
         args.usage_error(f"a code from `postseal device invite` is required: use --code or {CODE_VARIABLE}")
     with Device(args.home) as device, suppress(Unreachable):
@@ -173,8 +174,8 @@ def _enrol(home: Home, args: Namespace, code: str) -> None:
 
 def _send(args: Namespace) -> None:
     try:
-        documents: list[Any] = [json.loads(line) for line in (sys.stdin if args.data == "-" else [args.data])]
-    except ValueError:
+        documents: list[Any] = list(map(json.loads, filter(str.strip, sys.stdin) if args.data == "-" else [args.data]))
+    except (ValueError, RecursionError):
         documents = [None]
     if not all(isinstance(data, dict) for data in documents):
         raise EventInvalid("an event's data must be one JSON object")
@@ -241,19 +242,24 @@ def _program_handler(line: str, home: Home) -> Handler:
     except ValueError as error:
         raise DeviceError(f"--exec is not a valid command line: {error}") from None
     if not program or shutil.which(program[0]) is None:
-        raise DeviceError(f"there is no program {line!r}")
+        raise DeviceError(f"there is no program {line!r}", "Give its full path, and make it executable.")
 
     def handle(command: Command) -> object:
         # A pipe would stay open for as long as any daemon that the program starts.
         try:
             temporary = TemporaryDirectory(ignore_cleanup_errors=True)
         except OSError:  # The system's temporary folder is full or read-only.
-            temporary = TemporaryDirectory(dir=home.root.absolute(), ignore_cleanup_errors=True)
+            temporary = TemporaryDirectory(dir=home.root, ignore_cleanup_errors=True)
         with temporary as folder:
             file = Path(folder, "result")
             env = os.environ | {"RESULT_FILE": str(file)}
             done = subprocess.run(program, input=json.dumps(record(command)), text=True, check=False, env=env)
-            answer = file.read_text("utf-8-sig", errors="replace").strip() if file.exists() else ""
+            try:
+                answer = file.read_text("utf-8-sig", errors="replace").strip()
+            except FileNotFoundError:
+                answer = ""
+            except OSError as error:  # The program has run, so this must not cause a retry.
+                answer = f"RESULT_FILE cannot be read ({error.strerror})"
         if done.returncode == REJECT_EXIT_CODE:
             raise Reject(*(answer or f"the program exited with code {REJECT_EXIT_CODE}").split(": ", 1))
         done.check_returncode()

@@ -1,6 +1,7 @@
 """`Device`, the API for applications, with its background threads and its status."""
 
 import logging
+import math
 import os
 import threading
 import time
@@ -68,7 +69,7 @@ class Device:
         close_to_group(self._home.root)
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
-        self._wakeup = threading.Event()
+        self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         # Receiving has its own connection, so that a long poll does not delay sending.
         self._up, self._down = HttpClient(StoredSession(store, keys)), HttpClient(StoredSession(store, keys))
         if nats := nats or os.environ.get("POSTSEAL_DEVICE_NATS"):
@@ -84,7 +85,7 @@ class Device:
         self._reporter = Reporter(self._home, store, self.outbox, self._up)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
         renewer = Renewer(self._home, store, keys, self._down)
-        self._results = Results(self._home, self.outbox, self._wake_sender)
+        self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
         self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._results)
         # A sync fetches built-in commands itself, because many applications never receive.
         self._built_ins = Receiver(self._home, store, self.outbox, self._up, self._renewer, self._results)
@@ -124,11 +125,8 @@ class Device:
         with suppress(DeviceError):  # The events are stored.
             if conditions.get("outbox") and not self.outbox.is_full():
                 conditions.clear("outbox")
-        self._wake_sender()
+        _wake(self._wakeup)
         return sent
-
-    def _wake_sender(self) -> None:
-        self._wakeup.set()
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
@@ -165,14 +163,16 @@ class Device:
                 return self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
         return False
 
-    def receive(self, handler: Handlers, *, wait_s: int = 0) -> ReceiveReport:
+    def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
 
         `handler` is a function, or a mapping from kinds to functions. Its return value, None or a dict of up to 16 KiB
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        report = self._receiver.receive(handler, wait_s=wait_s, stop=threading.Event())
+        report = self._receiver.receive(
+            handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=threading.Event()
+        )
         if report.claimed > report.deferred:
             with suppress(DeviceError):  # The results stay in the outbox.
                 self.sync(retry_for_s=0.0)
@@ -232,8 +232,6 @@ class Device:
         """Resume all open devices. `os.fork` calls this automatically."""
         for self in _devices:
             self._store.after_fork(in_child=in_child)
-            if in_child:
-                self._wakeup = threading.Event()  # Another thread may have held the old event's lock.
         _devices_lock.release()
 
 
@@ -246,10 +244,15 @@ system.register_at_fork(
 )
 
 
+def _wake(wakeup: threading.Lock) -> None:
+    with suppress(RuntimeError):  # It is released already.
+        wakeup.release()
+
+
 class _Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
-    def __init__(self, wakeup: threading.Event) -> None:
+    def __init__(self, wakeup: threading.Lock) -> None:
         self._wakeup = wakeup
         self._draining = threading.Event()  # Start no new work.
         self._flushing = threading.Event()  # No handler is running, so no more results follow.
@@ -269,7 +272,7 @@ class _Background:
         for receiver in receivers:
             self._join(receiver)
         self._flushing.set()
-        self._wakeup.set()
+        _wake(self._wakeup)
         self._join(sender, on_timeout=self._aborting.set)
 
     def _join(self, thread: threading.Thread, on_timeout: Callable[[], None] = lambda: None) -> None:
@@ -302,8 +305,7 @@ class _Background:
                 raise
         until_s = time.monotonic() + IDLE_SYNC_S
         while not (self._flushing.is_set() or batcher.has_due() or time.monotonic() > until_s):
-            self._wakeup.wait(POLL_S)
-            self._wakeup.clear()
+            self._wakeup.acquire(timeout=POLL_S)
         return not self._flushing.is_set() or batcher.has_due()
 
     def receive(self, receiver: Receiver, handler: Handlers) -> bool:
@@ -355,7 +357,9 @@ def _status(
         except HomeUnusable as error:
             conditions.append(Condition("key", error.code, error.problem, error.advice))
     if (idle_s := min(pending_age_s, home.idle_s("syncing"))) > UNATTENDED_S:
-        text = f"events are pending, and no process has tried to send them for {idle_s // 3_600:.0f} hours"
+        text = (
+            f"by this machine's clock, no process has tried to send the pending events for {idle_s // 3_600:.0f} hours"
+        )
         advice = "Start the application that stays connected, or run `postseal device sync`."
         conditions.append(Condition("sending", "unattended", text, advice))
     return Status(identity, streams, rejected, [*conditions, *past_repairs(home.database)])

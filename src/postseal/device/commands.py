@@ -46,6 +46,8 @@ class Reject(Exception):
     with the code `rejected`.
     """
 
+    code, text = "rejected", ""  # For subclasses with their own constructor.
+
     def __init__(self, code: str = "rejected", text: str = "") -> None:
         # An error here would turn the refusal into a retry, which blocks the device's later commands.
         code, text = str(code), str(text)
@@ -108,7 +110,7 @@ def _describe_value(command: Command, value: Any) -> dict[str, Any]:
         raise TypeError("the handler must be a plain function; wrap an async one: lambda c: asyncio.run(handle(c))")
     try:
         return {"value": msgspec.json.decode(encode_value(value))}
-    except ValueError as error:  # The command has taken effect, so an unusable value must not cause a retry.
-        text = f"the handler's return value cannot be sent: {error}"[:MAX_RESULT_TEXT]
+    except Exception as error:  # noqa: BLE001 - the command has taken effect, so its value must not cause a retry
+        text = f"the handler's return value cannot be sent: {error}"[:MAX_RESULT_TEXT].encode(errors="replace").decode()
     _log.warning("command %s succeeded, but %s", command.id, text)
     return {"code": "value_invalid", "text": text}

@@ -32,6 +32,7 @@ DISK_ADVICE: Final = {
     errno.EACCES: OWNER_ADVICE,
     errno.EPERM: OWNER_ADVICE,
     errno.EIO: "Check this disk: see `dmesg`.",
+    errno.EMFILE: "Close files in this process, or raise its limit: `ulimit -n`.",
 }
 
 condition_log: Final = logging.getLogger("postseal.device.conditions")
@@ -41,7 +42,7 @@ system.register_at_fork(after_in_child=_thread_locks.clear)
 
 def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
     """Build the error "<file> cannot be <action>", with advice for the error number."""
-    advice = DISK_ADVICE.get(error.errno or 0, "")
+    advice = DISK_ADVICE.get(error.errno or 0, "Check this path, and move away what does not belong there.")
     if sys.platform == "win32" and error.errno == errno.EACCES:
         advice = "Stop other programs that have this file open, and check its permissions."
     return HomeUnusable(f"{error.filename or path} cannot be {action}: {error.strerror}", advice)
@@ -54,7 +55,7 @@ class Home:
         if folder is None:
             folder = environment.get(HOME_VARIABLE) or system.state_folder(environment) / "postseal" / "device"
         try:
-            self.root = Path(folder).expanduser()
+            self.root = Path(folder).expanduser().absolute()  # The application may change its working directory.
         except RuntimeError:
             advice = f"Set {HOME_VARIABLE} to a writable folder."
             user = "this user" if sys.platform == "win32" else f"user id {os.geteuid()}"

@@ -181,7 +181,7 @@ class Outbox:
             writer = _Writer(database, self._keys)
             row = writer.row("SELECT project, payload FROM events WHERE id = ? AND state = 'rejected'", number)
             if row is None:
-                raise DeviceError(f"there is no rejected event {number}")
+                raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
             if writer.is_damaged(number):
                 raise DeviceError(f"event {number} was damaged on the disk", "Drop it, and send its data again.")
             return writer.renumber(number, *row)
@@ -190,7 +190,7 @@ class Outbox:
     def drop(self, number: int) -> None:
         """Delete a rejected event. Raises DeviceError if it is not rejected."""
         if not self._store.write("DELETE FROM events WHERE id = ? AND state = 'rejected'", number):
-            raise DeviceError(f"there is no rejected event {number}")
+            raise DeviceError(f"there is no rejected event {number}", "See `postseal device outbox list`.")
 
     @retry_repaired
     def add(self, events: Sequence[Event]) -> list[Sent]:

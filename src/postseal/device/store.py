@@ -295,7 +295,7 @@ class Store:
 
     def _require_usable(self) -> None:
         if self._is_closed:
-            raise HomeUnusable("this Device was closed")
+            raise HomeUnusable("this Device was closed", "Open a new one.")
         if self._is_inherited:
             raise HomeUnusable("this process was forked inside a transaction", "Exit it, and fork at another time.")
 
