@@ -15,6 +15,7 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.device import Command, Device, DeviceError, outbox
 from postseal.errors import Unreachable
+from postseal.wire.identity import generate_credential
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
 
@@ -237,5 +238,6 @@ def test_a_credential_is_recovered_with_the_key_that_a_restored_service_knows(pl
     plane.query("DELETE FROM keys WHERE tenant = %s AND keyid = %s", lost)
     plane.query("UPDATE keys SET state = 'active', accept_until = NULL WHERE tenant = %s")
     plane.query("UPDATE credentials SET expires_at = now() - interval '1 day' WHERE tenant = %s")
+    device._store.write("UPDATE device SET credential = ?", generate_credential().reveal())  # It was lost too.
     send(device, 1)
     assert device.sync().acknowledged == 1
