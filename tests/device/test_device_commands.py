@@ -418,9 +418,9 @@ def test_broadcast_results_omit_other_devices_with_the_same_key(
 @pytest.mark.usefixtures("device")
 def test_an_empty_idempotency_key_is_refused(plane: Plane, commands: Commands):
     """A random key in its place would let a repeated call take effect twice."""
-    with pytest.raises(Refused, match="Idempotency-Key"):
+    with pytest.raises(ValueError, match="idempotency key"):
         send(commands, idempotency_key="")
-    with pytest.raises(Refused, match="Idempotency-Key"):
+    with pytest.raises(ValueError, match="idempotency key"):
         commands.send_all("heartbeat", beat(1), idempotency_key="")
     assert states(plane) == []
 
