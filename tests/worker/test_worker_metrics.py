@@ -117,8 +117,8 @@ async def test_gauges_are_zero_when_nothing_is_due(access: Access, tmp_path: Pat
 async def test_failing_claims_make_the_process_unready(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("postseal.service.status.PROBE_DEADLINE_S", 60.0)
     make_destination(access, queued=1)
-    sql(access, "ALTER TABLE attempts RENAME TO lost")
+    sql(access, "ALTER TABLE attempts RENAME code TO lost")
     async with serving(access, tmp_path, at_once()) as (service, worker):
         await until_async(lambda: worker.failed_batches >= 2 * FAILURES_IN_A_ROW)
-        with pytest.raises(Unavailable, match="UndefinedTable"):
+        with pytest.raises(Unavailable, match="UndefinedColumn"):
             await service.readiness.require()

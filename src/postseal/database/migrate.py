@@ -8,7 +8,7 @@ import re
 import secrets
 import time
 from dataclasses import dataclass
-from functools import cache
+from functools import lru_cache
 from pathlib import Path
 from typing import LiteralString
 
@@ -224,11 +224,14 @@ END $$;
 """
 
 
-@cache
 def listed_grants(prefix: str) -> frozenset[str]:
     """Return the privileges and policies that the migrations create, as lines of `object: role privilege`."""
-    text = re.sub(r"--.*", "", "\n".join(migration.text for migration in migrations()))
-    text = " ".join(text.split()).replace(", ", ",").replace("{prefix}", prefix)
+    return _parse_grants("\n".join(migration.text for migration in migrations()), prefix)
+
+
+@lru_cache(maxsize=1)  # Each readiness probe asks.
+def _parse_grants(statements: str, prefix: str) -> frozenset[str]:
+    text = " ".join(re.sub(r"--.*", "", statements).split()).replace(", ", ",").replace("{prefix}", prefix)
     policies = re.findall(r"CREATE POLICY (\w+) ON (\w+) FOR (\w+) TO (\w+)", text)
     lines = {f"policy {table}.{policy}: {role} {command}" for policy, table, command, role in policies}
     grants = re.findall(r"GRANT ([^;]+) ON (?:(SCHEMA|FUNCTION) |SEQUENCE |TABLE )?(\S+) TO (\S+);", text)

@@ -461,7 +461,7 @@ async def _probe_grants(connection: Connection) -> None:
     [[version]] = await (await connection.execute("SELECT max(version) FROM schema_migrations")).fetchall()
     # During an upgrade, the newer schema may have other grants than this release lists.
     if version == len(migrations()) and any(MISSING_GRANT in each for each in await compare_grants(connection)):
-        raise Unavailable("a database role lacks a privilege: run `postseal verify` to see which, and grant it")
+        raise Unavailable("a table or a privilege is missing in the database: run `postseal verify` to see which")
 
 
 async def check_key_files(settings: Settings, database: Database, keys: SigningKeys) -> None:
