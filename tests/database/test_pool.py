@@ -84,12 +84,18 @@ async def test_nothing_is_prepared_behind_a_pooler(shared_access: Access, monkey
         assert connection.prepare_threshold is None
 
 
-async def test_an_unresponsive_first_host_does_not_delay_connecting(shared_access: Access):
-    """The next host is tried in parallel."""
+async def test_an_unresponsive_first_host_does_not_delay_connecting(
+    shared_access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """The next host is tried in parallel. Later connections try that host first."""
+    monkeypatch.setattr(transaction.Session, "_last_endpoint", ("", "", ""))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         parameters = conninfo_to_dict(shared_access.of(Part.DELIVERY))
         hosts = {"host": f"127.0.0.1,{parameters['host']}", "port": f"{silent.getsockname()[1]},{parameters['port']}"}
         conninfo = make_conninfo("", **{**parameters, **hosts, "connect_timeout": "60"})
+        async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
+            assert connection.info.host == parameters["host"]
+        monkeypatch.setattr(transaction, "NEXT_HOST_S", 60)
         async with asyncio.timeout(30), await connect(conninfo, prepare=True) as connection:
             assert connection.info.host == parameters["host"]
 
@@ -126,7 +132,9 @@ async def test_the_log_says_why_there_is_no_connection(shared_access: Access, mo
 @pytest.mark.parametrize("last", ["statement", "pipeline", "exchange"])
 async def test_a_client_that_freezes_keeps_no_locks(shared_access: Access, single: Database, last: str):
     """The server's idle timeout runs after each kind of operation."""
-    shorten = "SET LOCAL idle_in_transaction_session_timeout = '50ms'"
+    # psycopg sends its Flush only while a result is missing, so the statement must take some time.
+    shorten = "SELECT pg_sleep(0.1), set_config('idle_in_transaction_session_timeout', '50ms', true)"
+    ended = asyncio.Event()
 
     async def freeze(connection: Connection) -> None:
         backend = connection.info.backend_pid
@@ -140,10 +148,11 @@ async def test_a_client_that_freezes_keeps_no_locks(shared_access: Access, singl
         with as_owner(shared_access) as owner:
             query = "SELECT FROM pg_stat_activity WHERE pid = %s"
             until(lambda: not owner.execute(query, [backend]).rowcount)
+        ended.set()
 
-    for _ in range(3):  # a late Flush stops the timer only with unlucky timing
-        with pytest.raises((Unavailable, psycopg.Error)):
-            await single.transact(freeze, tenant=None)
+    with pytest.raises((Unavailable, psycopg.Error)):
+        await single.transact(freeze, tenant=None)
+    assert ended.is_set()  # The client's own deadline also raises Unavailable, and hides a failure in `freeze`.
 
 
 @pytest.fixture
@@ -164,6 +173,18 @@ class Gate:
         """Hold a connection."""
         self.inside += 1
         await self.open.wait()
+
+
+async def test_the_server_watches_for_a_client_that_vanishes(single: Database):
+    """A Unix socket shows every TCP setting as 0, so only their source can be checked."""
+
+    async def read(connection: Connection) -> dict[str, str]:
+        settings = await connection.execute("SELECT name, setting FROM pg_settings WHERE source = 'session'")
+        return dict(await settings.fetchall())
+
+    settings = await single.transact(read, tenant=None)
+    assert {"tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout"} <= {*settings}
+    assert 0 < int(settings["transaction_timeout"]) < 15_000
 
 
 async def test_a_tenant_uses_at_most_half_of_the_pool(database: Database) -> None:
