@@ -15,7 +15,7 @@ from wire import get
 from own_server import OwnServer, own_server
 from postseal.database import transaction
 from postseal.database.migrate import find_failover_risk
-from postseal.database.pool import Part, connect
+from postseal.database.pool import Database, Part, connect
 from postseal.delivery import failover
 from postseal.settings import Settings
 from until import until
@@ -107,6 +107,46 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
             async with await connecting as new, await connect(conninfo, prepare=False):
                 assert new.info.host == hosts[1]
                 assert [transaction.is_discarded(each) for each in (old, new, unrelated)] == [True, False, False]
+
+
+async def went_back(server: OwnServer, conninfo: str) -> bool:
+    """Whether the server is found to have lost commits. The log must agree with the database."""
+    host = conninfo_to_dict(server.access.owner)["host"]
+    async with Database(make_conninfo(conninfo, host=host), prepare=False, size=1) as database:
+        with capture_logs() as logged:
+            await database.transact(failover.detect_rollback, tenant=None)
+        is_recorded = await database.transact(failover.last_rollback, tenant=None) is not None
+    assert is_recorded == ("database_went_back" in [entry["event"] for entry in logged])
+    return is_recorded
+
+
+@pytest.mark.anyio
+async def test_a_process_that_starts_after_a_promotion_notices_it(pair: Pair, monkeypatch: pytest.MonkeyPatch):
+    primary, standby = pair
+    conninfo = primary.access.of(Part.DELIVERY)
+    assert not await went_back(primary, conninfo)
+    with psycopg.connect(standby.access.owner, autocommit=True, target_session_attrs="any") as owner:
+        until(lambda: owner.execute("SELECT FROM postseal.timelines").rowcount == 1)
+        owner.execute("SELECT pg_promote()")
+    monkeypatch.setattr(failover, "_positions", {})
+    assert await went_back(standby, conninfo)
+
+
+@pytest.mark.anyio
+async def test_older_files_of_the_same_server_are_noticed_but_a_restart_is_not():
+    with own_server() as server:
+        conninfo, data = server.access.of(Part.DELIVERY), server.home.data
+        assert not await went_back(server, conninfo)
+        server.stop()
+        subprocess.run(["cp", "-a", data, f"{data}.old"], check=True)
+        server.start()
+        execute(server, "SELECT pg_switch_wal()")
+        assert not await went_back(server, conninfo)
+        server.stop()
+        shutil.rmtree(data)
+        shutil.move(f"{data}.old", data)
+        server.start()
+        assert await went_back(server, conninfo)
 
 
 @pytest.mark.anyio
