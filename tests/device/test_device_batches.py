@@ -53,6 +53,8 @@ def refusing(limit_bytes: int, response: bytes) -> Interceptor:
     [
         (answer("413 Request Entity Too Large", PAGE), 1_000),
         (answer("413 Request Entity Too Large", PAGE), 30_000),
+        (answer("413 X", b'{"type":"/problems/body_too_large","reason":"body_too_large"}'), 12_000),
+        (answer("408 X", b'{"type":"/problems/request_timeout","reason":"request_timeout"}'), 12_000),
         (answer("403 Forbidden", PAGE), 5_000),
         (answer("200 OK", PAGE), 12_000),
         (b"", 5_000),

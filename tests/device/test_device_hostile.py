@@ -174,6 +174,7 @@ LOGIN = b"<html>Log in to this network"
 STRANGERS = {
     "a gateway's 401": answer("401 Unauthorized", LOGIN),
     "a gateway's 401 in JSON": answer("401 Unauthorized", b'{"reason":"unauthenticated"}'),
+    "a gateway's problem": answer("401 Unauthorized", b'{"type":"about:blank","reason":"unauthenticated"}'),
     "a maintenance page": answer("503 Service Unavailable", LOGIN, "Retry-After: 3600"),
     "a login page": answer("200 OK", LOGIN),
     "a login page in JSON": answer("200 OK", b'{"status":"login"}'),

@@ -437,6 +437,18 @@ def test_a_child_that_outlives_its_parent_keeps_no_lock(home: Path, opened: Open
         device.rotate_key()
 
 
+def test_a_child_gets_a_lock_that_its_parent_held_at_the_fork(home: Path):
+    code = """
+home = Device(home)._home
+with home.lock("syncing"):
+    if os.fork() == 0:
+        with home.lock("syncing") as is_locked:
+            print(is_locked, flush=True)
+        os._exit(0)
+os.wait()"""
+    assert run_program(home, code) == "True\n"
+
+
 def test_using_a_closed_device_raises_a_clear_error(home: Path):
     with Device(home) as device:
         pass
