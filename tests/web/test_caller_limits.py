@@ -87,6 +87,8 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
         assert publisher.post(DELIVERIES, {"deliveries": batch}).status == 200
         assert publisher.post("/v1/projects/foreign/deliveries", delivery("nowhere")).status == 404
         assert publisher.read("/v1/admin/projects").status == 403
+        for role in ("consumer", "operator"):
+            assert publisher.post(DELIVERIES, delivery(), credential=publisher.credential(role)).status == 403
     with as_owner(access) as owner:
         query = "SELECT reason, project, occurrences FROM audit_events WHERE tenant = %s AND action = 'request'"
         assert Counter(owner.execute(query, [publisher.tenant])) == Counter(
@@ -95,6 +97,7 @@ def test_repeated_refusals_leave_two_audit_events(access: Access, folder: Path) 
                 ("not_found", "apollo", 5),
                 ("not_found", None, 1),
                 ("role_forbidden", None, 1),
+                *[("role_forbidden", "apollo", 1)] * 2,
             ]
         )
 

@@ -3,10 +3,12 @@
 Schemathesis generates requests from the document. Only the soak tests use a new seed for each run.
 """
 
+import ast
 import json
 import random
 import re
 from collections.abc import Iterator
+from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
 from html import unescape
@@ -38,11 +40,15 @@ from test_device_renewals import further, next_of
 from test_enrolments import base64url, invite, wanted
 from wire import NDJSON, get, post, request
 
+import postseal
 from fleet import Device, enrol, issue
 from outgoing import decision, new_destination, signing_key
 from postseal.database.access import Access
+from postseal.database.pool import Database
 from postseal.device.identity import SigningKey
 from postseal.errors import Reason
+from postseal.http.app import App
+from postseal.http.request import Request
 from postseal.limits import Rate
 from postseal.registry import authentication
 from postseal.registry.kind_schemas import infer_schema
@@ -406,8 +412,22 @@ def feed_requests() -> Iterator[tuple[str, str, dict[str, Any]]]:
     yield f"POST {admin}/subscriptions/{{subscription}}/delete", "operator", named
 
 
-def test_success_responses_match_the_document(world: World) -> None:
-    asked: set[str] = set()
+def test_success_responses_match_the_document(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each call also names its tenant to the pool. Otherwise it could take every connection."""
+    asked, without_tenant = set[str](), set[str]()
+    respond, exchange, served = App.respond, Database.exchange, ContextVar[Request | None]("served", default=None)
+
+    async def note_request(app: App, request: Request) -> Any:
+        served.set(request)
+        return await respond(app, request)
+
+    async def note_tenant(database: Database, work: Any, *, tenant: str | None, kind: str = "") -> Any:
+        if tenant is None and (current := served.get()) and current.scope["path"].startswith("/v1/"):
+            without_tenant.add(f"{current.scope['path']} {kind}")
+        return await exchange(database, work, tenant=tenant, kind=kind)
+
+    monkeypatch.setattr(App, "respond", note_request)
+    monkeypatch.setattr(Database, "exchange", note_tenant)
     for name, role, parts in good_requests(world):
         operation = world.operations[name]
         media_type = next((body.media_type for body in operation.body), None)
@@ -416,6 +436,7 @@ def test_success_responses_match_the_document(world: World) -> None:
         assert answer.status_code < 300, (name, answer.content)
         asked.add(name)
     assert asked == set(world.operations)
+    assert without_tenant == set()
 
 
 ODD_TEXTS = (
@@ -510,6 +531,19 @@ def check_odd_values(world: World, document: dict[str, Any], share: float, seed:
 
 def test_sampled_edge_case_values_cause_no_5xx(world: World, document: dict[str, Any]) -> None:
     check_odd_values(world, document, 0.03, seed=1)
+
+
+def test_no_pattern_ends_with_a_dollar_sign() -> None:
+    """In Python it also matches before a final line break. A sample of edge cases can miss that."""
+    patterns = [
+        ast.unparse(node.value)
+        for file in Path(postseal.__file__).parent.rglob("*.py")
+        if "pattern=" in (text := file.read_text())
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.keyword) and node.arg == "pattern"
+    ]
+    assert patterns
+    assert [pattern for pattern in patterns if pattern.endswith("$'")] == []
 
 
 @pytest.mark.soak
