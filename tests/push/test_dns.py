@@ -16,6 +16,7 @@ from receivers import DELIVERED, NO_CONTENT, local_sender, push, receiving, resp
 from postseal.delivery.push import addresses, http
 from postseal.delivery.push.addresses import MAX_THREADS, MAX_THREADS_PER_TENANT, AddressRefused, Resolver, ResolverBusy
 from postseal.rules.delivery import AttemptResult, Code
+from postseal.settings import Settings
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -76,6 +77,17 @@ async def test_allowed_and_denied_networks(host: str):
         assert await push(url, allowed=ONLY_LOCALHOST) == DELIVERED
         assert (await push(url, allowed=[ip_network("127.0.0.2")])).code is Code.ADDRESS_REFUSED
         assert (await push(url, allowed=ONLY_LOCALHOST, denied=ONLY_LOCALHOST)).code is Code.ADDRESS_REFUSED
+
+
+async def test_the_settings_reach_the_sender():
+    async def send(url: str, **settings: Any) -> AttemptResult:
+        async with http.http_sender(Settings(allow_http=True, allowed_cidrs=("127.0.0.0/8",), **settings), 1) as sender:
+            return await sender.send(to(url))
+
+    async with receiving(NO_CONTENT) as receiver:
+        assert await send(receiver.url) == DELIVERED
+        assert (await send(receiver.url, denied_cidrs=("127.0.0.1/32",))).code is Code.ADDRESS_REFUSED
+        assert await send("http://unknown.example/", egress_proxy=receiver.url, egress_proxy_resolves=True) == DELIVERED
 
 
 async def test_refused_and_unreadable_addresses_are_dropped(resolver: Resolver, dns: dict[str, Any]):

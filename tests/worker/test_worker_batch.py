@@ -35,7 +35,7 @@ from postseal.delivery.push.secrets import DeploymentKey
 from postseal.delivery.worker import Counts, Target, Targets
 from postseal.errors import Unavailable
 from postseal.limits import Rate
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import AttemptResult, Backoff, Code
 from until import until_async
 
 pytestmark = pytest.mark.anyio
@@ -386,6 +386,13 @@ async def test_a_delivery_is_retried_until_its_attempt_limit(access: Access, dat
     assert sql(access, "SELECT attempt, code, status FROM attempts ORDER BY attempt") == [
         (n, Code.STATUS_5XX, 502) for n in (1, 2, 3)
     ]
+
+
+async def test_a_failure_after_a_redrive_gets_the_first_delay(access: Access, database: Database):
+    make_destination(access, queued=1, limit=100)
+    sql(access, "UPDATE queue SET stage = 'retry', attempt = 20, schedule_attempt = 20")
+    await run_batch(batch_worker(database, answering(AttemptResult(Code.STATUS_5XX)), backoff=Backoff()))
+    assert sql(access, "SELECT attempt, due_at < now() + interval '5 minutes' FROM queue") == [(21, True)]
 
 
 @pytest.mark.parametrize("case", ["disabled", "first failure", "fenced", "recovered"])
