@@ -173,6 +173,18 @@ async def test_a_locked_tenant_does_not_end_the_run(
     assert not await history.violations()
 
 
+async def test_the_error_for_a_locked_tenant_says_how_to_find_the_holder(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On an external database, an application's login can take the lock."""
+    monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10)
+    with as_owner(access) as other:
+        other.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext('acme'))")
+        with pytest.raises(cells.TenantLocked, match="advisory lock in pg_locks"):
+            async with open_cell(access, "acme"):
+                pass
+
+
 async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) -> None:
     leftover = history.folder / "acme" / "20260101T000000Z-00000000.unfinished"
     leftover.mkdir(parents=True)

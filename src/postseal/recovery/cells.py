@@ -78,7 +78,10 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
         try:
             await connection.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext(%s))", [tenant])
         except psycopg.errors.LockNotAvailable:
-            problem = f"Another command is moving or archiving tenant {tenant}. Wait until it ends."
+            problem = (
+                f"Another command is moving or archiving tenant {tenant}. Wait until it ends. "
+                "If none is running, terminate the session that holds an advisory lock in pg_locks."
+            )
             raise TenantLocked(Reason.CONFLICT, problem) from None
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
