@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import psycopg
 import pytest
 from inspection import contents
 from obstore.store import S3Store
@@ -23,6 +24,7 @@ from werkzeug.serving import make_server
 
 from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
+from postseal.database.pool import Part
 from postseal.errors import Receipt, StorageError
 from postseal.recovery import archive, cells, storage
 from postseal.recovery.cells import number_cell, open_cell
@@ -151,7 +153,7 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
 @pytest.mark.parametrize(
     "lock",
     [
-        "pg_advisory_lock(hashtext('postseal tenant'), hashtext('acme'))",
+        "pg_advisory_lock(hashtext('acme'), 1)",
         "FROM streams WHERE tenant = 'acme' FOR UPDATE",
     ],
 )
@@ -173,16 +175,34 @@ async def test_a_locked_tenant_does_not_end_the_run(
     assert not await history.violations()
 
 
-async def test_the_error_for_a_locked_tenant_says_how_to_find_the_holder(
+async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenance(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On an external database, an application's login can take the lock."""
+    """On an external database, any login may take advisory locks."""
     monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10)
-    with as_owner(access) as other:
-        other.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext('acme'))")
-        with pytest.raises(cells.TenantLocked, match="advisory lock in pg_locks"):
-            async with open_cell(access, "acme"):
-                pass
+    with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
+        with as_owner(access) as owner:
+            owner.execute("RESET ROLE; GRANT EXECUTE ON FUNCTION pg_advisory_lock(integer, integer) TO PUBLIC")
+        application.execute("SELECT pg_advisory_lock(hashtext('acme'), 1)")
+        async with open_cell(access, "acme"), open_cell(access, "umbra"):
+            with pytest.raises(cells.TenantLocked, match="Another command"):
+                async with open_cell(access, "acme"):
+                    pass
+
+
+async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cells, "LOCK_WAIT_MS", 300_000)
+    inside: list[cells.Cell] = []
+
+    async def visit() -> int:
+        async with open_cell(access, "acme") as cell:
+            inside.append(cell)
+            await cell.query("SELECT pg_sleep(0.05)")
+            company = len(inside)
+            inside.remove(cell)
+        return company
+
+    assert await asyncio.gather(*(visit() for _ in range(6))) == [1] * 6
 
 
 async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) -> None:

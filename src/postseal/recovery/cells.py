@@ -4,12 +4,14 @@ A cell is a database with some of the tenants. Its number is the high bits of it
 are unique across cells, and a backup includes the number.
 """
 
+import asyncio
+import secrets
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, LiteralString
 
-import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 from psycopg.rows import TupleRow
@@ -75,17 +77,34 @@ async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
         await connection.execute(SESSION_SETTINGS, [str(LOCK_WAIT_MS)])
-        try:
-            await connection.execute("SELECT pg_advisory_lock(hashtext('postseal tenant'), hashtext(%s))", [tenant])
-        except psycopg.errors.LockNotAvailable:
-            problem = (
-                f"Another command is moving or archiving tenant {tenant}. Wait until it ends. "
-                "If none is running, terminate the session that holds an advisory lock in pg_locks."
-            )
-            raise TenantLocked(Reason.CONFLICT, problem) from None
+        await _lock_tenant(connection, tenant, f"{access.prefix}_owner")
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
         yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
+
+
+# Any login can take any advisory lock. So each session takes a lock of its own in the tenant's group, and then looks
+# for other sessions in that group that may act as the owner. Of two sessions, the later one sees the earlier one.
+ANNOUNCE: LiteralString = "SELECT pg_try_advisory_lock(hashtext(%(tenant)s), %(own)s::integer)"
+FIND_RIVALS: LiteralString = """
+SELECT FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext(%(tenant)s)::oid
+  AND a.datname = current_database() AND pid <> pg_backend_pid() AND pg_has_role(a.usesysid, %(owner)s, 'MEMBER')
+"""
+
+
+async def _lock_tenant(connection: Connection, tenant: str, owner: str) -> None:
+    deadline_s = time.monotonic() + LOCK_WAIT_MS / 1000
+    while True:
+        values = {"tenant": tenant, "owner": owner, "own": secrets.randbits(31)}
+        is_announced = await (await connection.execute(ANNOUNCE, values)).fetchone() == (True,)
+        if is_announced and not (await connection.execute(FIND_RIVALS, values)).rowcount:
+            return
+        await connection.execute("SELECT pg_advisory_unlock_all()")
+        if time.monotonic() > deadline_s:
+            problem = f"Another command is moving or archiving tenant {tenant}. Wait until it ends."
+            raise TenantLocked(Reason.CONFLICT, problem)
+        await asyncio.sleep(secrets.randbelow(200) / 1000)  # Two sessions that saw each other must not meet again.
 
 
 async def number_cell(access: Access, number: int) -> None:
