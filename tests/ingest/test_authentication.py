@@ -216,6 +216,21 @@ async def test_revoked_operator_cannot_reuse_an_earlier_verification():
         await after
 
 
+async def test_revoked_operator_cannot_reuse_a_verification_that_has_just_ended():
+    verifier = Slow(Role.OPERATOR)
+    authenticator = Authenticator(verifier, Rate(per_s=100, burst=100), lambda: 0.0)
+    before = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))
+    await run_pending()
+    verifier.answers.pop().set_result(True)
+    after = asyncio.create_task(authenticator.identify("192.0.2.1", "operator"))  # Starts in the same pass.
+    await before
+    await run_pending()
+    assert not after.done()
+    verifier.answers.pop().set_result(False)
+    with pytest.raises(Refused):
+        await after
+
+
 async def test_invented_credentials_from_its_address_do_not_refuse_a_new_caller(access: Access, device: Device):
     async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         authenticator = Authenticator(TokenVerifier(ingest), Rate(per_s=0.001, burst=3), lambda: 0.0)

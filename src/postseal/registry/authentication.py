@@ -257,6 +257,13 @@ class Authenticator:
 
     async def _verify(self, credential: str, digest: bytes) -> VerifiedIdentity | None:
         """Verify a credential. Concurrent requests with the same credential share one verification."""
+
+        async def verify_once() -> VerifiedIdentity | None:
+            try:
+                return await self._verifier.verify(credential)
+            finally:
+                del self._verifying[digest]  # A done callback would be too late: a new request could run before it.
+
         if running := self._verifying.get(digest):
             identity = await asyncio.shield(running)
             if identity is None or identity.role is not Role.OPERATOR:
@@ -265,8 +272,7 @@ class Authenticator:
             # An operator needs one that started later.
             running = self._verifying.get(digest)
         if running is None:
-            running = self._verifying[digest] = asyncio.ensure_future(self._verifier.verify(credential))
-            running.add_done_callback(lambda _: self._verifying.pop(digest))
+            running = self._verifying[digest] = asyncio.create_task(verify_once())
             running.add_done_callback(_retrieve_error)
         # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
