@@ -1,8 +1,11 @@
 """Authentication and rate limits of callers (protocol section 4, checks 0 and 1), and devices' request signatures.
 
-The peer limit counts invalid credentials. `TokenVerifier` is asked first, so it never delays a valid one. Another
-verifier may be costly: a credential that was not valid within the last day then takes a permit, and gets it back if it
-is valid. A peer over its limit is delayed first, and refused only if too many of its requests wait.
+Each peer (client address) has a rate limit for invalid credentials. A peer over its limit is delayed first, and refused
+only if too many of its requests wait. A credential takes one of the peer's permits as follows:
+
+* It was valid within the last day: no permit.
+* It was refused recently, or the verifier is custom and may be costly: before verification, with a refund if valid.
+* Otherwise: after verification, and only if it is invalid.
 
 Envelopes and claims have their own limits per caller. All other calls share CALLS, weighted by cost.
 """
@@ -33,7 +36,7 @@ ONCE_VALID_TTL_S = 86_400.0
 PEER_WAIT_S = 3.0
 """How long a request waits for a permit of its peer."""
 REFUSED_WAIT_S = 0.5
-"""The wait for a credential that was refused before, so that its repeats leave room for the peer's other devices."""
+"""A shorter wait for a recently refused credential, so that its retries leave permits for the peer's other devices."""
 REFUSED_TTL_S = 600.0
 CALLS = Rate(per_s=2000, burst=20_000)
 """Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
@@ -96,6 +99,7 @@ class TokenVerifier:
         self._database = database
         self._querying = asyncio.Lock()
         self._next: tuple[set[UUID], asyncio.Task[_Rows]] | None = None
+        """The ids and the task of the query that has not started yet."""
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
         """See `CredentialVerifier`."""
@@ -120,7 +124,8 @@ class TokenVerifier:
 
     async def _find(self, wanted: set[UUID]) -> _Rows:
         async def find_credentials(connection: Connection) -> _Rows:
-            self._close(wanted)  # Before the query starts, so that it sees every revocation that its callers know of.
+            # A later caller must use the next query, because this one could miss a revocation.
+            self._stop_collecting(wanted)
             cursor = await connection.execute(FIND_CREDENTIALS, {"ids": arrays.uuids([each.bytes for each in wanted])})
             return {row[0]: row for row in await cursor.fetchall()}
 
@@ -128,9 +133,9 @@ class TokenVerifier:
             async with self._querying:
                 return await self._database.transact(find_credentials, tenant=None)
         finally:
-            self._close(wanted)
+            self._stop_collecting(wanted)
 
-    def _close(self, wanted: set[UUID]) -> None:
+    def _stop_collecting(self, wanted: set[UUID]) -> None:
         if self._next and self._next[0] is wanted:
             self._next = None
 
@@ -163,13 +168,14 @@ class Authenticator:
         on_verified: Callable[[VerifiedIdentity], object] = lambda _caller: None,
     ) -> None:
         self._verifier = verifier
-        self._is_cheap = type(verifier) is TokenVerifier
+        self._is_verifier_cheap = type(verifier) is TokenVerifier
         self._on_verified = on_verified
         self.limiter = RateLimiter(peer_rate, clock)
         self.calls = RateLimiter(CALLS, clock)
         self._verified: Cache[bytes, VerifiedIdentity] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
         self.lookups = self._verified.lookups
         self._once_valid: Cache[bytes, str] = Cache(entries=ONCE_VALID_SIZE, ttl_s=ONCE_VALID_TTL_S, clock=clock)
+        """The tenants of the credentials that are exempt from the peer limit."""
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
@@ -211,13 +217,13 @@ class Authenticator:
         return self._verified.peek(_digest(credential))
 
     def recall_tenant(self, credential: str | None) -> str | None:
-        """Return the tenant of a credential that was valid lately. Use it to share resources, never to authorise."""
+        """Return the tenant of a credential that was valid recently. Use it to share resources, never to authorise."""
         return self._once_valid.peek(_digest(credential))
 
     async def look_up(self, credential: str | None) -> None:
-        """Let `recall_tenant` know a new credential, if that is cheap. `identify` reports any error."""
+        """Verify a new credential for `recall_tenant`, unless the verifier is custom. Errors are left to `identify`."""
         digest = _digest(credential)
-        if credential and self._is_cheap and not self._refused.peek(digest):
+        if credential and self._is_verifier_cheap and not self._refused.peek(digest):
             with suppress(Exception):
                 if identity := await self._verify(credential, digest):
                     self._once_valid.put(digest, identity.tenant)
@@ -232,8 +238,8 @@ class Authenticator:
             return identity
         was_refused = bool(self._refused.peek(digest))
         is_exempt = bool(self._once_valid.peek(digest))
-        pays_first = not is_exempt and (was_refused or not self._is_cheap)
-        charged = await self.charge(peer, was_refused=was_refused) if pays_first else None
+        is_charged_first = not is_exempt and (was_refused or not self._is_verifier_cheap)
+        charged = await self.charge(peer, was_refused=was_refused) if is_charged_first else None
         try:
             identity = await self._verify(credential, digest) if credential else None
         except Exception:
@@ -243,7 +249,7 @@ class Authenticator:
         if identity is None:
             self._once_valid.discard(digest)
             self._refused.put(digest, value=True)
-            if not (is_exempt or pays_first):
+            if not (is_exempt or is_charged_first):
                 await self.charge(peer)
             why = "the credential is missing, unknown, expired or revoked: send a valid one as `Authorization: Bearer`"
             raise Refused(Reason.UNAUTHENTICATED, why)
