@@ -1,4 +1,9 @@
-"""Per-process resource limits: each tenant's share of the event loop, token buckets and a bounded cache."""
+"""Per-process resource limits: each tenant's share of the event loop, token buckets and a bounded cache.
+
+A *step* is the code between two suspensions of a task. A *pass* of the event loop runs one step of each ready task.
+A tenant's *debt* grows by the duration of its steps, and shrinks while they do not run. A tenant is *busy* while its
+debt exceeds TIME_SLICE_S.
+"""
 
 import asyncio
 import ipaddress
@@ -23,22 +28,22 @@ MAX_KEYS = 100_000
 """Buckets per limiter. Evicting the least recently used bucket grants its key one extra burst."""
 
 TIME_SLICE_S = 0.005
-"""A tenant is busy while its debt exceeds this. The debt grows while its code runs, and shrinks at all other times."""
 MAX_DEBT_S = 1.0
 CONTENDED_S = 0.02
-"""Busy tenants pause for this long after a step of another tenant, which probably waits for the database."""
+"""After a step of a tenant that is not busy, busy tenants pause this long: its next step probably follows a query."""
 PAUSE_S = 0.001
 MAX_WAIT_S = 5.0
 """A request that has waited this long for its turn is `unavailable`."""
 KEEP_SHARE_S = 60.0
+"""The minimum lifetime of a share, so that its debt outlasts a request."""
 
 
 @dataclass(slots=True)
 class _Steps:
-    """A step is the code between two suspensions. It is light if its tenant is not busy."""
+    """The running step, and the latest light steps. A step is light if its tenant is not busy."""
 
     began_s: float = math.inf
-    """The start of the part of the current step that is not charged yet."""
+    """The start of the running step's uncharged part. Infinite outside `metered`."""
     light_tenant: str = ""
     light_s: float = -math.inf
     other_light_s: float = -math.inf
@@ -49,6 +54,9 @@ class _Steps:
             self.light_tenant, self.other_light_s = tenant, self.light_s
         self.light_s = now_s
 
+    def last_light_s(self, *, except_of: str) -> float:
+        return self.other_light_s if self.light_tenant == except_of else self.light_s
+
 
 _steps = _Steps()
 
@@ -56,8 +64,8 @@ _steps = _Steps()
 class LoopShare:
     """A tenant's share of the event loop. Only code that `metered` runs is charged.
 
-    A busy tenant runs for one time slice in each pass of the loop. A request needs dozens of passes, so a busy tenant
-    also pauses while a tenant that is not busy has work. It then gets half of the time.
+    A busy tenant runs for one time slice in each pass. That alone would still delay other tenants, because a request
+    needs dozens of passes. So while they have work, a busy tenant pauses for as long as it has run.
     """
 
     def __init__(self, tenant: str) -> None:
@@ -65,6 +73,7 @@ class LoopShare:
         self._repaid_at_s = 0.0
         self._beginning = asyncio.Lock()
         self._continuing = asyncio.Lock()
+        # The timer only holds a reference. Its empty context keeps no request's variables alive.
         asyncio.get_running_loop().call_later(KEEP_SHARE_S, lambda: self, context=Context())
 
     async def begin(self) -> bool:
@@ -75,19 +84,19 @@ class LoopShare:
         async with self._beginning:
             if time.monotonic() > give_up_s:
                 raise Unavailable("the tenant is using its full share of processor time: send fewer requests at once")
-            await self.yield_if_used()
+            await self.pause_if_busy()
         return True
 
-    async def yield_if_used(self) -> None:
-        """Wait while the tenant is busy, ahead of its new requests. Await this between steps of CPU-bound work."""
+    async def pause_if_busy(self) -> None:
+        """Await this between parts of CPU-bound work. Running requests resume before the tenant's new ones begin."""
         if not self.charge():
             return
         async with self._continuing:
             while (debt_s := self._repaid_at_s - time.monotonic()) > TIME_SLICE_S:
-                light_s = _steps.other_light_s if _steps.light_tenant == self._tenant else _steps.light_s
-                is_contended = time.monotonic() - light_s < CONTENDED_S + debt_s
-                await asyncio.sleep(PAUSE_S if is_contended else 0)
-                if not is_contended:
+                if time.monotonic() - _steps.last_light_s(except_of=self._tenant) < CONTENDED_S + debt_s:
+                    await asyncio.sleep(PAUSE_S)
+                else:  # No other tenant needs the time, so each pass cancels one slice of the debt.
+                    await asyncio.sleep(0)
                     self._repaid_at_s -= TIME_SLICE_S
 
     def charge(self) -> bool:
@@ -135,18 +144,21 @@ def metered(work: Awaitable[T], get_tenant: Callable[[], str | None]) -> Generat
         del awaited  # A failed future would form a reference cycle with this frame.
 
 
-async def wait_if_paused(tenant: str | None) -> None:
-    """Like `yield_if_used`, unless there is no tenant. Await this before work whose cost a caller chooses."""
+async def pause_if_busy(tenant: str | None) -> None:
+    """Call `LoopShare.pause_if_busy` if there is a tenant. Await this before work whose cost a caller chooses."""
     if tenant:
-        await share_of(tenant).yield_if_used()
+        await share_of(tenant).pause_if_busy()
 
 
 async def wait_in_line(*names: str) -> None:
-    """Queue in each line in turn, without leaving the earlier ones. One caller leaves a line in each pass."""
+    """Wait in the named queue, which releases one caller in each pass.
+
+    With several names, only the first caller of each queue joins the next queue.
+    """
     line = _lines.setdefault((asyncio.get_running_loop(), names[0]), asyncio.Lock())
-    is_long = line.locked()
+    has_waited = line.locked()
     async with line:
-        if is_long:  # A busy tenant would make each pass long.
+        if has_waited:  # Make busy tenants pause, because the queue advances only once per pass.
             _steps.add_light(names[0], time.monotonic())
         await (wait_in_line(*names[1:]) if names[1:] else asyncio.sleep(0))
 

@@ -29,7 +29,7 @@ async def in_background(
 ) -> AsyncGenerator[None]:
     """Run coroutines during the block. Leaving the block cancels them and waits for their end.
 
-    With `stop`, leaving the block sets that event instead. The coroutines are then cancelled only if the wait is.
+    With `stop`, leaving the block sets that event and waits instead. Cancelling that wait cancels the coroutines.
     A coroutine that raises ends the block, as in `watching`.
     """
     tasks = [asyncio.create_task(loop) for loop in loops]
@@ -49,7 +49,10 @@ async def in_background(
 
 @contextmanager
 def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
-    """Cancel the block and raise TaskCrashed if a task raises. A restart could continue with damaged state."""
+    """If a task raises, cancel the block and raise TaskCrashed.
+
+    The task is not restarted, because the crash may have damaged its state.
+    """
     owner = asyncio.current_task()
     assert owner is not None  # noqa: S101 - always called in a task
     crashes: list[str] = []
@@ -58,7 +61,8 @@ def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
         try:
             task.result()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - reported below
-            if task.cancelled() and task.cancelling():  # Otherwise the task awaited a cancelled future.
+            # A task that nobody cancelled has crashed too: it awaited a cancelled future.
+            if task.cancelled() and task.cancelling():
                 return
             name = getattr(task.get_coro(), "__qualname__", "")
             _log.error("task_crashed", task=name, **cause_of(error))

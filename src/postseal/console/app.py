@@ -25,7 +25,7 @@ from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
 from postseal.http.server import bind
-from postseal.limits import wait_if_paused
+from postseal.limits import pause_if_busy
 from postseal.registry.authentication import RateLimited
 from postseal.service.compose import Service
 from postseal.settings import Settings
@@ -117,7 +117,7 @@ class Console:
         visit = None
         try:
             visit = await self._authorise(request)
-            await wait_if_paused(visit.grant.tenant)
+            await pause_if_busy(visit.grant.tenant)
             query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
             page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
         except (Refused, AdminError, Unavailable) as error:

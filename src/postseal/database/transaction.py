@@ -40,8 +40,8 @@ INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
-# The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. A session keeps
-# the `synchronous_commit` that its role and database had when it connected, so a check of one session proves nothing.
+# The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
+# forces `synchronous_commit`, because a session keeps the value that it had when it connected, even after a correction.
 SET_BOUNDS: LiteralString = f"""
 SELECT set_config('search_path', 'postseal', true),
        set_config('lock_timeout', '{LOCK_TIMEOUT}', true),

@@ -39,7 +39,7 @@ from postseal.delivery.store import (
     new_id,
 )
 from postseal.errors import PATTERNS, Reason, Refused, Unavailable
-from postseal.limits import share_of, wait_if_paused
+from postseal.limits import pause_if_busy, share_of
 from postseal.registry import signing_keys
 from postseal.registry.kind_schemas import kinds_of
 from postseal.registry.kinds import TenantKinds
@@ -279,7 +279,7 @@ class Outbox:
         batch, longest = await self._begin(connection, tenant, [], SIGNING_BUDGET_S), "x" * 63
         batch.locked.destinations[project, longest] = LockedDestination(0, "pull", MAX_INTEGER - 1, 0, 1)
         batch.kinds = await self.find_kinds(connection, tenant, [request.data.get("kind")])
-        await wait_if_paused(tenant)
+        await pause_if_busy(tenant)
         result = await batch.add(project, "", msgspec.structs.replace(request, destination=longest))
         if isinstance(result, NotEnqueued):
             raise Refused(result.reason, result.detail)
@@ -404,10 +404,10 @@ class _Batch:
             and destination.pending + len(items) > destination.max_pending
         ]:
             self.replaceable = await find_replaceable(connection, self.tenant, replacing)
-        time_slice = share_of(self.tenant)
+        share = share_of(self.tenant)
         for item in items:
             results.append(await self.add(*item))
-            await time_slice.yield_if_used()
+            await share.pause_if_busy()
         if self.rows:
             await insert_deliveries(connection, self.tenant, self.rows)
         return results
@@ -568,7 +568,7 @@ def _check_options(attempt_limit: int | None, expires_at_ms: int | None) -> str 
 
 
 def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
-    """Return the data's canonical JSON and its hash, which tells a repeat from a reused key. Raises ValueError."""
+    """Return the data's canonical JSON and its hash, which detects a reused idempotency key. Raises ValueError."""
     if not IDEMPOTENCY_KEY.fullmatch(request.idempotency_key):
         raise ValueError(f"an idempotency key has {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
     if problem := _check_options(request.attempt_limit, request.expires_at_ms):

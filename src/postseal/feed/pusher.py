@@ -31,10 +31,11 @@ from postseal.tasks import wait_until_set, watching
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
-"""Concurrent webhooks per process, except those that wait for a slow receiver. Failing webhooks get half of both."""
+"""Concurrent pushes per process, not counting slow ones. Failing webhooks get half of both limits."""
 SLOW_S: Final = 0.25
+"""A push is slow once it has waited this long for its receiver."""
 MAX_IN_FLIGHT: Final = 128
-"""Including slow receivers. Each push keeps its batch in memory. A tenant gets at most as many as it leaves free."""
+"""Also counts slow pushes, because each keeps its batch in memory. A tenant gets at most as many as it leaves free."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
@@ -195,7 +196,7 @@ class Pusher:
 def choose(due: list[DueWebhook], running: Collection[DueWebhook], slow: Collection[int] = ()) -> list[DueWebhook]:
     """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
 
-    `slow` has the streams of the running webhooks that wait for their receivers.
+    `slow` has the streams of the slow pushes among `running`.
     """
     active = {each.stream: each for each in running}
     in_flight = Counter(each.tenant for each in running)

@@ -117,7 +117,8 @@ class App:
             request.release()
         if delay_s:
             await asyncio.sleep(delay_s)
-        # These requests may not have waited for a turn. A connection sends its next request only after the response.
+        # Anonymous and refused requests can bypass the tenants' shares of the event loop. Delaying the response limits
+        # them too, because a connection's next request starts only after it.
         if request.caller is None:
             await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
         elif response.status >= HTTPStatus.BAD_REQUEST:

@@ -308,14 +308,14 @@ class SenderEndpoints:
         refusals: dict[int, Refusal] = {}
         is_small = sum(len(item.data) for item in items) <= SMALL_BATCH_BYTES
         async with (self._small_batches if is_small else self._batches).permit(caller.tenant):
-            time_slice = share_of(caller.tenant)
-            await time_slice.begin()
+            share = share_of(caller.tenant)
+            await share.begin()
             for index, item in enumerate(items):
                 try:
                     valid[index] = self._parse(caller, item, item.idempotency_key)
                 except Refused as error:
                     refusals[index] = Refusal(error.reason, new_correlation_id(), error.detail)
-                await time_slice.yield_if_used()
+                await share.pause_if_busy()
             parsed = list(valid.values())
             results = await self._enqueue(caller, project, parsed) if parsed else []
         documents: dict[int, Struct] = {}

@@ -8,7 +8,7 @@ from postseal.http.request import BodyRefused, Request
 from postseal.http.responses import Refusals, Response
 from postseal.http.routing import ENVELOPE_SCHEMA, JSON, Content, Route
 from postseal.ingest.receive import MAX_BATCH_BYTES, Inbound
-from postseal.limits import wait_if_paused
+from postseal.limits import pause_if_busy
 from postseal.registry.authentication import Role
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -57,7 +57,7 @@ class EnvelopeEndpoints:
         if isinstance(verdicts, Refusal):
             return self._respond(request, verdicts)
         # One commit can complete many batches at once. Yield, so that other tenants are not delayed.
-        await wait_if_paused(inbound.caller.tenant)
+        await pause_if_busy(inbound.caller.tenant)
         for verdict in verdicts:
             if isinstance(verdict, Refusal):
                 self._refusals.note(verdict, request.caller, request.peer)

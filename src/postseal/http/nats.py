@@ -44,7 +44,7 @@ STREAM, CONSUMER = "POSTSEAL_ENVELOPES", "postseal"
 PULL_SUBJECT = f"$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{CONSUMER}"
 PULL_EXPIRED = "408"
 PEER = "nats"  # The broker does not name publishers, so they share one peer limit.
-LOOKING_UP = "new credentials"  # Has a share like a tenant.
+LOOKING_UP = "new credentials"  # Stands in for the tenant while a batch's credential is looked up.
 MAX_MESSAGE_BYTES = MAX_BATCH_BYTES + 16_384  # with room for the credential
 MAX_STREAM_BYTES = 256 << 20
 MAX_AGE_S = 600
@@ -163,7 +163,8 @@ class NatsConsumer:
     async def _respond_within_share(self, request: Request, size_bytes: int) -> Response:
         authenticator, credential = self._authenticator, request.credential
         try:
-            # Refusals wait for the peer's limit, so a new valid credential must not share their room.
+            # Invalid credentials keep their bytes while they wait for the peer limit. Without this lookup, a new valid
+            # credential would compete with them for memory.
             if not authenticator.recall_tenant(credential):
                 with self._reserve(LOOKING_UP, size_bytes):
                     await authenticator.look_up(credential)

@@ -221,7 +221,7 @@ class Router:
 
         if body is None:
             _require_scope(caller, path, headers)
-            if has_waited:
+            if has_waited:  # The credential may have been revoked meanwhile.
                 await authenticate()
             return ApiRequest(caller, request.peer, path, query, headers, Nothing(), "", authenticate)
         raw = await request.read_body(body.content.media_type, body.max_bytes)
@@ -231,8 +231,8 @@ class Router:
             await share.begin()
         decoded = body.decode(raw)
         signer = await authenticate()  # The credential may have been revoked while the body arrived.
-        if caller.role is Role.OPERATOR:  # One verification can resume many requests.
-            await share.yield_if_used()
+        if caller.role is Role.OPERATOR:  # A shared verification resumes many requests at once.
+            await share.pause_if_busy()
         return ApiRequest(caller, request.peer, path, query, headers, decoded, signer, authenticate)
 
 

@@ -127,7 +127,7 @@ class Inbox:
         try:
             for line in lines:
                 entries.append(await self._check(caller, line, unknown_kinds))
-                await share.yield_if_used()
+                await share.pause_if_busy()
         except Unavailable:
             return [unavailable(new_correlation_id()) for _ in lines]
         return await self._commit_batch(entries)

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from postseal.database.pool import Connection
 from postseal.errors import AdminError, Reason
-from postseal.limits import Cache, wait_if_paused
+from postseal.limits import Cache, pause_if_busy
 from postseal.registry.kind_schemas import (
     MAX_KINDS,
     MAX_SCHEMA_BYTES,
@@ -53,7 +53,7 @@ class TenantKinds:
             query = "SELECT kind, schema::text FROM kinds WHERE tenant = %s AND kind = ANY (%s)"
             rows = await (await connection.execute(query, [tenant, list(missing)])).fetchall()
             for name, text in rows:
-                await wait_if_paused(tenant)
+                await pause_if_busy(tenant)
                 found[name] = _compile(name, text)
                 self._cache.put((tenant, name), found[name])
         return found

@@ -30,7 +30,7 @@ from psycopg import AsyncCursor
 from postseal.correlation import new_correlation_id
 from postseal.database.pool import Connection, Database
 from postseal.errors import AdminError, Reason, Refused, broken_rule
-from postseal.limits import share_of, wait_if_paused
+from postseal.limits import pause_if_busy, share_of
 from postseal.registry import OPERATION_MODULES
 from postseal.settings import Settings
 from postseal.wire.envelope import KEYID
@@ -430,13 +430,13 @@ class Operation(Generic[In, Out]):
         operator.operation_name = f"{self.function.__module__}.{self.function.__name__}"
         if not self.atomic:
             await operator.transact(self._authorise, request)
-            if operator.tenant_filter:  # No connection is held, so any number of requests can be here.
+            if operator.tenant_filter:  # The share of connections no longer limits this request.
                 await share_of(operator.tenant_filter).begin()
             return await self.function(operator, request)
 
         async def run(operator: Operator) -> Out:
             await self._authorise(operator, request)
-            await wait_if_paused(operator.tenant_filter)
+            await pause_if_busy(operator.tenant_filter)
             before = len(operator.audited)
             result = await self.function(operator, request)
             if self.method == "POST" and not self.may_do_nothing and len(operator.audited) == before:
