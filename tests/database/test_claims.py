@@ -23,7 +23,7 @@ from postseal.database.access import Access
 from postseal.database.pool import Database, Part
 from postseal.database.transaction import Connection
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Mode, bring_forward, claim
-from postseal.delivery.schedule import END, LAST_STREAM, START, Due, Position, find_due
+from postseal.delivery.schedule import START, Due, Position, find_due
 from postseal.delivery.store import insert_deliveries, lock_destinations
 from postseal.errors import Unavailable
 from postseal.rules.delivery import Code, Verdict
@@ -298,8 +298,8 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
     assert 60 <= backlog.overdue_s < 3000
 
 
-def scan(access: Access, after: Position = START, through: Position = END, limit: int = 100) -> list[Due]:
-    return transact(access, lambda c: find_due(c, after=after, through=through, limit=limit))
+def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]:
+    return transact(access, lambda c: find_due(c, after=after, limit=limit))
 
 
 def due(access: Access) -> list[Due]:
@@ -334,8 +334,7 @@ def test_streams_are_found_within_bounds(access: Access):
     for each in recipients:
         each.publish()
     mine = sorted(each.stream for each in recipients if each.tenant == "tenant-0")
-    bounds = ("tenant-0", mine[0]), ("tenant-0", LAST_STREAM)
-    assert [each.stream for each in scan(access, *bounds)] == mine[1:]
+    assert [each.stream for each in scan(access, ("tenant-0", mine[0]), limit=2)] == mine[1:]
     for each in recipients[:4]:
         each.disable()
     assert [(each.fresh_due, each.retries_due) for each in scan(access, limit=1)] == [(False, False)]

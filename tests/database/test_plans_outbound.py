@@ -319,5 +319,5 @@ def test_a_scan_does_not_read_disabled_or_future_backlogs(access: Access):
     disabled.make_due()
     disabled.disable()
     orders.publish()
-    bounds = {"tenant": "''", "stream": "0", "last_tenant": "'~'", "last_stream": "0", "limit": "1000"}
+    bounds = {"tenant": "''", "stream": "0", "limit": "1000"}
     assert max(rows_read(orders, FIND_DUE, bounds)) <= 3 * 3  # streams and stages

@@ -12,7 +12,7 @@ from outgoing import Destination
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database
 from postseal.delivery import schedule
-from postseal.delivery.schedule import Concurrency, Due, FixedTenants, Position, RoundRobin, TenantScheduler, find_due
+from postseal.delivery.schedule import Concurrency, Due, Position, RoundRobin, TenantScheduler, find_due
 
 pytestmark = pytest.mark.anyio
 
@@ -168,7 +168,7 @@ async def test_every_destination_is_served_despite_endless_backlogs(
         busy = [Due(tenant, stream, fresh_due=True, retries_due=False) for stream, tenant in enumerate(tenants)]
         waiting = {due.stream for due in busy if due.tenant != hanging}
 
-        async def read(after: Position, _through: Position, busy: list[Due] = busy) -> list[Due]:
+        async def read(after: Position, busy: list[Due] = busy) -> list[Due]:
             return [due for due in busy if (due.tenant, due.stream) > after][: schedule.STREAMS_PER_PAGE]
 
         scheduler = RoundRobin(database, clock)
@@ -181,29 +181,6 @@ async def test_every_destination_is_served_despite_endless_backlogs(
             if not waiting:
                 break
         assert not waiting
-
-
-async def test_fixed_tenants_serves_only_its_list(access: Access, database: Database, clock: StillClock):
-    for tenant in ("acme", "globex", "initech"):
-        with_deliveries(access, tenant, "a", "b")
-    taken = await batches(FixedTenants(database, ["initech", "acme", "nobody"], clock), 4)
-    assert [batch[0].tenant for batch in taken] == ["initech", "acme"] * 2
-    assert [len(batch) for batch in taken] == [2] * 4
-
-
-async def test_fixed_tenants_pages_through_all_destinations(
-    access: Access, database: Database, clock: StillClock, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(schedule, "STREAMS_PER_PAGE", 3)
-    many = with_deliveries(access, "acme", *(f"erp-{n}" for n in range(8)))
-    scheduler = FixedTenants(database, ["acme"], clock)
-    seen: list[int] = []
-    for _ in range(3):
-        while batch := await scheduler.next_batch(always):
-            seen += [due.stream for due in batch]
-            scheduler.done(())
-        clock.now_s += schedule.SCAN_EVERY_S
-    assert sorted(seen) == [destination.stream for destination in many]
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ The scheduler decides which tenant the worker serves next. `Concurrency` decides
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from math import inf
 from random import sample
@@ -34,7 +35,6 @@ Position = tuple[str, int]
 """A tenant and a stream."""
 LAST_STREAM = 2**63 - 1
 START: Position = ("", 0)
-END: Position = ("~", LAST_STREAM)
 
 
 class Due(Struct, frozen=True, gc=False):
@@ -71,7 +71,6 @@ WITH RECURSIVE streams AS (
     (
         SELECT q.tenant, q.stream FROM queue q
         WHERE q.mode = 'push' AND (q.tenant, q.stream) > (%(tenant)s, %(stream)s)
-          AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
         ORDER BY q.tenant, q.stream LIMIT 1
     )
     UNION ALL
@@ -80,7 +79,6 @@ WITH RECURSIVE streams AS (
     CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream FROM queue q
         WHERE q.mode = 'push' AND (q.tenant, q.stream) > (s.tenant, s.stream)
-          AND (q.tenant, q.stream) <= (%(last_tenant)s, %(last_stream)s)
         ORDER BY q.tenant, q.stream LIMIT 1
     ) AS n
 )
@@ -102,13 +100,12 @@ LEFT JOIN LATERAL (
 """.replace("{due_pushes}", DUE_PUSHES)
 
 
-async def find_due(connection: Connection, *, after: Position, through: Position = END, limit: int) -> list[Due]:
+async def find_due(connection: Connection, *, after: Position, limit: int) -> list[Due]:
     """List up to `limit` push destinations that have queued deliveries, ordered by tenant and stream.
 
     Includes destinations with nothing due, such as disabled or paused ones, so a short page marks the end.
     """
-    bounds = {"tenant": after[0], "stream": after[1], "last_tenant": through[0], "last_stream": through[1]}
-    cursor = await execute_indexed(connection, FIND_DUE, bounds | {"limit": limit})
+    cursor = await execute_indexed(connection, FIND_DUE, {"tenant": after[0], "stream": after[1], "limit": limit})
     return [Due(*row) for row in await cursor.fetchall()]
 
 
@@ -212,7 +209,7 @@ class RoundRobin:
             tenant, stream = self._position
             if stream != LAST_STREAM:
                 stream = max(stream, self._resume_after.pop(tenant, 0))
-            page = await self._read_page((tenant, stream), END)
+            page = await self._read_page((tenant, stream))
             may_stop |= self._add(page)
             if len(page) < STREAMS_PER_PAGE:
                 self._position = START
@@ -226,24 +223,8 @@ class RoundRobin:
             else:
                 self._position = (page[-1].tenant, page[-1].stream)
 
-    async def _read_page(self, after: Position, through: Position) -> list[Due]:
-        return await self._database.transact(
-            lambda connection: find_due(connection, after=after, through=through, limit=STREAMS_PER_PAGE), tenant=None
-        )
-
-
-class FixedTenants(RoundRobin):
-    """Serves only the listed tenants, for deployments that divide their tenants between workers."""
-
-    def __init__(self, database: Database, tenants: Sequence[str], clock: Callable[[], float]) -> None:
-        super().__init__(database, clock)
-        self._resume_after = dict.fromkeys(tenants, 0)
-
-    async def _scan(self) -> None:
-        for tenant, stream in self._resume_after.items():
-            page = await self._read_page((tenant, stream), (tenant, LAST_STREAM))
-            self._add(page)
-            self._resume_after[tenant] = page[-1].stream if len(page) == STREAMS_PER_PAGE else 0
+    async def _read_page(self, after: Position) -> list[Due]:
+        return await self._database.transact(partial(find_due, after=after, limit=STREAMS_PER_PAGE), tenant=None)
 
 
 class Concurrency:
