@@ -20,7 +20,7 @@ from postseal.cli.own_device import parser
 from postseal.database.migrate import LIMIT_APPLICATIONS
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import pae, sign_payload, undecodable_identity, wrap
-from postseal.wire.payload import open_payload
+from postseal.wire.payload import open_claims, read_claims
 
 PROTOCOL = (tables.DOCS / "protocol.md").read_text()
 GLOSSARY = (tables.DOCS / "glossary.md").read_text()
@@ -157,7 +157,7 @@ def test_the_section_12_test_vector_is_consistent():
     seed = bytes(range(32))
     public_key = ed25519.public_key(seed)
     payload, body = vector("payload"), vector("envelope")
-    open_payload(payload)
+    open_claims(read_claims(payload))
     signed = sign_payload(payload, seed)
     assert wrap(signed.payload, signed.keyid, signed.signature) == body
     proof = identity.sign_proof(seed, code="example-code", device="device-01", keyid=signed.keyid, tenant="acme")

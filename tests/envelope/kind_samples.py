@@ -4,11 +4,11 @@ import json
 from typing import Any
 
 import pytest
-from wire_samples import sample
+from wire_samples import open_payload, sample
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kind_schemas import read_kinds
-from postseal.wire.payload import CustomPayload, Kinds, encode_payload, open_payload
+from postseal.wire.payload import CustomPayload, Kinds, encode_payload
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 UUID_PATTERN = "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$"

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 from kind_samples import DIALECT, TEXT, UUID_PATTERN, is_accepted, read, refusal, schema_with
-from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, sample
+from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payload, sample
 
 from postseal.errors import Reason, Refused, StartupError
 from postseal.registry.kind_schemas import ANNOTATIONS, MAX_KINDS, META, load_kinds, read_kinds
-from postseal.wire.payload import CustomPayload, Payload, encode_payload, open_delivery, open_payload, payload_schema
+from postseal.wire.payload import CustomPayload, Payload, encode_payload, open_delivery, payload_schema
 
 PAGE = (Path(__file__).parents[2] / "docs" / "kinds.md").read_text("utf-8")
 

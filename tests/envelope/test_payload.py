@@ -8,7 +8,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, sample
+from wire_samples import DIGEST, UUID_TEXT, OtherValidator, canonical, open_payload, sample
 
 from postseal.errors import Reason, Refused
 from postseal.wire.payload import (
@@ -16,7 +16,6 @@ from postseal.wire.payload import (
     Route,
     encode_payload,
     open_delivery,
-    open_payload,
     payload_schema,
     read_claims,
 )

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from wire_samples import open_payload
 
 from postseal.wire import ed25519, identity
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, unwrap, wrap
-from postseal.wire.payload import Route, open_payload, payload_schema
+from postseal.wire.payload import Route, payload_schema
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "wire.md").read_text()

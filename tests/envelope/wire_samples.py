@@ -7,6 +7,8 @@ from typing import Any, cast
 
 from jsonschema import Draft202012Validator, ValidationError, validators
 
+from postseal.wire.payload import NO_KINDS, CustomPayload, Kinds, Payload, open_claims, read_claims
+
 SEED = bytes(range(32))
 UUID_TEXT = "0190d3a4-7b7c-7cc1-8e5b-0123456789ab"
 DIGEST = "sha256:" + "0f" * 32
@@ -15,6 +17,11 @@ DIGEST = "sha256:" + "0f" * 32
 def canonical(value: object) -> bytes:
     """Encode canonically with an independent encoder. Supports ASCII names, any text and integers."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
+    """Read and validate an event as ingest does."""
+    return open_claims(read_claims(payload), kinds)
 
 
 def sample() -> dict[str, Any]:

@@ -34,8 +34,8 @@ from postseal.wire.payload import (
     Kinds,
     Payload,
     encode_payload,
+    open_claims,
     open_delivery,
-    open_payload,
     payload_schema,
     read_claims,
 )
@@ -80,7 +80,7 @@ def payload(raw: bytes) -> None:
     else:
         step_4 = Reason.PAYLOAD_INVALID if is_version_1(raw) else Reason.SCHEMA_VERSION_UNSUPPORTED
     is_unknown = claims and claims.custom_kind not in (None, *KINDS) and route and not route.audience
-    received = attempt(lambda: open_payload(raw, KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
+    received = attempt(lambda: open_claims(read_claims(raw), KINDS), Reason.KIND_UNKNOWN if is_unknown else step_4)
     sent = attempt(lambda: open_delivery(raw, KINDS), step_4)
     assert received is None or sent is None
     opened = received or sent
@@ -127,7 +127,7 @@ def kind(raw: bytes) -> None:
 def opened_or_invalid(raw: bytes, kinds: Kinds) -> Payload | CustomPayload | None:
     """Return the event, or None for `payload_invalid`. The error may contain any name from the schema."""
     try:
-        return open_payload(raw, kinds)
+        return open_claims(read_claims(raw), kinds)
     except Refused as error:
         refused = error
     assert refused.reason is Reason.PAYLOAD_INVALID

@@ -301,11 +301,6 @@ def open_claims(claims: Claims, kinds: Kinds = NO_KINDS) -> Payload | CustomPayl
     return opened
 
 
-def open_payload(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
-    """Read and validate a device's event in one step. Raises Refused."""
-    return open_claims(read_claims(payload), kinds)
-
-
 def open_delivery(payload: bytes, kinds: Kinds = NO_KINDS) -> Payload | CustomPayload:
     """Read and validate a delivery, which must have `route.audience`. Raises Refused."""
     opened = _open(payload, kinds)
