@@ -216,7 +216,7 @@ class FeedReader:
             return FeedPage(items, end.last_position, end.check, head)
         return FeedPage(items[:limit], last.position, last.check, head)
 
-    async def require_position(self, position: int, check: str = "") -> None:
+    async def require_position(self, position: int, check: str) -> None:
         """Raise Refused unless the feed has reached `position` and the item there still has this `check`."""
         await self._read_ranges(position, check, 1)
 

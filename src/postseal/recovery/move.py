@@ -370,7 +370,7 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
         await copy.write(bytes(chunk))
 
 
-async def _delete_rows(cell: Cell, keep: tuple[str, ...] = ()) -> None:
+async def _delete_rows(cell: Cell, keep: tuple[str, ...]) -> None:
     for table in reversed(await _list_tables(cell)):
         if table not in keep:
             await cell.query(sql.SQL("DELETE FROM {} WHERE tenant = %(tenant)s").format(sql.Identifier(table)))

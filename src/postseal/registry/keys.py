@@ -48,7 +48,6 @@ ACCEPT_UNTIL_NOW: LiteralString = "CASE WHEN k.accept_until > clock_timestamp() 
 class Signer:
     """A device's key and its stream in one project. It omits the key's state, so it can be cached."""
 
-    keyid: str
     public_key: bytes
     stream: StreamKey
 
@@ -65,7 +64,7 @@ async def find_signer(connection: Connection, *, tenant: str, device: str, proje
     """Return None if the device has no such key or is not enrolled in the project."""
     names = {"tenant": tenant, "device": device, "project": project, "keyid": keyid}
     row = await (await connection.execute(FIND_SIGNER, names)).fetchone()
-    return Signer(keyid, bytes(row[0]), StreamKey(tenant, row[1])) if row else None
+    return Signer(bytes(row[0]), StreamKey(tenant, row[1])) if row else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -176,13 +176,12 @@ async def record_event(
     detail: Mapping[str, Any],
     project: str | None = None,
     device: str | None = None,
-    correlation_id: UUID | None = None,
 ) -> None:
     """Write an audit event to a tenant's log, or without a tenant to the platform's.
 
     `account` and `device` say who acted. `detail` must not contain secrets.
     """
-    event = (action, json.dumps(detail), correlation_id or UUID(bytes=new_correlation_id()))
+    event = (action, json.dumps(detail), UUID(bytes=new_correlation_id()))
     if tenant is None:
         await connection.execute(INSERT_PLATFORM_EVENT, (account, *event))
     else:

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final, LiteralString, Protocol
@@ -176,30 +175,25 @@ class SigningKey:
     keyid: str
     public_key: bytes
     state: str
-    registered_at: datetime
 
 
 SELECT: LiteralString = """
-SELECT k.keyid, k.public_key, {state}, k.registered_at FROM signing_keys k WHERE k.tenant = %(tenant)s
+SELECT k.keyid, k.public_key, {state} FROM signing_keys k WHERE k.tenant = %(tenant)s
 """.replace("{state}", keys.STATE_NOW)
 OLDEST_FIRST: LiteralString = " ORDER BY k.registered_at, k.keyid"
 FIND_ACTIVE: LiteralString = SELECT + "AND k.state = 'active'"
-LIST_SIGNING: LiteralString = (
-    SELECT + "AND (k.state = 'active' OR k.state = 'retiring' AND clock_timestamp() < k.accept_until)" + OLDEST_FIRST
-)
 LIST_VERIFYING: LiteralString = SELECT + "AND k.state IN ('next', 'active', 'retiring', 'verify-only')" + OLDEST_FIRST
-
-
-async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
-    """List the keys that are accepted for presigned envelopes, oldest first."""
-    cursor = await connection.execute(LIST_SIGNING, {"tenant": tenant})
-    return [SigningKey(*row) for row in await cursor.fetchall()]
 
 
 async def list_verifying(connection: Connection, tenant: str) -> list[SigningKey]:
     """List the keys that receivers should trust, oldest first."""
     cursor = await connection.execute(LIST_VERIFYING, {"tenant": tenant})
     return [SigningKey(*row) for row in await cursor.fetchall()]
+
+
+async def list_signing(connection: Connection, tenant: str) -> list[SigningKey]:
+    """List the keys that are accepted for presigned envelopes, oldest first."""
+    return [key for key in await list_verifying(connection, tenant) if key.state in ("active", "retiring")]
 
 
 class SigningKeyList(Result):
@@ -400,10 +394,10 @@ class Keysets:
     Every available key that is not revoked signs the set, so a device that trusts any of them can learn the others.
     """
 
-    def __init__(self, database: Database, signer: SigningKeys, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, database: Database, signer: SigningKeys) -> None:
         self._database = database
         self._signer = signer
-        self._signed: Cache[tuple[str, int], SignedKeyset] = Cache(entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=clock)
+        self._signed = Cache[tuple[str, int], SignedKeyset](entries=CACHE_SIZE, ttl_s=CACHE_TTL_S, clock=time.monotonic)
 
     async def of(self, tenant: str) -> SignedKeyset:
         """Return a tenant's current set. Raises Refused `signing_unavailable` if no key can sign, and Unavailable."""
