@@ -25,18 +25,19 @@ from postseal.errors import PostsealError, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
     TENANT_HEADER,
+    AnyOperation,
     Document,
     Field,
-    Operation,
     Operator,
     Request,
     Table,
     View,
+    document_of,
     load_operations,
     path_parameters,
+    render,
 )
 
-AnyOperation = Operation[Any, Any]
 Runner = Callable[[AnyOperation, Request], Any]
 
 POLL_S: Final = 0.25
@@ -126,9 +127,9 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         run = _runner(session, operation, tenant, service_url, credential_file)
 
         # Text output and questions can also use the options.
-        inputs = {"tenant": tenant} | _document(request)
+        inputs = {"tenant": tenant} | document_of(request)
         if yes or _is_confirmed(operation, request, inputs, run):
-            result: Document = _document(run(operation, request))
+            result: Document = document_of(run(operation, request))
         else:
             result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
         if operation.progress and wait_s:
@@ -137,7 +138,7 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         if session.as_json:
             print_json(arguments | result)
         elif operation.show:
-            _print(_render(operation.show, inputs | result))
+            _print(render(operation.show, inputs | result))
         else:
             _print(Table(result["items"], _columns(operation)) if "items" in result else arguments | result)
         if not session.as_json and result.get("next") is not None and "before" not in operation.fields:
@@ -323,12 +324,11 @@ class Pager:
 def _is_confirmed(operation: AnyOperation, request: Request, inputs: Document, run: Runner) -> bool:
     """Ask the operation's question, and end the command on a no. Return False if there is nothing to change."""
     if preview := operation.preview:
-        shared = {name: getattr(request, name) for name in preview.fields.keys() & operation.fields.keys()}
-        inputs = inputs | _document(run(preview, preview.request_type(**shared)))
+        inputs = inputs | document_of(run(preview, preview.request_from(request)))
         if inputs.get("count") == 0:
             return False  # Rows that arrive after the count must not be changed without asking.
     if operation.confirm:
-        confirm(str(_render(operation.confirm, inputs)))
+        confirm(str(render(operation.confirm, inputs)))
     return True
 
 
@@ -337,19 +337,11 @@ def _wait_until_done(progress: AnyOperation, known: Document, run: Runner, wait_
     deadline_s = monotonic() + wait_s
     while not (state := run(progress, request)).done and monotonic() < deadline_s:
         sleep(POLL_S)
-    return _document(state)
-
-
-def _document(value: msgspec.Struct | None) -> Document:
-    return msgspec.json.decode(msgspec.json.encode(value)) or {}
+    return document_of(state)
 
 
 def _columns(operation: AnyOperation) -> Sequence[str]:
     return operation.columns or get_args(get_type_hints(operation.result_type)["items"])[0].__struct_encode_fields__
-
-
-def _render(template: str | Callable[[Document], View], document: Document) -> View:
-    return template.format_map(document) if isinstance(template, str) else template(document)
 
 
 def _print(view: View) -> None:
@@ -467,7 +459,7 @@ class RemoteService:
 
 def _encode(operation: AnyOperation, request: Request) -> tuple[str, bytes | None]:
     """Return the request target and the body."""
-    values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(request))
+    values = document_of(request)
     in_path = {name: value for name in operation.path_fields if (value := values.pop(name)) is not None}
     path = next((path for path in operation.paths if set(path_parameters(path)) == in_path.keys()), None)
     if path is None:

@@ -10,11 +10,12 @@ import msgspec
 from msgspec import inspect
 
 from postseal.console.sweep import sweep_now
-from postseal.console.visit import NONE, AnyOperation, Page, Visit, names_tenant, operations
+from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
 from postseal.errors import AdminError, Reason, Refused, broken_rule
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.registry.kinds import list_kinds
 from postseal.registry.operation import (
+    AnyOperation,
     Document,
     Field,
     In,
@@ -23,8 +24,10 @@ from postseal.registry.operation import (
     SecretResult,
     Table,
     View,
+    document_of,
     fields_of,
     parse_time,
+    render,
 )
 
 DESTRUCTIVE: Final = {
@@ -181,20 +184,21 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         return Page("form.html", **form)
 
     try:
-        arguments = {"tenant": visit.operator.tenant_filter} | _document(request)
+        arguments = {"tenant": visit.operator.tenant_filter} | document_of(request)
         digest = hashlib.sha256(msgspec.json.encode(request)).hexdigest()
         if operation.confirm and not (is_submitted and texts.get("confirmed") == digest):
-            preview = arguments | await _preview(visit, operation, request)
+            read = operation.preview
+            preview = arguments | document_of(await visit.run(read, read.request_from(request)) if read else None)
             if preview.get("count") == 0:
                 return Page("form.html", **form, question="Nothing matches these filters.")
-            return Page("form.html", **form, question=_render(operation.confirm, preview), digest=digest)
+            return Page("form.html", **form, question=render(operation.confirm, preview), digest=digest)
         if not (is_read or is_submitted):
             return Page("form.html", **form)
-        result = _document(await visit.run(operation, request))
+        result = document_of(await visit.run(operation, request))
     except AdminError as error:
         return Page("form.html", error.reason, **form, error=str(error))
 
-    view = _render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
+    view = render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
     failure = operation.failure(arguments | result) if operation.failure else None
     has_secret = issubclass(operation.result_type or object, SecretResult)
     return Page("form.html", **form, view=view, has_secret=has_secret, error=failure, next=result.get("next"))
@@ -213,22 +217,7 @@ async def _suggest_kinds(visit: Visit) -> list[str]:
     return [each.kind for each in (await visit.run(list_kinds, Request())).items]
 
 
-async def _preview(visit: Visit, operation: AnyOperation, request: Request) -> Document:
-    if (preview := operation.preview) is None:
-        return {}
-    shared = {name: getattr(request, name) for name in preview.fields.keys() & operation.fields.keys()}
-    return _document(await visit.run(preview, preview.request_type(**shared)))
-
-
 def _default_view(operation: AnyOperation, result: Document) -> View:
     if "items" not in result:
         return result or "done"
     return Table(result["items"], operation.columns or list(result["items"][0] if result["items"] else ()))
-
-
-def _document(value: msgspec.Struct | None) -> Document:
-    return msgspec.json.decode(msgspec.json.encode(value)) or {}
-
-
-def _render(template: str | Callable[[Document], View], document: Document) -> View:
-    return template.format_map(document) if isinstance(template, str) else template(document)

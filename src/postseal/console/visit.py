@@ -13,7 +13,7 @@ from postseal.console.sweep import sweep_now
 from postseal.database.transaction import SET_PLANS
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
-from postseal.registry.operation import In, Operation, Operator, Out, Request, Row, load_operations
+from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Request, Row, load_operations
 from postseal.service.compose import Service
 
 NONE: Final = "-"
@@ -24,7 +24,6 @@ PAYLOAD_FIELDS: Final = {"data", "envelope", "value", "text"}
 HIDDEN: Final = "(hidden)"
 
 T = TypeVar("T")
-AnyOperation = Operation[Any, Any]
 NamePrefix = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=63)]
 
 

@@ -334,6 +334,16 @@ View = str | Document | Table | list["View"]
 """Output for people: a line, a record, a table, or several of these."""
 
 
+def document_of(value: Struct | None) -> Document:
+    """Convert a request or a result to its JSON form."""
+    return msgspec.json.decode(msgspec.json.encode(value)) or {}
+
+
+def render(template: str | Callable[[Document], View], document: Document) -> View:
+    """Apply an operation's `show` or `confirm`."""
+    return template.format_map(document) if isinstance(template, str) else template(document)
+
+
 @dataclass(frozen=True)
 class Operation(Generic[In, Out]):
     """The definition of an operation. `await definition(operator, request)` runs it."""
@@ -406,6 +416,10 @@ class Operation(Generic[In, Out]):
         """The fields that any of the paths names."""
         return {name for path in self.paths for name in path_parameters(path)}
 
+    def request_from(self, other: Request) -> In:
+        """Build a request from the fields that it shares with another operation's request."""
+        return self.request_type(**{name: getattr(other, name) for name in self.fields if hasattr(other, name)})
+
     def validate(self, request: In) -> In:
         """Check the constraints of all fields. Raises `request_invalid`, which never repeats a value."""
         try:
@@ -472,6 +486,9 @@ class Operation(Generic[In, Out]):
                 )
 
 
+AnyOperation = Operation[Any, Any]
+
+
 def operation(
     method: Literal["GET", "POST"], *paths: str, **attributes: Any
 ) -> Callable[[Callable[[Operator, In], Awaitable[Out]]], Operation[In, Out]]:
@@ -479,13 +496,13 @@ def operation(
     return lambda function: Operation(function, method, paths, **attributes)
 
 
-def load_operations(group: str | None = None) -> list[Operation[Any, Any]]:
+def load_operations(group: str | None = None) -> list[AnyOperation]:
     """Import and return the operations of a command group, or all operations."""
-    found: list[Operation[Any, Any]] = []
+    found: list[AnyOperation] = []
     for module, groups in OPERATION_MODULES.items():
         if group is None or group in groups:
             members = vars(import_module(module)).values()
-            operations: list[Operation[Any, Any]] = [each for each in members if isinstance(each, Operation)]
+            operations: list[AnyOperation] = [each for each in members if isinstance(each, Operation)]
             found += [each for each in operations if each.function.__module__ == module]
     return [each for each in found if group is None or each.command.startswith(f"{group} ")]
 
