@@ -10,7 +10,7 @@ from console_site import NOTE, ConsoleSite, Tenant
 
 from outgoing import insert_intent
 from postseal.console import audit, deliveries, events, failures, visit
-from postseal.console.charts import axis_top
+from postseal.console.now import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
 from postseal.rules.delivery import Code, EnqueueCode
