@@ -9,7 +9,7 @@ import pytest
 from console_site import NOTE, ConsoleSite, Tenant
 
 from outgoing import insert_intent
-from postseal.console import audit, deliveries, events, failures, visit
+from postseal.console import audit, deliveries, events, rendering, visit
 from postseal.console.now import axis_top
 from postseal.registry import audit as audit_log
 from postseal.registry.counters import Outcomes, save
@@ -170,4 +170,4 @@ def test_an_axis_ends_at_a_round_number():
 
 
 def test_every_failure_code_is_explained():
-    assert failures.BY_CODE.keys() == {*Code, *EnqueueCode}
+    assert rendering.ADVICE_BY_CODE.keys() == {*Code, *EnqueueCode}
