@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from postseal.console.sweep import sweep_now
 from postseal.console.visit import NONE, Page, Visit, names_tenant, operations
+from postseal.delivery.sweep import sweep_now
 from postseal.errors import AdminError, Reason, Refused, broken_rule
 from postseal.http.routing import MAX_BODY_BYTES
 from postseal.registry.kinds import list_kinds

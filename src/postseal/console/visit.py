@@ -9,8 +9,8 @@ from urllib.parse import urlencode, urlsplit
 from msgspec import Meta, Struct, structs
 
 from postseal.console.sessions import Grant
-from postseal.console.sweep import sweep_now
 from postseal.database.transaction import SET_PLANS
+from postseal.delivery.sweep import sweep_now
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
 from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Request, Row, load_operations

@@ -1,8 +1,8 @@
 """The retention sweep, which deletes expired payloads (protocol section 9).
 
 Only `payloads.expires_at` decides when a payload is deleted. An event has an expiry from the start, and a delivery gets
-one after it is settled. Each step of a sweep has two transactions: the admin role sets expiries, then the sweep role
-deletes. Any number of sweeps can run, and a sweep can be killed at any time.
+one after it is settled. Each step of a sweep has three transactions: the admin role sets expiries, then the sweep role
+deletes payloads and trims feeds. Any number of sweeps can run, and a sweep can be killed at any time.
 
 A batch locks its tenants' rows and skips tenants that are locked. Legal holds and redrives take a share lock on the
 same row, so they never overlap with a batch of their tenant. An advisory lock would not do, because any database login
@@ -12,11 +12,11 @@ could take it. A settlement is locked before its payload.
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import LiteralString, TypeVar
+from typing import Final, LiteralString, TypeVar
 
 import structlog
 from structlog.typing import FilteringBoundLogger
@@ -26,6 +26,7 @@ from postseal.database.pool import Database, Part
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.logs import cause_of
 from postseal.registry.feed import FeedKey, trim
+from postseal.registry.operation import Document, Operator, Request, Result, operation
 from postseal.settings import Settings
 from postseal.tasks import in_background, wait_until_set
 
@@ -302,3 +303,50 @@ async def running_sweep(
     stop = stop or asyncio.Event()
     async with composed_sweep(settings, access) as sweeper, in_background(sweeper.run(stop), stop=stop):
         yield sweeper
+
+
+MAX_SWEEP_S: Final = 15
+"""`sweep_now` is the console's form of `postseal sweep --once`. A browser waits for its result."""
+
+
+class Deletable(Result):
+    """The number of payloads that a sweep would delete."""
+
+    expired: int
+
+
+@operation("GET", atomic=False)
+async def count_deletable(operator: Operator, _: Request) -> Deletable:
+    """Count the expired payloads of all tenants that have no legal hold."""
+    return Deletable(sum(row.expired for row in await survey(operator.database) if not row.on_hold))
+
+
+class Deleted(Result):
+    """The number of deleted payloads, and whether the sweep finished in time."""
+
+    deleted: int
+    is_finished: bool
+
+
+def _view(result: Document) -> str:
+    return f"{result['deleted']:,} deleted{'' if result['isFinished'] else ' so far: sweep again to continue'}"
+
+
+@operation(
+    "POST",
+    atomic=False,
+    command="sweep --once",
+    preview=count_deletable,
+    confirm="Payloads known to have expired: {expired:,}. Delete them, and any others that the sweep finds expired?",
+    show=_view,
+)
+async def sweep_now(operator: Operator, _: Request) -> Deleted:
+    """Delete expired payloads now. The sweep covers all tenants, except those with a legal hold."""
+    if operator.access is None:
+        raise RuntimeError("deleting payloads needs the sweep role")
+    await operator.transact(Operator.audit, "sweep.start")
+    async with composed_sweep(operator.settings, operator.access) as sweeper:
+        with suppress(TimeoutError):
+            counts = await asyncio.wait_for(sweeper.once(), MAX_SWEEP_S)
+            return Deleted(counts.swept, is_finished=True)
+        return Deleted(sweeper.counts.swept, is_finished=False)
