@@ -11,10 +11,9 @@ import psycopg
 
 from bench.rig import BATCH, BATCH_CONNECTIONS, bytes_per_event, database, enrolled, in_order, publish, site, workspace
 from postseal.database.access import Access
-from postseal.recovery.archive import archive
+from postseal.recovery.archive import Folder, archive
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
-from postseal.recovery.storage import Folder
 from postseal.settings import Settings
 
 

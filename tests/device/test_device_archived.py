@@ -8,8 +8,7 @@ from pathlib import Path
 from plane import Opened, Plane, send
 
 from postseal.device import Device
-from postseal.recovery.archive import archive
-from postseal.recovery.storage import Folder
+from postseal.recovery.archive import Folder, archive
 
 IS_ANSWERED = """
 SELECT c.answered_at IS NOT NULL

@@ -26,7 +26,7 @@ from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.errors import Receipt, StorageError
-from postseal.recovery import archive, cells, storage
+from postseal.recovery import archive, cells
 from postseal.recovery.cells import number_cell, open_cell
 from postseal.recovery.move import Move
 from postseal.recovery.verify import verify
@@ -54,9 +54,9 @@ class History:
     sent: list[bytes]
     url: str = ""
 
-    def open(self) -> storage.Storage:
+    def open(self) -> archive.Storage:
         """Open the bucket if there is one, or else the folder."""
-        return storage.open_storage(self.url or str(self.folder))
+        return archive.open_storage(self.url or str(self.folder))
 
     def execute(self, statements: str) -> None:
         """Change the database as its owner."""
@@ -138,10 +138,10 @@ async def test_a_failed_write_or_a_late_hold_removes_nothing(history: History, m
 
     history.execute(SWEEP)
     before = contents(history.access)
-    monkeypatch.setattr(storage, "sync_folder", fail)
+    monkeypatch.setattr(archive, "sync_folder", fail)
     with pytest.raises(OSError, match="disk full"):
         await history.archive()
-    monkeypatch.setattr(storage, "sync_folder", place_hold)
+    monkeypatch.setattr(archive, "sync_folder", place_hold)
     assert (await history.archive()).skipped == ["acme"]
     history.execute("DELETE FROM holds")
     assert contents(history.access) == before
@@ -319,7 +319,7 @@ async def test_rows_stay_until_the_bucket_returns_every_file(history: History, s
 
 def test_an_object_is_never_replaced(s3: S3) -> None:
     s3.objects.put("acme/part/file", b"first")
-    with pytest.raises(StorageError, match="differs"), storage.open_storage(s3.url).create("acme", "part") as folder:
+    with pytest.raises(StorageError, match="differs"), archive.open_storage(s3.url).create("acme", "part") as folder:
         (folder / "file").write_bytes(b"second")
     assert s3.objects.get("acme/part/file").bytes() == b"first"
 
@@ -327,13 +327,13 @@ def test_an_object_is_never_replaced(s3: S3) -> None:
 def test_a_wrong_location_is_refused_without_its_secrets(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(location: str, problem: str) -> None:
         with pytest.raises(StorageError, match=problem) as raised:
-            storage.open_storage(location)
+            archive.open_storage(location)
         assert "hunter2" not in str(raised.value)
 
     for location in ("", "s3://", "s3://id:hunter2@bucket", "s3://bucket/../other", "https://host/?key=hunter2"):
         refuse(location, "is invalid")
     refuse("s3://missing", "NoSuchBucket")
-    monkeypatch.setattr(storage, "MAX_RETRIES", 0)
+    monkeypatch.setattr(archive, "MAX_RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1/hunter2")
     refuse(s3.url, "no usable response")
     for name, value in (("AWS_ENDPOINT_URL", "hunter2:9000"), ("AWS_SESSION_TOKEN", "hunter2\n")):

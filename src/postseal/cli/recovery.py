@@ -117,8 +117,7 @@ def archive_events(
     tenant: Annotated[str | None, Option(metavar="NAME", help="Only this tenant.")] = None,
 ) -> None:
     """Move the identities and audit events of old envelopes to files while the service runs."""
-    from postseal.recovery.archive import archive
-    from postseal.recovery.storage import open_storage
+    from postseal.recovery.archive import archive, open_storage
 
     storage, age = open_storage(to), timedelta(days=older_than_days)
     with session.access(migrates=False) as access:
@@ -140,8 +139,7 @@ def verify_database(
     ] = None,
 ) -> None:
     """Check the database's invariants without changing anything. Exits with 1 if there are violations."""
-    from postseal.recovery.archive import verify_parts
-    from postseal.recovery.storage import open_storage
+    from postseal.recovery.archive import open_storage, verify_parts
     from postseal.recovery.verify import verify
 
     storage = None if archive is None else open_storage(archive)
