@@ -19,7 +19,6 @@ from collections.abc import Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from importlib import metadata
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -372,7 +371,7 @@ async def _move_part(cell: Cell, storage: Storage, chosen: dict[str, Any], accou
 
 async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any]) -> tuple[str, backup.Manifest]:
     """Delete the chosen rows and write them to a new, durable part. Returns its name and manifest."""
-    [[now, server]] = await cell.query("SELECT now(), split_part(current_setting('server_version'), ' ', 1)")
+    [[now, server]] = await cell.query("SELECT now(), current_setting('server_version')")
     part, rows = f"{now:%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}", dict[str, int]()
     with storage.create(cell.tenant, part) as unfinished:
         for table, delete in REMOVE.items():
@@ -382,15 +381,7 @@ async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any])
                     async for row in copy:
                         write(row)
             rows[table] = cursor.rowcount
-        manifest = backup.Manifest(
-            postseal_version=metadata.version("postseal"),
-            schema_version=migrations()[-1].version,
-            server_version=server,
-            taken_at_ms=round(now.timestamp() * 1000),
-            rows=rows,
-            sequences={},
-            files={name: backup.hash_file(path) for name, path in backup.list_files(unfinished).items()},
-        )
+        manifest = backup.build_manifest(unfinished, migrations()[-1].version, server, now, rows, sequences={})
         backup.write_manifest(unfinished, manifest)
     return part, manifest
 

@@ -19,6 +19,7 @@ import zlib
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from graphlib import TopologicalSorter
 from importlib import metadata
 from pathlib import Path
@@ -120,6 +121,21 @@ def hash_file(path: Path) -> StoredFile:
         return StoredFile(os.fstat(file.fileno()).st_size, hashlib.file_digest(file, "sha256").hexdigest())
 
 
+def build_manifest(
+    folder: Path, version: int, server: str, taken_at: datetime, rows: dict[str, int], sequences: dict[str, int]
+) -> Manifest:
+    """Describe the table files in a folder. `version` is the schema's, and `server` is PostgreSQL's version."""
+    return Manifest(
+        postseal_version=metadata.version("postseal"),
+        schema_version=version,
+        server_version=server.partition(" ")[0],  # Debian appends its package version
+        taken_at_ms=round(taken_at.timestamp() * 1000),
+        rows=rows,
+        sequences=sequences,
+        files={name: hash_file(path) for name, path in list_files(folder).items()},
+    )
+
+
 TABLES: LiteralString = """
 SELECT relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
 WHERE nspname = 'postseal' AND relkind IN ('r', 'p') AND relname <> 'schema_migrations' ORDER BY relname
@@ -144,15 +160,7 @@ def back_up(access: Access, archive: Path) -> Manifest:
             rows = {table: _dump_table(connection, table, folder, files) for (table,) in connection.execute(TABLES)}
             # Sequences ignore the snapshot. Read last, they cannot be behind the rows.
             sequences = dict(connection.execute(SEQUENCES).fetchall())
-        manifest = Manifest(
-            postseal_version=metadata.version("postseal"),
-            schema_version=version,
-            server_version=server.partition(" ")[0],  # Debian appends its package version
-            taken_at_ms=round(taken_at.timestamp() * 1000),
-            rows=rows,
-            sequences=sequences,
-            files={name: hash_file(path) for name, path in list_files(folder).items()},
-        )
+        manifest = build_manifest(folder, version, server, taken_at, rows, sequences)
         exit_if_signalled()
         write_manifest(folder, manifest)
         folder.rename(archive)
