@@ -123,7 +123,7 @@ class Metrics:
     def _define_backlog(self) -> None:
         gauge = partial(self._gauge, mode="livemostrecent")
         self.backlog_read_at = gauge("backlog_read_timestamp_seconds", "Unix time of the last backlog query")
-        # The keys are the fields of the backlog types in `service.status`.
+        # The keys are the columns of the backlog queries in `service.status`.
         self.backlog = {
             "pending": gauge("pending_deliveries", "Unsettled push and pull deliveries"),
             "paused": gauge("paused_deliveries", "Pending deliveries of disabled destinations"),

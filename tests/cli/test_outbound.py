@@ -19,7 +19,7 @@ from postseal.delivery import pending
 from postseal.delivery.push.http import classify_response
 from postseal.registry.signing_keys import PemFolder
 from postseal.rules.delivery import AttemptResult
-from postseal.service.status import OutboundBacklog, read_outbound_backlog
+from postseal.service.status import Gauges, read_outbound_backlog
 from postseal.wire import ed25519
 
 URL = "https://receiver.example.net/hook"
@@ -335,7 +335,12 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     enqueue = ("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
     assert "destination_unknown" in outbound(*enqueue).why
     backlog = asyncio.run(backlog_of(access))
-    assert (backlog.pending, backlog.paused, backlog.dead_letters, backlog.failing_destinations) == (0, 0, 0, 0)
+    assert (backlog["pending"], backlog["paused"], backlog["dead_letters"], backlog["failing_destinations"]) == (
+        0,
+        0,
+        0,
+        0,
+    )
     assert outbound("verify").code == 0
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5
@@ -353,7 +358,7 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     ]
 
 
-async def backlog_of(access: Access) -> OutboundBacklog:
+async def backlog_of(access: Access) -> Gauges:
     """The numbers that /metrics shows."""
     async with Database(access.of(Part.DELIVERY), prepare=False, size=1) as database:
         return await database.transact(read_outbound_backlog, tenant=None)

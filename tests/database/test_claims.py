@@ -295,7 +295,7 @@ def test_disabled_and_paused_destinations_are_not_overdue(access: Access):
     paused.as_owner("UPDATE destination_health SET paused_until = now() + interval '1 hour' WHERE stream = %(stream)s")
     others.as_owner("UPDATE queue SET due_at = now() - interval '1 minute' WHERE stream = %(stream)s")
     backlog = transact(access, read_outbound_backlog)
-    assert 60 <= backlog.overdue_s < 3000
+    assert 60 <= backlog["overdue_s"] < 3000
 
 
 def scan(access: Access, after: Position = START, limit: int = 100) -> list[Due]:

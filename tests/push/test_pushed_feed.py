@@ -145,7 +145,7 @@ async def test_a_receiver_that_fails_for_an_hour_misses_nothing(project: Project
         assert sum(delays) > 3600
         status = await project.status()
         assert (status.lag, status.failures, status.last_code, status.last_status) == (27, 24, "status_4xx", 400)
-        assert (await project.service.ingest.transact(read_backlog, tenant=None)).failing_webhooks == 1
+        assert (await project.service.ingest.transact(read_backlog, tenant=None))["failing_webhooks"] == 1
         await project.drain()
     assert positions(receiver) == [[1, 2, 3]] * 25 + [list(range(4, 28))]
     status = await project.status()

@@ -6,12 +6,12 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import LiteralString, NamedTuple
+from typing import Any, LiteralString
 
 import psycopg
 import structlog
 from prometheus_client import Counter, ProcessCollector
-from psycopg.rows import TupleRow
+from psycopg.rows import dict_row
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.access import Access
@@ -54,41 +54,16 @@ MAX_SUBSCRIPTIONS = 10_000
 MAX_DEAD = 10_000
 MAX_INTENTS = 10_000
 
-
-class Backlog(NamedTuple):
-    """Gaps and expired payloads of all tenants. `Metrics.backlog` describes the fields."""
-
-    streams: int
-    streams_with_gaps: int
-    missing_sequences: int
-    oldest_payload_age_s: float
-    tenants_on_hold: int
-    expired_payloads: int
-    expired_age_s: float
-    subscription_lag: int
-    subscription_lag_s: float
-    failing_webhooks: int
-
-
-class OutboundBacklog(NamedTuple):
-    """Unsent deliveries of all tenants. `Metrics.backlog` describes the fields."""
-
-    pending: int
-    paused: int
-    failing_destinations: int
-    intents: int
-    intent_age_s: float
-    overdue_s: float
-    dead_letters: int
-
+Gauges = dict[str, Any]
+"""Query results by column name. The names are the keys of `Metrics.backlog`."""
 
 LIMIT_TIME: LiteralString = "SET LOCAL statement_timeout = '1s'"
 
 # Cursors have no index, so that their updates stay heap-only. Scanning 200,000 streams takes about 0.1 s.
 READ_GAPS: LiteralString = """
-SELECT count(*),
-       count(*) FILTER (WHERE above <> ''),
-       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE above <> ''), 0)::bigint
+SELECT count(*) AS streams,
+       count(*) FILTER (WHERE above <> '') AS streams_with_gaps,
+       coalesce(sum(highest - contiguous - bit_count(above)) FILTER (WHERE above <> ''), 0)::bigint AS missing_sequences
 FROM (SELECT contiguous, highest, above FROM streams LIMIT %(limit)s) AS s
 """
 
@@ -114,46 +89,47 @@ WITH of_tenants AS MATERIALIZED (
     WHERE NOT o.on_hold AND o.expires_at IS NOT NULL
     LIMIT %(limit)s
 )
-SELECT coalesce(max(extract(epoch FROM now() - accepted_at)), 0)::float8,
-       count(*) FILTER (WHERE on_hold),
-       (SELECT count(*) FROM counted),
-       coalesce(extract(epoch FROM now() - min(expires_at) FILTER (WHERE NOT on_hold)), 0)::float8
+SELECT coalesce(max(extract(epoch FROM now() - accepted_at)), 0)::float8 AS oldest_payload_age_s,
+       count(*) FILTER (WHERE on_hold) AS tenants_on_hold,
+       (SELECT count(*) FROM counted) AS expired_payloads,
+       coalesce(extract(epoch FROM now() - min(expires_at) FILTER (WHERE NOT on_hold)), 0)::float8 AS expired_age_s
 FROM of_tenants
 """
 
 READ_LAG: LiteralString = """
-SELECT coalesce(max(lag), 0), coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8,
+SELECT coalesce(max(lag), 0) AS subscription_lag,
+       coalesce(extract(epoch FROM clock_timestamp() - min(behind_since)), 0)::float8 AS subscription_lag_s,
        (
            SELECT count(*)
            FROM webhooks w JOIN subscription_cursors c USING (tenant, project, subscription)
            JOIN feeds f USING (tenant, project)
            WHERE w.failing_since IS NOT NULL AND c.position < f.head
-       )
+       ) AS failing_webhooks
 FROM ({subscriptions} LIMIT %(limit)s) AS described
 """.replace("{subscriptions}", subscriptions.DESCRIBE)
 
 
-async def read_backlog(connection: Connection) -> Backlog:
+async def read_backlog(connection: Connection) -> Gauges:
     """Read the inbound backlog. Each statement times out after one second."""
     await connection.execute(LIMIT_TIME)
     gaps = await _one_row(connection, READ_GAPS, {"limit": MAX_STREAMS})
     await connection.execute(f"SELECT {SET_PLANS}")
     expiry = await _one_row(connection, READ_EXPIRY, {"limit": MAX_EXPIRED, "tenants": MAX_TENANTS})
     lag = await _one_row(connection, READ_LAG, {"limit": MAX_SUBSCRIPTIONS})
-    return Backlog(*gaps, *expiry, *lag)
+    return gaps | expiry | lag
 
 
 # Each destination has counters, so no delivery is read.
 READ_PENDING: LiteralString = """
-SELECT coalesce(sum(d.highest - h.settled), 0)::bigint,
-       coalesce(sum(d.highest - h.settled) FILTER (WHERE d.disabled_at IS NOT NULL), 0)::bigint,
-       count(*) FILTER (WHERE {failing})
+SELECT coalesce(sum(d.highest - h.settled), 0)::bigint AS pending,
+       coalesce(sum(d.highest - h.settled) FILTER (WHERE d.disabled_at IS NOT NULL), 0)::bigint AS paused,
+       count(*) FILTER (WHERE {failing}) AS failing_destinations
 FROM (SELECT tenant, stream, highest, disabled_at FROM destinations LIMIT %(limit)s) AS d
 JOIN destination_health h USING (tenant, stream)
 """.replace("{failing}", FAILING)
 
 READ_INTENTS: LiteralString = """
-SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8
+SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8 AS intent_age_s
 FROM (SELECT created_at FROM intents LIMIT %(limit)s) AS counted
 """
 
@@ -174,7 +150,7 @@ WITH RECURSIVE streams AS (
 )
 SELECT coalesce(greatest(
            extract(epoch FROM clock_timestamp() - min(greatest(first.due_at, h.paused_until))), 0
-       ), 0)::float8
+       ), 0)::float8 AS overdue_s
 FROM (SELECT * FROM streams LIMIT %(limit)s) AS s
 CROSS JOIN LATERAL (
     SELECT * FROM destinations d
@@ -186,13 +162,13 @@ CROSS JOIN LATERAL ({due_pushes}) AS first
 """.replace("{due_pushes}", DUE_PUSHES)
 
 READ_DEAD: LiteralString = """
-SELECT count(*) FROM (
+SELECT count(*) AS dead_letters FROM (
     SELECT FROM settlements WHERE state = 'dead' ORDER BY tenant, project, settled_at LIMIT %(limit)s
 ) AS counted
 """
 
 
-async def read_outbound_backlog(connection: Connection) -> OutboundBacklog:
+async def read_outbound_backlog(connection: Connection) -> Gauges:
     """Read the outbound backlog as the delivery role. Each statement times out after one second."""
     await connection.execute(LIMIT_TIME)
     pending = await _one_row(connection, READ_PENDING, {"limit": MAX_DESTINATIONS})
@@ -200,11 +176,11 @@ async def read_outbound_backlog(connection: Connection) -> OutboundBacklog:
     await connection.execute(f"SELECT {SET_PLANS}")
     overdue = await _one_row(connection, READ_OVERDUE, {"limit": MAX_QUEUED_STREAMS})
     dead_letters = await _one_row(connection, READ_DEAD, {"limit": MAX_DEAD})
-    return OutboundBacklog(*pending, *intents, *overdue, *dead_letters)
+    return pending | intents | overdue | dead_letters
 
 
-async def _one_row(connection: Connection, statement: LiteralString, bounds: dict[str, int]) -> TupleRow:
-    [row] = await (await connection.execute(statement, bounds)).fetchall()
+async def _one_row(connection: Connection, statement: LiteralString, bounds: dict[str, int]) -> Gauges:
+    [row] = await (await connection.cursor(row_factory=dict_row).execute(statement, bounds)).fetchall()
     return row
 
 
@@ -272,7 +248,7 @@ class Sampler:
                 _log.warning("backlog_not_read", **cause_of(error))
                 return
         self.metrics.backlog_read_at.set(time.time())
-        for name, value in (backlog._asdict() | outbound._asdict()).items():
+        for name, value in (backlog | outbound).items():
             self.metrics.backlog[name].set(value)
 
     def _sample_ingest(self) -> None:
