@@ -7,10 +7,9 @@
 import asyncio
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Self
 
 import psycopg
 import structlog
@@ -33,7 +32,7 @@ from postseal.database.transaction import (
 from postseal.errors import Outcome, Reason, Receipt, Refusal, Unavailable, Verdict, unavailable
 from postseal.ingest.store import Arrival, AuditOnly, Entry, Group, StalledFeeds, commit_group, open_group
 from postseal.limits import Cache
-from postseal.logs import cause_of, where
+from postseal.logs import cause_of
 from postseal.metrics import CommitResult, Metrics
 from postseal.rules.keys import KeyState
 from postseal.rules.stream import StreamKey, decide
@@ -81,7 +80,7 @@ class _TenantQueue:
 
 
 class Committer:
-    """Commits entries in groups. Enter it to start; leaving it commits the entries still queued."""
+    """Commits entries in groups."""
 
     def __init__(self, new_connection: Callable[[], "CommitConnection"], *, connections: int, metrics: Metrics) -> None:
         self._new_connection = new_connection
@@ -91,17 +90,18 @@ class Committer:
         self.queued_entries = 0
         self._arrived = asyncio.Event()
         self._gathering = asyncio.Lock()
-        self._is_busy = False
+        self._had_several = False
         self._is_stopping = False
 
-    async def __aenter__(self) -> Self:
-        self._running = in_background(*(self._run() for _ in range(self._connection_count)), stop=self._arrived)
-        await self._running.__aenter__()
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        self._is_stopping = True
-        await self._running.__aexit__(None, None, None)
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None]:
+        """Commit during the block. Leaving it commits the entries that are still queued."""
+        # Setting `_arrived` wakes the loops, which end once `_is_stopping` is set and the queues are empty.
+        async with in_background(*(self._run() for _ in range(self._connection_count)), stop=self._arrived):
+            try:
+                yield
+            finally:
+                self._is_stopping = True
 
     async def commit(self, entries: Sequence[Entry]) -> list[Verdict]:
         """Commit one caller's entries in order and return a verdict for each, `unavailable` if the outcome is unknown.
@@ -189,9 +189,9 @@ class Committer:
                     self._arrived.clear()
                     await self._arrived.wait()
                 if self.queued_entries < GATHER_BELOW and not self._is_stopping:
-                    await asyncio.sleep(GATHER_S if self._is_busy else 0)
+                    await asyncio.sleep(GATHER_S if self._had_several else 0)
                 if group := self._take():
-                    self._is_busy = len(group) > 1
+                    self._had_several = len(group) > 1
                     return group
 
     def _take(self) -> list[_Submission]:
@@ -350,11 +350,10 @@ class CommitConnection:
     def _report(self, error: Exception, entries: int) -> None:
         if entries and isinstance(error, PERSISTENT_ERRORS):
             self._failures.add(error)
-        # The message is left out: it may quote a row.
-        sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else None
-        at = where(error) if _is_bug(error) else None
-        why = Session.last_failure if isinstance(error, psycopg.OperationalError) else cause_of(error)["why"]
-        _log.warning("group_failed", error=type(error).__name__, sqlstate=sqlstate, entries=entries, at=at, why=why)
+        cause = cause_of(error)
+        if isinstance(error, psycopg.OperationalError):
+            cause["why"] = Session.last_failure
+        _log.warning("group_failed", entries=entries, **cause)
 
 
 def _is_bug(error: Exception) -> bool:

@@ -174,7 +174,7 @@ async def running_service(
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_open_pools(*pools.values(), notify))
         await stack.enter_async_context(waiting.running())
-        await stack.enter_async_context(committer)
+        await stack.enter_async_context(committer.running())
         if sender is None:
             await stack.enter_async_context(default_sender)
         monitor = watched_database(delivery, lease_s=settings.lease_s, on_risk=sampler.on_failover_risk)
