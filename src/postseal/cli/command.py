@@ -15,8 +15,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal import logs
 from postseal.cli.output import Record, one_line_errors, print_json, print_record
 from postseal.database.access import Access, open_access
-from postseal.database.pool import Connection, Database, Part
-from postseal.errors import AdminError, Reason
+from postseal.database.pool import Database, Part
 from postseal.process import defer_signals, run_until_signal
 from postseal.settings import Settings, load_settings
 
@@ -52,20 +51,20 @@ class Session:
         """Print a record as JSON or as text."""
         (print_json if self.as_json else print_record)(document)
 
-    def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
-        """Run `work` in one transaction as the admin role."""
-        return self.run(Part.ADMIN, lambda database: database.transact(work, tenant=None))
+    def pool(self, access: Access, part: Part) -> Database:
+        """Return an unopened pool of one connection as the role `part`."""
+        return Database(access.of(part), prepare=self.settings.prepared_statements, size=1)
 
     def run(self, part: Part, flow: Callable[[Database], Awaitable[T]]) -> T:
         """Run `flow` with a pool that connects as the role `part`."""
 
-        async def flow_on(conninfo: str) -> T:
-            async with Database(conninfo, prepare=self.settings.prepared_statements, size=1) as database:
+        async def flow_on(access: Access) -> T:
+            async with self.pool(access, part) as database:
                 return await flow(database)
 
         with self.access() as access:
             access.check()
-            return run_until_signal(flow_on(access.of(part)))
+            return run_until_signal(flow_on(access))
 
 
 def open_session(
@@ -117,10 +116,3 @@ def command(
         return function
 
     return add
-
-
-async def require_project(connection: Connection, tenant: str, project: str) -> None:
-    """Raise AdminError unless the project exists."""
-    query = "SELECT FROM projects WHERE tenant = %s AND project = %s"
-    if not (await connection.execute(query, (tenant, project))).rowcount:
-        raise AdminError(Reason.NOT_FOUND, f"tenant {tenant!r} has no project {project!r}: see `postseal project list`")

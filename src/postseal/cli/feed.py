@@ -9,11 +9,11 @@ from urllib.parse import quote, urlencode
 import msgspec
 from typer import BadParameter, Option, Typer
 
-from postseal.cli.command import ProjectName, Session, TenantName, command, require_project
+from postseal.cli.command import ProjectName, Session, TenantName, command
 from postseal.cli.operations import NotStarted, RemoteService
 from postseal.cli.output import echo, print_json, say, text
 from postseal.database.pool import Connection, Database, Part
-from postseal.errors import Unavailable
+from postseal.errors import AdminError, Reason, Unavailable
 from postseal.feed.events import FeedItem, FeedPage, FeedReader, Selection
 from postseal.registry.feed import FeedKey
 from postseal.registry.operation import from_milliseconds
@@ -86,7 +86,9 @@ def tail(
 
 async def _report_gaps(connection: Connection, feed: FeedKey) -> None:
     """Explain why acknowledged events are not in the feed yet. Raises AdminError if the project does not exist."""
-    await require_project(connection, *feed)
+    if not (await connection.execute("SELECT FROM projects WHERE tenant = %s AND project = %s", feed)).rowcount:
+        problem = f"tenant {feed.tenant!r} has no project {feed.project!r}"
+        raise AdminError(Reason.NOT_FOUND, f"{problem}: see `postseal project list`")
     for stream in map(stream_of, await (await connection.execute(GAPS, feed)).fetchall()):
         cursor = stream.cursor
         say(f"events of {stream.producer} up to {cursor.highest} wait for the missing sequence {cursor.contiguous + 1}")

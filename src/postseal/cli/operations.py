@@ -1,7 +1,7 @@
 """Builds commands from operations, and runs them on the database or on a remote service."""
 
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -20,7 +20,7 @@ from typer import Argument, BadParameter, Option, Typer
 from postseal.cli.command import Session, command
 from postseal.cli.output import confirm, echo, fail, print_json, print_record, print_table, say, text
 from postseal.database.access import Access
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Part
 from postseal.errors import PostsealError, Unavailable
 from postseal.process import run_until_signal
 from postseal.registry.operation import (
@@ -272,15 +272,9 @@ def _runner(
 def _run_locally(session: Session, tenant: str | None, operation: AnyOperation, request: Request) -> Any:
     async def run(access: Access) -> Any:
         async with AsyncExitStack() as stack:
-
-            def connect(part: Part) -> Awaitable[Database]:
-                pool = Database(access.of(part), prepare=session.settings.prepared_statements, size=1)
-                return stack.enter_async_context(pool)
-
-            delivery = await connect(Part.DELIVERY) if operation.sends else None
-            operator = Operator(
-                await connect(Part.ADMIN), session.settings, session.account, tenant, delivery_database=delivery
-            )
+            admin = await stack.enter_async_context(session.pool(access, Part.ADMIN))
+            delivery = await stack.enter_async_context(session.pool(access, Part.DELIVERY)) if operation.sends else None
+            operator = Operator(admin, session.settings, session.account, tenant, delivery_database=delivery)
             pager = Pager(operation, request)
             while pager.request is not None:
                 pager.add(await operation(operator, pager.request))

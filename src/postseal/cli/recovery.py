@@ -18,7 +18,7 @@ from postseal.cli.output import Record, echo, fail, print_json, print_record, pr
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.embedded import Home, home_of, make_data_folder
 from postseal.database.migrate import pending
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Part
 from postseal.process import run_until_signal
 from postseal.registry.operation import record_event
 
@@ -212,7 +212,7 @@ def recover_database(
     from postseal.registry.streams import MAX_RANGES_IN_LISTS, Stream, format_ranges
 
     async def run(access: Access) -> Recovery:
-        async with Database(access.of(Part.DELIVERY), prepare=session.settings.prepared_statements, size=1) as delivery:
+        async with session.pool(access, Part.DELIVERY) as delivery:
             return await recover(
                 access.of(Part.ADMIN), delivery, session.account, since=since, skip=skip, writes=not dry_run
             )
@@ -292,9 +292,8 @@ def migrate(
             if cell is not None:
                 run_until_signal(number_cell(access, cell))
     if new_deployment_key and not plan:
-        session.transact(
-            partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
-        )
+        audit = partial(record_event, tenant=None, account=session.account, action="deployment-key.replace", detail={})
+        session.run(Part.ADMIN, lambda database: database.transact(audit, tenant=None))
     names = [migration.name for migration in migrations]
     if session.as_json:
         indexes = [index for migration in migrations for index in migration.indexes]

@@ -21,13 +21,13 @@ from postseal.cli.command import Session, command
 from postseal.cli.output import echo, fail, print_json, print_table, record
 from postseal.database.access import Access
 from postseal.database.embedded import MAX_CONNECTIONS, home_of
-from postseal.database.pool import Database, Part
+from postseal.database.pool import Part
 from postseal.errors import StartupError
 from postseal.process import allow_open_files, collect_rarely, run_until_signal, shutdown_on_signal
 from postseal.settings import MAX_PORT
 
 WORKER_STOP_TIMEOUT_S = 15.0  # in addition to `stop_grace_s`
-SWEEP_STOP_TIMEOUT_S = 25.0  # longer than the two transactions of a batch
+SWEEP_STOP_TIMEOUT_S = 25.0  # longer than two database deadlines
 MAX_PROCESSES = 64
 SPARE_CONNECTIONS = 20
 """Database connections reserved for other commands and the superuser."""
@@ -167,7 +167,7 @@ def sweep(
         async with composed_sweep(settings, access) as sweeper:
             if not sys.stderr.isatty():
                 return await sweeper.once()
-            async with Database(access.of(Part.SWEEP), prepare=settings.prepared_statements, size=1) as database:
+            async with session.pool(access, Part.SWEEP) as database:
                 expired = sum(row.expired for row in await survey(database) if not row.on_hold)
             with progressbar(length=expired, label="sweeping", file=sys.stderr) as bar:
                 return await sweeper.once(bar.update)
