@@ -117,13 +117,13 @@ SELECT stream FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = ANY (%
 
 
 async def cancel_some(connection: Connection, tenant: str, number: int) -> int | None:
-    """Refuse some targets of a broadcast as cancelled, and return how many. Returns None if it had no target left."""
+    """Cancel up to MAX_DESTINATIONS unsigned commands of a broadcast, and return how many. None: no more are left."""
     await connection.execute(f"SELECT {SET_PLANS}")
     values = {"tenant": tenant, "number": number, "limit": MAX_DESTINATIONS}
     locked = [stream async for (stream,) in await connection.execute(LOCK_TARGETS, values)]
     if not locked:
         return None
-    # The transaction that held a lock before may have signed the target.
+    # Read the targets again, because another transaction may have signed them while this one waited for the locks.
     waiting = await connection.execute(STILL_WAITING, values | {"streams": arrays.int8s(locked)})
     targets = [Target(stream, number, code=State.CANCELLED) async for (stream,) in waiting]
     await record_results(connection, tenant, targets)

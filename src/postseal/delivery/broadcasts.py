@@ -101,7 +101,7 @@ RETURNING devices
 async def accept(
     outbox: Outbox, tenant: str, project: str, devices: Collection[str] | None, request: DeliveryRequest, account: str
 ) -> AcceptedBroadcast:
-    """Store `request`, whose destination is empty, for `devices` or else for all devices that the project has now.
+    """Store a command for `devices`. None means all current devices of the project. `request` has no destination.
 
     Raises Refused and Unavailable. Repeating a call returns the original broadcast.
     """
@@ -158,7 +158,8 @@ class RefusedDevice(Result):
 class Broadcast(Result):
     """The progress of a broadcast, with up to 1,000 refused devices.
 
-    `states` counts the devices by the state of their delivery, or as `waiting` for a signature, or as `refused`.
+    `states` counts the devices by the state of their delivery. A device without a delivery counts as `waiting` until
+    its command is signed, or as `refused`.
     """
 
     broadcast: str
@@ -323,10 +324,11 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
         await audit(connection, sum(step.changed for step in steps.values()))
         return steps
 
-    # The unsigned commands go first, so that none is signed after the second loop has passed its device.
-    result, after = CancelledDeliveries(0, 0), 0
-    while (count := await operator_outbox(operator).database.transact(cancel_unsigned, tenant=tenant)) is not None:
+    # Cancel the unsigned commands first. Otherwise the relay could sign one that the second loop has already passed.
+    result, delivery_database = CancelledDeliveries(0, 0), operator_outbox(operator).database
+    while (count := await delivery_database.transact(cancel_unsigned, tenant=tenant)) is not None:
         result.cancelled += count
+    after = 0
     while steps := await operator.database.transact(partial(cancel_signed, after=after), tenant=tenant):
         result.cancelled += sum(step.changed for step in steps.values())
         result.in_flight += sum(step.in_flight for step in steps.values())
