@@ -140,12 +140,11 @@ class TenantFenced(Unavailable):
         super().__init__("the tenant is moving or has moved to another cell")
 
 
-class AdminError(PostsealError):
-    """An administrative operation was refused with `not_found`, `conflict` or `request_invalid`."""
+class AdminError(Refused):
+    """An administrative operation was refused. Commands print the message, so it omits the reason."""
 
-    def __init__(self, reason: Reason, message: str) -> None:
-        super().__init__(message)
-        self.reason = reason
+    def __str__(self) -> str:
+        return self.detail
 
 
 class ArchiveError(PostsealError):

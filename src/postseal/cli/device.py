@@ -71,7 +71,7 @@ def _new_key_file(path: Path, seed: bytes) -> Generator[None]:
         raise AdminError(Reason.CONFLICT, f"{path} already exists. Choose another file.") from None
     try:
         yield
-    except (Refused, AdminError):
+    except Refused:
         path.unlink()
         raise
     except Unavailable as error:

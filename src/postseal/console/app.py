@@ -20,7 +20,7 @@ from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
 from postseal.correlation import new_correlation_id
-from postseal.errors import AdminError, Reason, Refusal, Refused, StartupError, Unavailable
+from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
 from postseal.http.routing import Route
@@ -120,13 +120,11 @@ class Console:
             await pause_if_busy(visit.grant.tenant)
             query_type = handler.__annotations__[handler.__code__.co_varnames[1]]
             page = await handler(visit, forms.read_request(query_type, {**visit.query, **request.path}))
-        except (Refused, AdminError, Unavailable) as error:
+        except (Refused, Unavailable) as error:
             return await self._refuse(request, error, visit)
         return self._respond(request, page, visit)
 
-    async def _refuse(
-        self, request: Request, error: Refused | AdminError | Unavailable, visit: Visit | None = None
-    ) -> Response:
+    async def _refuse(self, request: Request, error: Refused | Unavailable, visit: Visit | None = None) -> Response:
         if isinstance(error, RateLimited):
             await asyncio.sleep(LIMITED_DELAY_S)
         is_sign_in = request.scope["path"] == "/sign-in"
@@ -239,11 +237,11 @@ def _unquote(text: bytes) -> str:
     return binascii.a2b_qp(quoted_printable).decode(errors="replace")
 
 
-def _error_page(template: str, error: Refused | AdminError | Unavailable) -> Page:
+def _error_page(template: str, error: Refused | Unavailable) -> Page:
     if isinstance(error, Unavailable):
         advice = "If you searched, narrow the filters. If you made a change, check the state before you repeat it."
         return Page(template, Reason.UNAVAILABLE, error=f"{str(error).rstrip('.')}. {advice}")
-    return Page(template, error.reason, error=error.detail if isinstance(error, Refused) else str(error))
+    return Page(template, error.reason, error=error.detail)
 
 
 async def _constant(response: Response, _request: Request) -> Response:

@@ -19,7 +19,7 @@ from starlette.routing import compile_path
 
 from postseal import correlation, tracing
 from postseal.correlation import new_correlation_id
-from postseal.errors import UNKNOWN_PATH, AdminError, Reason, Refusal, Refused, Unavailable
+from postseal.errors import UNKNOWN_PATH, Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
 from postseal.http.delivery import PullEndpoints, SenderEndpoints
 from postseal.http.device import DeviceEndpoints
@@ -144,8 +144,6 @@ class App:
         match error:
             case Refused():
                 refused = error
-            case AdminError():
-                refused = Refused(error.reason, str(error))
             case Unavailable():
                 refused = Refused(Reason.UNAVAILABLE, str(error))
             case _:
