@@ -335,12 +335,7 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     enqueue = ("delivery", "enqueue", "acme", "apollo", "orders", "--data", data())
     assert "destination_unknown" in outbound(*enqueue).why
     backlog = asyncio.run(backlog_of(access))
-    assert (backlog["pending"], backlog["paused"], backlog["dead_letters"], backlog["failing_destinations"]) == (
-        0,
-        0,
-        0,
-        0,
-    )
+    assert [backlog[name] for name in ("pending", "paused", "dead_letters", "failing_destinations")] == [0] * 4
     assert outbound("verify").code == 0
     assert outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", URL).code == 0
     assert enqueued(outbound, "--data", data())["sequence"] == 5
