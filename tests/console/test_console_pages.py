@@ -171,3 +171,9 @@ def test_an_axis_ends_at_a_round_number():
 
 def test_every_failure_code_is_explained():
     assert rendering.ADVICE_BY_CODE.keys() == {*Code, *EnqueueCode}
+
+
+def test_a_refused_broadcast_keeps_its_form_and_input(site: ConsoleSite, tenant: Tenant):
+    path = tenant.base + "operations/broadcasts.send_broadcast"
+    reply = site.sign_in().post(path, kind="no.such-kind", data='{"note": "typed by hand"}', all_devices="true")
+    assert (reply.status, "not a known kind" in reply.text, "typed by hand" in reply.text) == (422, True, True)

@@ -195,8 +195,8 @@ async def form_page(visit: Visit, name: OperationName) -> Page:
         if not (is_read or is_submitted):
             return Page("form.html", **form)
         result = document_of(await visit.run(operation, request))
-    except AdminError as error:
-        return Page("form.html", error.reason, **form, error=str(error))
+    except Refused as error:
+        return Page("form.html", error.reason, **form, error=error.detail)
 
     view = render(operation.show, arguments | result) if operation.show else _default_view(operation, result)
     failure = operation.failure(arguments | result) if operation.failure else None
