@@ -78,8 +78,12 @@ def test_a_damaged_database_is_repaired(
 
 @pytest.mark.parametrize(
     "damage",
-    [lambda log: scribble(log, log.stat().st_size // 8192), lambda log: scribble(log, 0, bytes(4096))],
-    ids=["within", "header"],
+    [
+        lambda log: scribble(log, log.stat().st_size // 8192),
+        lambda log: scribble(log, 0, bytes(4096)),
+        lambda log: scribble(log, 0, Random(1).randbytes(16_384)),
+    ],
+    ids=["within", "header", "first frames"],
 )
 def test_a_damaged_log_loses_only_what_was_damaged(
     plane: Plane, home: Path, opened: Opened, damage: Callable[[Path], None]
@@ -93,6 +97,16 @@ def test_a_damaged_log_loses_only_what_was_damaged(
     arrived = {event["data"]["uptimeMs"] for event in plane.retained("sensor").values()} - {0}
     assert len(arrived) > 45
     assert plane.cursor("sensor") == (61, 61)
+
+
+def test_garbage_in_the_log_is_not_taken_for_pages(home: Path, monkeypatch: pytest.MonkeyPatch):
+    """Regression: a random page number made the file terabytes long, and the repair read all of it."""
+    monkeypatch.setattr("postseal.device.repair._read_records", lambda _file: [])
+    run_program(home, DIES)
+    scribble(home / "device.db-wal", 0, b"\0\1\1\1" * 4096)
+    with Device(home) as device:
+        assert device.send("heartbeat", beat(61)).sequence == 61
+    assert (home / "damaged-1" / "device.db").stat().st_size < 1 << 20
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 0)])

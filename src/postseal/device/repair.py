@@ -150,33 +150,38 @@ def _move_aside(file: Path, damaged: Path) -> None:
     with suppress(FileNotFoundError):
         wal = Path(f"{damaged}-wal").read_bytes()
         with damaged.open("r+b") as database:
-            for page, content in _committed_pages(wal):
+            for page, content in _committed_pages(wal, damaged.stat().st_size // PAGE):
                 database.seek((page - 1) * PAGE)
                 database.write(content)
 
 
-def _committed_pages(wal: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield intact pages of committed transactions. Checksums chain, so the frame after a bad one is not checked."""
+def _committed_pages(wal: bytes, file_pages: int) -> Iterator[tuple[int, bytes]]:
+    """Yield intact pages of committed transactions.
+
+    Checksums chain, so the frame after a bad one may fail its check. It counts if its page number is plausible.
+    """
     frames = range(WAL_HEADER, len(wal) - FRAME_HEADER - PAGE + 1, FRAME_HEADER + PAGE)
     headers = [struct.unpack_from(">II8s8s", wal, frame) for frame in frames]
-    if not headers:
-        return
     order = ">" if wal[:4] == b"\x37\x7f\x06\x83" else "<"
-    # The salt separates current frames from stale ones that may follow. The salt in the WAL header may be damaged.
-    first_salts = {header[2] for header in headers[:2]} - {bytes(8)}
-    salt = wal[16:24] if wal[16:24] in first_salts else headers[min(1, len(headers) - 1)][2]
+
+    def is_valid(index: int) -> bool:
+        frame, previous = frames[index], headers[index - 1][3] if index else wal[24:32]
+        content = wal[frame : frame + 8] + wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
+        return headers[index][0] > 0 and _checksum(previous, content, order) == headers[index][3]
+
+    # The salt separates current frames from stale ones that may follow. The WAL header may be damaged too.
+    salt = wal[16:24]
+    if follows_damage := not (any(salt) and _checksum(bytes(8), wal[:24].ljust(24), order) == wal[24:32]):
+        salt = next((header[2] for index, header in enumerate(headers) if is_valid(index)), None)
     commits = [index for index, (_, pages, frame_salt, _) in enumerate(headers) if pages and frame_salt == salt]
     last_page = max((headers[index][1] for index in commits), default=0)
-    previous: bytes | None = wal[24:32]
     for index, frame in enumerate(frames[: commits[-1] + 1 if commits else 0]):
-        page, _, frame_salt, checksum = headers[index]
-        content = wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
+        page, _, frame_salt, _ = headers[index]
         is_current = frame_salt == salt and 0 < page <= last_page
-        if is_current and (not previous or _checksum(previous, wal[frame : frame + 8] + content, order) == checksum):
-            yield page, content
-            previous = checksum
-        else:
-            previous = None
+        is_intact = is_current and ((follows_damage and page <= file_pages + len(frames)) or is_valid(index))
+        if is_intact:
+            yield page, wal[frame + FRAME_HEADER : frame + FRAME_HEADER + PAGE]
+        follows_damage = not is_intact
 
 
 def _checksum(previous: bytes, content: bytes, order: str) -> bytes:
