@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from hostile import answer, listening, problem, recording
-from plane import Plane, beat, program, send, set_url
+from plane import Plane, beat, program, run_program, send, set_url
 
 from postseal.device import Command, Device, Event, ReceiveReport, client, http, sync
 from postseal.device.http import Backoff
@@ -217,3 +217,22 @@ def test_immediate_empty_claims_cause_no_busy_loop(device: Device, monkeypatch: 
     with device.connected(print):
         until(lambda: len(claims_s) >= 3)
     assert claims_s[2] - started_s > 0.15
+
+
+LISTS_IMPORTS = """
+import threading
+device, handled = Device(home), threading.Event()
+def on_audit(event, arguments):
+    if event == "import" and threading.current_thread() is not threading.main_thread():
+        print(arguments[0])
+sys.addaudithook(on_audit)
+send(device, 1)
+with device.connected(lambda command: handled.set()):
+    handled.wait(60)
+"""
+
+
+def test_background_threads_import_nothing(plane: Plane, home: Path):
+    """A child that is forked during an import waits for its lock forever, and holds the device's lock meanwhile."""
+    plane.deliver("sensor")
+    assert run_program(home, LISTS_IMPORTS) == ""

@@ -428,6 +428,32 @@ def test_a_forked_child_loses_nothing(plane: Plane, home: Path, opened: Opened, 
     assert plane.numbers("sensor") == [1, 2, 3]
 
 
+FORKS_IN_C = """
+import ctypes
+device, (gone, alive) = Device(home), os.pipe()
+send(device, 1)
+if ctypes.PyDLL(None).fork() == 0:
+    os.close(alive)
+    os.read(gone, 1)
+    try:
+        send(device, 3)
+    except HomeUnusable as error:
+        print(error, flush=True)
+    device.close()
+else:
+    device.close()
+    send(device := Device(home), 2)
+os._exit(0)
+"""
+
+
+def test_a_child_that_was_forked_without_pythons_hooks_gets_an_error(home: Path, opened: Opened):
+    """Regression: it closed the inherited connection, which deleted a newer WAL."""
+    output = run_program(home, FORKS_IN_C)
+    assert [entry.data["uptimeMs"] for entry in opened(home).outbox.entries("pending")] == [1, 2]
+    assert "after the fork" in output
+
+
 DIES_BEFORE_ITS_CHILD = """
 device = Device(home)
 device.sync()

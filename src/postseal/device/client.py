@@ -1,5 +1,6 @@
 """`Device`, the API for applications, with its background threads and its status."""
 
+import codecs
 import logging
 import math
 import os
@@ -22,7 +23,7 @@ from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, Sto
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
-from postseal.device.report import Reporter
+from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
 from postseal.device.store import Store
 from postseal.device.sync import Batcher, Syncer, SyncReport, rejected_condition
@@ -183,6 +184,10 @@ class Device:
 
         Leaving the block waits for the handler, and a few seconds for pending events. Forked children get no threads.
         """
+        # Import now what the threads would import later. A child that is forked during an import deadlocks on it.
+        read_version()
+        for encoding in ("ascii", "idna"):
+            codecs.lookup(encoding)
         background = _Background(self._wakeup)
         background.add(partial(background.send, self._sync, self._syncer.batcher), self._up)
         if handler is not None:

@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPMessage
+from importlib import import_module
 from typing import Final
 
 from nacl.exceptions import CryptoError
@@ -38,6 +39,7 @@ class NatsClient(HttpClient):
             broker.check_url(nats_url)
         except ValueError as error:
             raise DeviceError(f"NATS cannot be used: {error}", "Check POSTSEAL_DEVICE_NATS.") from None
+        import_module("nats.aio.client")  # Not later in a background thread: see `Device.connected`.
         super().__init__(session)
         self._nats_url = nats_url
         self._service_key: bytes | None = None

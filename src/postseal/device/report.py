@@ -70,7 +70,7 @@ class Reporter:
         ]
         spare_bytes = self._store.spare_bytes()
         free_bytes = None if math.isinf(spare_bytes) else _clamp(spare_bytes, MAX_INTEGER)
-        return DeviceReport(_version(), self._instance(), outboxes, rejected, free_bytes)
+        return DeviceReport(read_version(), self._instance(), outboxes, rejected, free_bytes)
 
     def _instance(self) -> str:
         """Identify this boot and this directory. A value that is stored in the home would be copied with it."""
@@ -89,7 +89,8 @@ def _printable(value: object) -> str:
 
 
 @cache
-def _version() -> str:
+def read_version() -> str:
+    """Return this package's version, or `unknown`."""
     from importlib import metadata  # noqa: PLC0415 - a slow import, which `postseal device send` does not need
 
     with suppress(metadata.PackageNotFoundError):  # A bundled application may have no metadata.

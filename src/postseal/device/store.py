@@ -155,7 +155,8 @@ class Store:
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._thread = threading.local()
-        self._is_closed = self._is_inherited = False
+        self._is_closed = False
+        self._pid = os.getpid()  # The only process that may use or close the connection.
         with suppress(Repaired), self.reading():
             pass
 
@@ -177,7 +178,8 @@ class Store:
         """Let threads continue. Each process opens its own connection."""
         if in_child:
             self._lock = threading.RLock()
-            self._is_inherited = self._connection is not None  # The forking thread was inside a transaction.
+            if self._connection is None:  # Otherwise the forking thread was inside a transaction.
+                self._pid = os.getpid()
         else:
             self._lock.release()
 
@@ -296,8 +298,9 @@ class Store:
     def _require_usable(self) -> None:
         if self._is_closed:
             raise HomeUnusable("this Device was closed", "Open a new one.")
-        if self._is_inherited:
-            raise HomeUnusable("this process was forked inside a transaction", "Exit it, and fork at another time.")
+        if self._pid != os.getpid():
+            problem = "this process was forked inside a transaction, or without Python's fork hooks"
+            raise HomeUnusable(problem, "Exit it, and open the Device only after the fork. In uWSGI, set `lazy-apps`.")
 
     def _is_replaced(self) -> bool:
         return (_inode(self._file), _inode(self._wal)) != (self.inode, self._wal_inode)
@@ -347,7 +350,7 @@ class Store:
         return _connect(self._file, "&immutable=1")
 
     def _disconnect(self) -> None:
-        if self._connection is not None and not self._is_inherited:
+        if self._connection is not None and self._pid == os.getpid():
             self._connection.close()
             self._connection = None
 
