@@ -309,3 +309,39 @@ def test_a_failed_project_is_retried_after_a_short_round(
         send(device, 1, project=project)
     with through(device, plane, lambda _: responses.pop() if responses else None, b"GET /v1/projects/apollo"):
         assert device.sync(retry_for_s=600).acknowledged == 2
+
+
+def test_batches_grow_again_on_a_link_with_high_latency(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    """Regression: after one outage, every request carried a single event."""
+    monkeypatch.setattr(sync, "FAST_BATCH_S", 0.0)
+    device.send_all([Event("heartbeat", beat(number)) for number in range(1, 61)])
+    with through(device, plane, lambda _body: answer("502 X", PAGE)), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    with through(device, plane, lambda _body: None) as sizes:
+        device.sync(retry_for_s=0)
+    assert sync.FIRST_BATCH_BYTES // 4 < max(sizes) <= sync.FIRST_BATCH_BYTES
+
+
+@pytest.mark.usefixtures("unordered")
+def test_oversized_settlement_is_split(plane: Plane, device: Device):
+    """Regression: the request only grew, and commands that had succeeded were dead-lettered."""
+    plane.deliver("sensor", 5)
+    with through(device, plane, refusing(300, answer("413 X", PAGE)), b"POST /v1/deliveries/settle"):
+        assert device.receive(lambda _command: None).handled == 5
+    assert plane.states("sensor") == ["delivered"] * 5
+
+
+def test_a_blocked_project_is_reported_while_another_fails(service: Plane, tmp_path: Path, opened: Opened):
+    plane = service.with_tenant("apollo", "zeus")
+    plane.enrol(tmp_path / "home", "sensor", "apollo", "zeus")
+    device = opened(tmp_path / "home")
+    for project in ("apollo", "zeus"):
+        send(device, 1, project=project)
+    plane.revoke_key(device.status().identity.keyid)
+
+    def refuse_zeus(body: bytes) -> bytes | None:
+        return answer("403 X", PAGE) if b"zeus" in unwrap(body).payload else None
+
+    with through(device, plane, refuse_zeus), pytest.raises(Unreachable):
+        device.sync(retry_for_s=0)
+    assert [condition.code for condition in device.status().conditions] == ["key_revoked", "not_the_service"]

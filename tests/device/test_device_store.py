@@ -282,6 +282,19 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
             require_once(plane, device, "sensor", sent)
 
 
+def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    device.send_all([Event("acme.unknown", {"text": "x" * 20_000}), Event("heartbeat", beat(1))])
+    monkeypatch.setattr(device.outbox, "settle", refuse)
+    with pytest.raises(HomeUnusable):
+        device.sync()
+    assert plane.numbers("sensor") == [1]
+
+
 def send_on(device: Device, sent: dict[str, int]) -> None:
     """Send until it fails."""
     while True:

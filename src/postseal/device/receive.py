@@ -270,10 +270,18 @@ class Receiver:
         self._settle(settlements)
 
     def _settle(self, settlements: list[dict[str, object]]) -> None:
-        """Send these settlements and the unconfirmed ones. The service ignores repeats."""
+        """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""
         self._unconfirmed = [*self._unconfirmed, *settlements][-MAX_SETTLEMENTS:]
-        self._post("/v1/deliveries/settle", {"items": self._unconfirmed}).read(Settlements)
-        self._unconfirmed = []
+        count = len(self._unconfirmed)
+        while self._unconfirmed:
+            try:
+                self._post("/v1/deliveries/settle", {"items": self._unconfirmed[:count]}).read(Settlements)
+                del self._unconfirmed[:count]
+            except RequestLost:
+                if count == 1:
+                    raise
+                count = max(1, count // 4)
+                self._claim_size = min(self._claim_size, count)
 
     @contextmanager
     def _handling(self, lease_s: float) -> Generator[None]:

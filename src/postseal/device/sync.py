@@ -220,7 +220,8 @@ class Batcher:
     def on_delivered(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float) -> None:
         """Grow the batch size, and pause the suspects: the network works for other events."""
         self.has_delivered = True
-        if elapsed_s < FAST_BATCH_S and size_bytes > self._max_bytes // 2:  # A small batch proves nothing.
+        may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
+        if may_grow and size_bytes > self._max_bytes // 2:  # A small batch proves nothing.
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
             self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
         for event in events:
@@ -303,17 +304,23 @@ class Syncer:
     def _sync_locked(
         self, report: SyncReport, unfinished: list[str], retry_for_s: float, stop: threading.Event
     ) -> None:
-        conditions = self._home.conditions
         self.batcher.is_partial = False  # The sync may fail before its first round.
         try:
-            with conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
+            with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
                     self._send_with_retries(report, unfinished, retry_for_s, stop)
         except (OutboxFull, HomeUnusable):
             with suppress(DeviceError):  # The disk is the problem to report.
                 self._send_unrecorded(stop)
             raise
+        except Unreachable:
+            self._report_streams(report)  # One project's failure must not hide that another is blocked.
+            raise
         self._unrecorded.clear()
+        self._report_streams(report)
+
+    def _report_streams(self, report: SyncReport) -> None:
+        conditions = self._home.conditions
         if report.settled and not self._outbox.is_full():
             conditions.clear("outbox")  # The database is writable and has room.
         report.pending, report.blocked = 0, {}
@@ -490,8 +497,8 @@ class Syncer:
                 if not (events := self.batcher.next(stream.project, self._unrecorded.get(stream.project, 0))):
                     break
                 if result := self._post(events):
-                    verdicts, _ = result
-                    if any(each.retryable for each in verdicts) or not any(each.outcome for each in verdicts):
+                    verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+                    if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
                         break
                     self._unrecorded[stream.project] = events[-1].sequence
 
