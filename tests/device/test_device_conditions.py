@@ -82,6 +82,24 @@ def test_next_success_clears_the_condition_of_an_exited_process(plane: Plane, de
     assert problems(device) == {}
 
 
+@pytest.mark.parametrize(("subject", "code"), [("sending", "unreachable"), ("receiving", "not_the_service")])
+def test_a_job_does_not_hide_the_failure_of_another(home: Path, device: Device, subject: str, code: str):
+    """A timer runs `sync` and `receive` in turn, and a proxy refuses only one of them."""
+    run_program(home, f"Device(home)._home.conditions.report({subject!r}, {code!r}, 'refused')")
+    other_job = device.sync if subject == "receiving" else lambda: device.receive(print)
+    other_job()
+    assert problems(device) == {subject: code}
+    os.utime(home / f"condition.{subject}", (0, 0))
+    other_job()
+    assert problems(device) == {}
+
+
+@pytest.mark.parametrize("content", [b"", bytes(150)], ids=["empty", "zeros"])
+def test_a_condition_that_a_power_cut_erased_is_ignored(home: Path, device: Device, content: bytes):
+    (home / "condition.sending").write_bytes(content)
+    assert problems(device) == {}
+
+
 @pytest.mark.usefixtures("unordered")
 def test_failing_handler_is_a_condition_until_it_succeeds(plane: Plane, device: Device):
     """Otherwise its deliveries would be dead-lettered silently."""
@@ -151,7 +169,7 @@ def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
 
 
 def test_a_full_disk_is_a_condition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """An empty file needs no block."""
+    """A sparse file needs no block."""
     write = Path.write_bytes
 
     def full(file: Path, content: bytes) -> int:
@@ -292,7 +310,7 @@ def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device):
 
 
 def test_full_disk_of_an_ended_receiver_leaves_the_status(home: Path, device: Device):
-    (home / "condition.receiving").touch()
+    (home / "condition.receiving").write_bytes(home_module.DISK_FULL_MARK)
     device.sync()
     assert problems(device) == {}
 

@@ -257,6 +257,15 @@ def test_recovery_is_refused(plane: Plane, device: Device, blocker: str):
     assert recoveries(plane) == 1
 
 
+def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(plane: Plane, device: Device):
+    expire(plane)
+    device._store.write("UPDATE device SET credential_expires_ms = 1")
+    plane.operate(set_recovery, NewRecovery(364))
+    with pytest.raises(NotEnrolled, match=r"credential has expired.* Ask an operator for a code"):
+        device.sync()
+    assert [each.code for each in device.status().conditions if each.subject == "sending"] == ["credential_refused"]
+
+
 def test_a_recovery_cannot_be_forged_altered_or_replayed(plane: Plane, device: Device):
     def request(key: SigningKey) -> dict[str, str]:
         token = generate_credential()

@@ -23,6 +23,10 @@ LOCK_TIMEOUT_S: Final = 30.0
 STUCK_S: Final = 300.0  # A process that holds a lock for longer either hangs or has a large backlog.
 # A successful request does not disprove these conditions, because it may not have used the key.
 KEY_CODES: Final = ("key_unknown", "key_revoked", "key_retired", "claim_repeated")
+# A successful sync disproves these causes of a failure to receive.
+SHARED_CODES: Final = ("unreachable", "proxy_failed", "credential_refused", "disk_full")
+ABANDONED_S: Final = 86_400.0  # Until then, a timer may run the failed job again.
+DISK_FULL_MARK: Final = b"\0"  # As a sparse file, it needs no block.
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 OWNER_ADVICE: Final = "Run this as the owner of the device's home, who must own all files in it: `chown -R`."
 DISK_ADVICE: Final = {
@@ -187,7 +191,7 @@ class Condition(msgspec.Struct, frozen=True):
 class Conditions:
     """The conditions that all processes of a device share, at most one per subject.
 
-    Each condition is a file, because the database may be the problem. An empty file means that the disk is full.
+    Each condition is a file, because the database may be the problem. On a full disk it holds only DISK_FULL_MARK.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -214,15 +218,16 @@ class Conditions:
             if error.errno in NO_SPACE:
                 with suppress(OSError):
                     file.write_bytes(b"")
+                    os.truncate(file, len(DISK_FULL_MARK))
 
     def get(self, subject: str) -> Condition | None:
         """Return the subject's condition, if it has one."""
         try:
-            if raw := self._file(subject).read_bytes():
+            if (raw := self._file(subject).read_bytes()) != DISK_FULL_MARK:
                 return msgspec.json.decode(raw, type=Condition)
-        except FileNotFoundError:
+        except (FileNotFoundError, ValueError):  # After a power cut, the next attempt reports the condition again.
             return None
-        except (OSError, ValueError):
+        except OSError:
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         return Condition(subject, "disk_full", f"The disk under {self._folder} is full", DISK_ADVICE[errno.ENOSPC])
 
@@ -266,10 +271,12 @@ class Conditions:
         if not stop.is_set():
             self.clear(subject)
             for other in ("sending", "receiving"):
-                # The service is reachable, and a process that has exited cannot clear its own condition.
+                # A process that has exited cannot clear its own condition.
                 stale = self.get(other)  # A full disk leaves no process id.
                 if stale and stale.code not in KEY_CODES and not (stale.pid and system.is_running(stale.pid)):
-                    self.clear(other)
+                    if other == "receiving" and stale.code in SHARED_CODES:
+                        self.clear(other)
+                    self.expire(other, ABANDONED_S)
 
     def _log_once(self, subject: str, line: str) -> None:
         if self._logged.get(subject) != line:

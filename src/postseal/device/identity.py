@@ -208,7 +208,7 @@ class StoredSession(Session):
         self._store.write(swap, refused)
 
     def recover_credential(self, http: HttpClient) -> None:
-        """Replace an expired credential, if the service accepts the key. Raises Unreachable.
+        """Replace an expired credential, if the service accepts the key. Raises Unreachable and NotEnrolled.
 
         The caller may hold the `renewing` lock, so none is taken. Concurrent calls ask for the same credential.
         """
@@ -218,6 +218,9 @@ class StoredSession(Session):
             with suppress(KeyUnusable):
                 if self._recover(http, identity, self._keys.find(keyid)):
                     return
+        if (identity.contact_ms or 0) >= identity.credential_expires_ms:
+            problem = "this device's credential has expired, and it cannot get a new one with its key"
+            raise NotEnrolled(problem, NEW_CODE, code="credential_refused")
 
     def _recover(self, http: HttpClient, identity: Identity, key: SigningKey) -> bool:
         for _ in range(2):
