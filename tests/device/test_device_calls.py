@@ -242,7 +242,7 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
             monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
             with pytest.raises(Unreachable, match=r"proxy 127.0.0.1 cannot be used: .* \(status 407\)"):
                 client.get("/")
-            for wrong in ("http://127.0.0.1:abc", "http://", "http://127.0.0.1:0"):
+            for wrong in ("http://127.0.0.1:abc", "http://", "http://127.0.0.1:0", "socks5://127.0.0.1:1"):
                 monkeypatch.setenv("https_proxy", wrong)
                 with pytest.raises(Unreachable, match="HTTPS_PROXY is not a proxy URL"):
                     client.get("/")
@@ -250,3 +250,13 @@ def test_proxy_sees_no_secrets_and_its_refusal_is_reported(tmp_path: Path, monke
             assert client.get("/").read(dict[str, int]) == {}
     assert len(requests) == 2
     assert SECRET.encode() not in b"".join(requests)
+
+
+def test_proxy_gets_an_ipv6_address_in_brackets(monkeypatch: pytest.MonkeyPatch):
+    requests = list[bytes]()
+    monkeypatch.setenv("no_proxy", "other.example")
+    with listening(recording(requests, answer("403 X"))) as proxy:
+        monkeypatch.setenv("https_proxy", f"127.0.0.1:{proxy}")
+        with closing(HttpClient(Session("https://[2001:db8::1]"))) as client, pytest.raises(Unreachable):
+            client.get("/")
+    assert requests[0].startswith(b"CONNECT [2001:db8::1]:443 ")

@@ -330,7 +330,8 @@ class HttpClient:
         host, is_https = target.hostname or "", target.scheme == "https"
         port = target.port or (http.client.HTTPS_PORT if is_https else http.client.HTTP_PORT)
         proxy = _proxy_for(host) if is_https else None
-        sock = self._open_tunnel(proxy, f"{host}:{port}") if proxy else self._open_socket(host, port)
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        sock = self._open_tunnel(proxy, address) if proxy else self._open_socket(host, port)
         if is_https:
             context = ssl.create_default_context()
             with self._deadline(CONNECT_TIMEOUT_S):
@@ -398,7 +399,7 @@ def _proxy_for(host: str) -> SplitResult | None:
         return None
     with suppress(ValueError):
         proxy = urlsplit(setting if "//" in setting else f"//{setting}")
-        if proxy.hostname and proxy.port != 0:
+        if proxy.hostname and proxy.port != 0 and not proxy.scheme.startswith("socks"):
             return proxy
     raise _proxy_error("HTTPS_PROXY is not a proxy URL such as http://proxy.example:3128")
 
