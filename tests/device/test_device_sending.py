@@ -73,7 +73,7 @@ def test_repeated_idempotency_key_returns_the_original_event_or_conflicts(plane:
     assert len(plane.retained("sensor")) == 1
 
 
-INVALID: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+INVALID: list[tuple[str, Any, dict[str, Any]]] = [
     ("heartbeat", {}, {}),
     ("heartbeat", beat(1) | {"more": 1}, {}),
     ("heartbeat", beat(1) | {"uptimeMs": 1.5}, {}),
@@ -85,6 +85,9 @@ INVALID: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("heartbeat", beat(1), {"project": "zeus"}),
     ("acknowledgement", {"ackEventId": BOOT_ID, "verdict": "\ud800"}, {}),
     ("unheard-of", {}, {}),
+    (OWN_KIND, {"kind": "pump"}, {}),
+    (OWN_KIND, None, {}),
+    (OWN_KIND, [1], {"idempotency_key": "order-1"}),
     (OWN_KIND, {"jobs": [{"log": None}]}, {}),
     (OWN_KIND, {"text": "x" * 262_144}, {}),
     (OWN_KIND, {"deep": nested(100_000)}, {}),
@@ -98,6 +101,10 @@ def test_invalid_event_is_refused_locally_and_uses_no_sequence(device: Device):
         assert "`str`" not in str(caught.value)
         assert "regex" not in str(caught.value)
     assert device.send("heartbeat", beat(1)).sequence == 1
+
+
+def test_events_from_a_generator_are_stored(device: Device):
+    assert len(device.send_all(Event("heartbeat", beat(number)) for number in (1, 2))) == 2
 
 
 def test_a_bad_event_blocks_no_other(plane: Plane, device: Device):

@@ -6,7 +6,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, fields
 from functools import partial
@@ -115,11 +115,11 @@ class Device:
         """
         return self.send_all([Event(kind, data, idempotency_key, project)])[0]
 
-    def send_all(self, events: Sequence[Event]) -> list[Sent]:
+    def send_all(self, events: Iterable[Event]) -> list[Sent]:
         """Store several events atomically. This is much faster than calling `send` for each, and has its errors."""
         conditions = self._home.conditions
         try:
-            sent = self.outbox.add(events)
+            sent = self.outbox.add(list(events))
         except (HomeUnusable, OutboxFull) as error:
             conditions.report("outbox", error.code, f"events are not stored: {error.problem}", error.advice)
             raise

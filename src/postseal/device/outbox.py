@@ -397,6 +397,10 @@ class _Writer:
             raise EventInvalid(f"specify one of this device's projects: {', '.join(counts) or 'it has none'}")
         if (key := event.idempotency_key) is not None and not IDEMPOTENCY_KEY.fullmatch(str(key)):
             raise EventInvalid(f"idempotency_key must have {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
+        if not isinstance(cast("object", event.data), Mapping):
+            raise EventInvalid(f"an event's data must be a dict, not {type(event.data).__name__}")
+        if event.data.get("kind", event.kind) != event.kind:
+            raise EventInvalid("the member `kind` is reserved for the event's kind: rename it in the data")
         if duplicate := self._find_duplicate(project, event):
             return duplicate
         if counts[project] >= max_pending:
