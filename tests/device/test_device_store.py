@@ -288,7 +288,7 @@ def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
     def refuse(*_: object) -> None:
         raise HomeUnusable("the disk is read-only")
 
-    device.send_all([Event("acme.unknown", {"text": "x" * 20_000}), Event("heartbeat", beat(1))])
+    device.send_all([Event("acme.unknown", {"text": "x" * 60_000}), Event("heartbeat", beat(1))])
     monkeypatch.setattr(device.outbox, "settle", refuse)
     with pytest.raises(HomeUnusable):
         device.sync()
