@@ -3,7 +3,9 @@
 import asyncio
 import gc
 import logging
+import os
 import resource
+import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
@@ -216,12 +218,29 @@ async def test_waiting_for_a_connection_share_times_out(database: Database, monk
     assert gate.inside == 1
 
 
-async def test_invented_credentials_do_not_delay_a_valid_one(access: Access) -> None:
+async def test_invented_credentials_do_not_delay_a_valid_one(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.registry.authentication.SLOW_QUERY_S", 60)
     credentials = [*(generate_credential() for _ in range(500)), enrol(access).token]
     async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         verifier = TokenVerifier(ingest)
         *invented, valid = await asyncio.gather(*(verifier.verify(each.reveal()) for each in credentials))
         assert (any(invented), bool(valid), ingest._pool.get_stats()["requests_num"]) == (False, True, 1)
+
+
+async def test_a_frozen_connection_does_not_stop_the_lookup_of_credentials(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postseal.registry.authentication.SLOW_QUERY_S", 0.05)
+    credential = enrol(access).token.reveal()
+    async with Database(access.of(Part.INGEST), prepare=True) as ingest:
+        await ingest._pool.wait()
+        [frozen] = [each.info.backend_pid for each in ingest._pool._pool]
+        os.kill(frozen, signal.SIGSTOP)
+        try:
+            assert await TokenVerifier(ingest).verify(credential)
+        finally:
+            os.kill(frozen, signal.SIGCONT)
+        await until_async(lambda: ingest.stats().idle == ingest.stats().connections)
 
 
 @pytest.mark.parametrize("after_steps", range(6))

@@ -38,6 +38,8 @@ PEER_WAIT_S = 3.0
 REFUSED_WAIT_S = 0.5
 """A shorter wait for a recently refused credential, so that its retries leave permits for the peer's other devices."""
 REFUSED_TTL_S = 600.0
+SLOW_QUERY_S = 0.5
+"""A lookup of credentials that takes this long is repeated on another connection, because its own may be frozen."""
 CALLS = Rate(per_s=2000, burst=20_000)
 """Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
 CALL_PERMITS = 5
@@ -92,7 +94,8 @@ class TokenVerifier:
     """The default `CredentialVerifier`, which looks credentials up in PostgreSQL.
 
     One query runs at a time, for all credentials that arrived during the previous query. Any number of invented
-    credentials therefore uses one connection, and delays a valid credential by one query.
+    credentials therefore uses one connection, and delays a valid credential by one query. Every caller depends on
+    that query, so a slow one is repeated, and the first result counts.
     """
 
     def __init__(self, database: Database) -> None:
@@ -129,9 +132,15 @@ class TokenVerifier:
             cursor = await connection.execute(FIND_CREDENTIALS, {"ids": arrays.uuids([each.bytes for each in wanted])})
             return {row[0]: row for row in await cursor.fetchall()}
 
+        queries: list[asyncio.Task[_Rows]] = []
         try:
             async with self._querying:
-                return await self._database.transact(find_credentials, tenant=None)
+                while True:  # Each query has a deadline. It is not cancelled, which would cost a healthy connection.
+                    queries.append(asyncio.create_task(self._database.transact(find_credentials, tenant=None)))
+                    queries[-1].add_done_callback(_retrieve_error)
+                    done, _ = await asyncio.wait(queries, timeout=SLOW_QUERY_S, return_when=asyncio.FIRST_COMPLETED)
+                    if done:
+                        return done.pop().result()
         finally:
             self._stop_collecting(wanted)
 
