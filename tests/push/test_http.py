@@ -2,11 +2,13 @@
 
 import asyncio
 import errno
+import gc
 import logging
 import socket
 import ssl
 import time
 from email.utils import formatdate
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -30,7 +32,8 @@ from standardwebhooks import Webhook
 from structlog.testing import capture_logs
 
 from postseal.delivery.push import http
-from postseal.delivery.push.http import MAX_RETRY_AFTER_S, classify_error
+from postseal.delivery.push.connections import _ResponseReader
+from postseal.delivery.push.http import MAX_RETRY_AFTER_S, PushRequest, classify_error
 from postseal.delivery.push.secrets import Verifier, for_receiver
 from postseal.rules.delivery import AttemptResult, Code
 
@@ -171,6 +174,50 @@ async def test_interim_responses_are_skipped_and_heads_are_bounded():
     assert await attempt(hint * 2 + response(429)) == AttemptResult(Code.RATE_LIMITED, status=429)
     for head in (hint * 1000, response(200, "X: " + "a" * 65_536), b"HTTP/1.1 200 OK\r\nX: " + b"a" * 65_536):
         assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
+
+
+async def test_a_response_of_many_tiny_parts_is_not_parsed_to_its_end():
+    """Hundreds of such responses at once blocked the event loop for seconds."""
+    assert (await attempt(response(200, *["a: b"] * 200))).delivered
+    for head in (b"HTTP/1.1 100 \r\n\r\n" * 300 + NO_CONTENT, response(200, *["a: b"] * 300)):
+        assert await attempt(head) == AttemptResult(Code.ANSWER_TOO_LARGE)
+    chunks = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 300 + b"0\r\n\r\n"
+    async with receiving(chunks) as receiver, local_sender() as sender:
+        assert (await sender.send(to(receiver.url))).delivered
+        assert not sender._pool._idle
+
+
+@pytest.mark.parametrize(
+    "script",
+    [b"junk", close_after(b""), close_after(b"HTTP/1.1 2"), response(200, *["a: b"] * 300), NO_CONTENT * 2, hang, b""],
+    ids=["junk", "closed", "cut", "large", "twice", "silent", "refused"],
+)
+async def test_a_failed_push_leaves_nothing_for_the_garbage_collector(script: Script):
+    """The service rarely collects garbage, so reference cycles kept the bodies of thousands of failed pushes."""
+    async with receiving(script) as receiver, local_sender(timeout_s=0.2 if script is hang else 30) as sender:
+        gc.collect(0)
+        gc.disable()
+        try:
+            await sender.send(to(receiver.url if script else "http://127.0.0.1:1/"))
+            await asyncio.sleep(0)
+            assert not [each for each in gc.get_objects(0) if isinstance(each, PushRequest | _ResponseReader)]
+        finally:
+            gc.enable()
+
+
+async def test_a_tenant_opens_one_connection_in_each_pass_of_the_loop(monkeypatch: pytest.MonkeyPatch):
+    """Receivers that close each connection filled every pass with hundreds of TLS handshakes."""
+    order: list[str] = []
+
+    async def refuse(*_: object) -> None:
+        order.append("connect")
+        asyncio.get_running_loop().call_soon(order.append, "other work")
+        raise ConnectionRefusedError
+
+    async with local_sender() as sender:
+        monkeypatch.setattr(sender._pool, "connect", refuse)
+        await asyncio.gather(*(sender.send(to("https://127.0.0.1/")) for _ in range(5)))
+    assert all(pair != ("connect", "connect") for pair in pairwise(order))
 
 
 async def test_hanging_or_dripping_receiver_times_out():

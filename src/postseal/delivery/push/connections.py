@@ -22,6 +22,8 @@ from postseal.errors import StartupError
 
 MAX_HEAD_BYTES = 32_768
 MAX_BODY_BYTES = 65_536
+MAX_PARTS = 256
+"""Headers, interim responses and chunks of one response. Each costs event loop time, however small it is."""
 MAX_DRAINING = 64
 DRAIN_TIMEOUT_S = 1.0
 IDLE_TIMEOUT_S = 15.0
@@ -33,7 +35,7 @@ PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egre
 
 
 class ResponseTooLarge(OSError):
-    """The response head exceeds MAX_HEAD_BYTES."""
+    """The response head exceeds MAX_HEAD_BYTES or MAX_PARTS."""
 
 
 class NoResponse(OSError):
@@ -99,12 +101,12 @@ class Connection(asyncio.Protocol):
         finally:
             if reader.head.cancelled():  # Once the head has arrived, the next request may own the connection.
                 self.close()
+            del reader  # Its exception would form a reference cycle with this frame, and keep the request.
 
     def close(self, error: Exception | None = None) -> None:
         """Abort the connection and fail the request in progress."""
-        if self._reader and not self._reader.head.done():
-            incomplete = error or OSError("The response is incomplete.")
-            self._reader.head.set_exception(incomplete if self._reader.size else NoResponse())
+        if self._reader:
+            self._reader.end(error)
         self._reader = None
         if hasattr(self, "transport"):  # Connecting may have failed.
             self.transport.abort()
@@ -127,6 +129,7 @@ class Connection(asyncio.Protocol):
         try:
             reader.feed(data)
         except OSError as error:
+            error.__traceback__ = error.__context__ = None  # Their frames have the reader and the data.
             self.close(error)
             return
         if not reader.head.done():
@@ -148,7 +151,7 @@ class _ResponseReader:
 
     def __init__(self) -> None:
         self.head: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        self.size = self._header_size = 0
+        self.size = self._header_size = self._parts = 0
         self.is_complete = self.keep_alive = False
         self._headers: dict[str, str] = {}
         self._parser = httptools.HttpResponseParser(self)
@@ -158,19 +161,33 @@ class _ResponseReader:
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            if self._header_size <= MAX_HEAD_BYTES:
+            if self._header_size <= MAX_HEAD_BYTES and self._parts <= MAX_PARTS:
                 raise OSError("The response is not valid HTTP.") from None
             raise ResponseTooLarge from None
         if self.size > MAX_HEAD_BYTES + (MAX_BODY_BYTES if self.head.done() else 0):
             raise ResponseTooLarge
         if self.is_complete:
-            del self._parser  # Breaks a reference cycle: the service rarely runs the garbage collector.
+            self.end()
+
+    def end(self, error: Exception | None = None) -> None:
+        vars(self).pop("_parser", None)  # Breaks a reference cycle: the service rarely runs the garbage collector.
+        if not self.head.done():
+            self.head.set_exception((error or OSError("The response is incomplete.")) if self.size else NoResponse())
 
     def on_message_begin(self) -> None:
         if self.is_complete:
             raise OSError("The receiver sent a second response.")
+        self._count_part()
+
+    def _count_part(self) -> None:
+        self._parts += 1
+        if self._parts > MAX_PARTS:
+            raise ResponseTooLarge
+
+    on_chunk_header = _count_part
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        self._count_part()
         self._header_size += len(name) + len(value)
         if self._header_size > MAX_HEAD_BYTES:
             raise ResponseTooLarge

@@ -30,7 +30,7 @@ from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, 
 from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
 from postseal.delivery.push.secrets import TOLERANCE_S, Secret, sign
 from postseal.errors import StartupError
-from postseal.limits import Cache
+from postseal.limits import Cache, wait_in_line
 from postseal.logs import cause_of
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
@@ -134,7 +134,7 @@ class HttpSender:
         proxy = self._pool.proxy
         connected = sent = False
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(self._timeout_s) as limit:
                 if proxy and (not self._proxy_resolves or addresses.is_address(origin.host)):
                     origin = origin._replace(address=(await self._resolve(request, origin))[0])
                 if connection := self._pool.take_idle(origin):
@@ -143,6 +143,7 @@ class HttpSender:
                         return await self._post(connection, request, host, path)
                     except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
                         connected = False
+                await _wait_to_connect(request.tenant, limit)
                 if proxy:
                     connection = await self._pool.connect_by_proxy(origin, proxy)
                 else:
@@ -155,7 +156,9 @@ class HttpSender:
             if isinstance(error, socket.gaierror) and proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            return classify_error(error, request.tenant, connected=connected, sent=sent)
+            result = classify_error(error, request.tenant, connected=connected, sent=sent)
+            error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
+            return result
 
     async def _resolve(self, request: PushRequest, origin: Origin) -> list[str]:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
@@ -185,6 +188,15 @@ class HttpSender:
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
             _log.warning("receivers_clock_differs", receiver=receiver, advice=result.advice)
         return result
+
+
+async def _wait_to_connect(tenant: str, limit: asyncio.Timeout) -> None:
+    """Spread a tenant's TLS handshakes over the passes of the event loop. The wait does not count against `limit`."""
+    now = asyncio.get_running_loop().time
+    remaining_s = (limit.when() or 0.0) - now()
+    limit.reschedule(None)
+    await wait_in_line(tenant)
+    limit.reschedule(now() + remaining_s)
 
 
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
