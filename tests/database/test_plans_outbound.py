@@ -19,7 +19,7 @@ from postseal.delivery.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAG
 from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
-from postseal.delivery.pending import SEND_NOW
+from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
 from postseal.delivery.queue import CLAIM, EXPIRE_REPLACED, FIND_REPLACEABLE, READ_FENCES, RENEW, SETTLE
 from postseal.delivery.relay import DROP_INTENTS, REFUSE_INTENTS, TAKE_INTENT, TAKE_INTENTS, TENANTS_WITH_INTENTS
 from postseal.delivery.schedule import FIND_DUE
@@ -185,7 +185,9 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ),
     ("delete expired", DELETE_EXPIRED, [EXPIRED, ("holds_pkey", {"tenant"}), PAYLOAD]),
     ("send now", SEND_NOW, [QUEUE, QUEUE]),
-    ("cancel all", CANCEL_ALL, [QUEUE, QUEUE, HEALTH]),
+    ("cancel all", CANCEL_ALL, [QUEUE, QUEUE, HEALTH, HEALTH]),
+    ("cancel listed", CANCEL_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
+    ("expire listed", EXPIRE_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("dismiss one", DISMISS_ONE, [ID, SETTLEMENT, SETTLEMENT, SETTLEMENT]),
     ("dismiss", DISMISS_SOME[False], [DEAD, SETTLEMENT, SETTLEMENT]),
     ("dismiss of one", DISMISS_SOME[True], [NAME, DEAD_OF_ONE, SETTLEMENT, SETTLEMENT]),
@@ -252,6 +254,8 @@ def test_locks_are_taken_in_order(database: Access):
         (SETTLE, ["stream", "sequence"]),
         (SETTLE, ["stream"]),
         (RENEW, ["stream", "sequence"]),
+        (CANCEL_LISTED, ["stream", "sequence"]),
+        (CANCEL_LISTED, ["stream"]),
         (CLAIM["push"], ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
         (DISMISS_ONE, ["stream", "sequence"]),

@@ -161,24 +161,34 @@ async def cancel(access: Access, outbox: Outbox, broadcast: str) -> tuple[int, d
 async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
     outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)
-    unsigned = [new_destination(access, name, mode="pull") for name in "de"]
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 2)
+    unsigned = [new_destination(access, name, mode="pull") for name in "def"]
     await send(outbox, "before")
     mistake = await send(outbox, "mistake")
     for device in devices:
         await enqueued(outbox, delivery_request(device.name, idempotency_key="after"))
     devices[0].end(2, "delivered")
 
-    states = {"delivered": 1, "cancelled": 2, "refused": 2}
-    assert await cancel(access, outbox, mistake.broadcast) == (4, states)
+    states = {"delivered": 1, "cancelled": 2, "refused": 3}
+    assert await cancel(access, outbox, mistake.broadcast) == (5, states)
     assert await cancel(access, outbox, mistake.broadcast) == (0, states)
     await drain(outbox)
-    assert [keys(device) for device in unsigned] == [["before"]] * 2
+    assert [keys(device) for device in unsigned] == [["before"]] * 3
     with as_owner(access) as owner:
         queued = owner.execute("SELECT idempotency_key FROM queue JOIN deliveries USING (tenant, stream, sequence)")
-        assert Counter(key for (key,) in queued) == {"before": 5, "after": 3}
+        assert Counter(key for (key,) in queued) == {"before": 6, "after": 3}
         audited = owner.execute("SELECT detail FROM audit_events WHERE action = 'broadcast.cancel'")
-        assert sum(detail["devices"] for (detail,) in audited) == 4
+        assert sum(detail["devices"] for (detail,) in audited) == 5
+
+
+@pytest.mark.usefixtures("devices")
+async def test_one_statement_cancels_the_commands_of_many_devices(outbox: Outbox, access: Access):
+    mistake = await send(outbox, "mistake")
+    await drain(outbox)
+    assert await cancel(access, outbox, mistake.broadcast) == (3, {"cancelled": 3})
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT DISTINCT xmin::text, cmin::text FROM settlements").rowcount == 1
+        assert owner.execute("SELECT sum(settled) FROM destination_health").fetchall() == [(3,)]
 
 
 async def test_cancelling_waits_for_a_transaction_that_is_signing(

@@ -209,6 +209,20 @@ async def test_expiry_frees_room_without_a_claim(access: Access, database: Datab
     assert sql(access, "SELECT settled FROM destination_health") == [(600,), (600,)]
 
 
+async def test_one_transaction_expires_the_deliveries_of_many_destinations(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """With a transaction for each device, an expired broadcast delayed the expiry of all tenants by minutes."""
+    monkeypatch.setattr(worker, "EXPIRE_EVERY_S", 0.05)
+    for name in "abc":
+        fill(access, make_destination(access, name, mode="pull"), 1)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE queue SET expires_at = now()")
+    async with make_worker(database, at_once()):
+        await until_async(lambda: stages(access) == {"expired": 3})
+    assert len(sql(access, "SELECT DISTINCT xmin::text FROM settlements")) == 1
+
+
 async def test_claims_are_bounded_in_bytes_and_the_rest_is_not_delayed(
     access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
 ):

@@ -103,7 +103,7 @@ async def record_results(connection: Connection, tenant: str, targets: Sequence[
 LOCK_TARGETS: LiteralString = """
 SELECT d.stream
 FROM (
-    SELECT tenant, stream FROM broadcast_queue WHERE tenant = %(tenant)s AND number = %(number)s
+    SELECT tenant, stream FROM broadcast_queue WHERE tenant = %(tenant)s AND stream > %(after)s AND number = %(number)s
     ORDER BY stream LIMIT %(limit)s
 ) AS q
 CROSS JOIN LATERAL (
@@ -116,18 +116,18 @@ SELECT stream FROM broadcast_queue WHERE tenant = %(tenant)s AND stream = ANY (%
 """
 
 
-async def cancel_some(connection: Connection, tenant: str, number: int) -> int | None:
-    """Cancel up to MAX_DESTINATIONS unsigned commands of a broadcast, and return how many. None: no more are left."""
+async def cancel_some(connection: Connection, tenant: str, number: int, after: int) -> tuple[int, int | None]:
+    """Cancel unsigned commands beyond the stream `after`. Returns their number, and the next `after` or None."""
     await connection.execute(f"SELECT {SET_PLANS}")
-    values = {"tenant": tenant, "number": number, "limit": MAX_DESTINATIONS}
+    values = {"tenant": tenant, "number": number, "after": after, "limit": MAX_TARGETS}
     locked = [stream async for (stream,) in await connection.execute(LOCK_TARGETS, values)]
     if not locked:
-        return None
+        return 0, None
     # Read the targets again, because another transaction may have signed them while this one waited for the locks.
     waiting = await connection.execute(STILL_WAITING, values | {"streams": arrays.int8s(locked)})
     targets = [Target(stream, number, code=State.CANCELLED) async for (stream,) in waiting]
     await record_results(connection, tenant, targets)
-    return len(targets)
+    return len(targets), max(locked)
 
 
 FINISH: LiteralString = """

@@ -302,35 +302,33 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
     tenant, project, account = operator.tenant, request.project, operator.account
     number, *_ = await operator.transact(lambda step: _find(step.connection, tenant, project, request.broadcast))
 
-    async def audit(connection: Connection, count: int | None) -> None:
+    async def audit(connection: Connection, count: int) -> None:
         if count:
             detail = {"broadcast": request.broadcast, "devices": count}
             await record_event(
                 connection, tenant=tenant, project=project, account=account, action="broadcast.cancel", detail=detail
             )
 
-    async def cancel_unsigned(connection: Connection) -> int | None:
-        count = await broadcast_queue.cancel_some(connection, tenant, number)
+    result = CancelledDeliveries(0, 0)
+
+    async def cancel_unsigned(connection: Connection, after: int) -> int | None:
+        count, last = await broadcast_queue.cancel_some(connection, tenant, number, after)
         await audit(connection, count)
-        return count
-
-    async def cancel_signed(connection: Connection, after: int) -> dict[int, pending.Step]:
-        values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_DESTINATIONS}
-        queued = await (await pending.execute_indexed(connection, LIST_QUEUED, values)).fetchall()
-        steps = {
-            stream: await pending.cancel(connection, tenant, stream, after=sequence - 1, through=sequence)
-            for stream, sequence in queued
-        }
-        await audit(connection, sum(step.changed for step in steps.values()))
-        return steps
-
-    # Cancel the unsigned commands first. Otherwise the relay could sign one that the second loop has already passed.
-    result, delivery_database = CancelledDeliveries(0, 0), operator_outbox(operator).database
-    while (count := await delivery_database.transact(cancel_unsigned, tenant=tenant)) is not None:
         result.cancelled += count
-    after = 0
-    while steps := await operator.database.transact(partial(cancel_signed, after=after), tenant=tenant):
-        result.cancelled += sum(step.changed for step in steps.values())
-        result.in_flight += sum(step.in_flight for step in steps.values())
-        after = max(steps)
+        return last
+
+    async def cancel_signed(connection: Connection, after: int) -> int | None:
+        values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
+        queued = await (await pending.execute_indexed(connection, LIST_QUEUED, values)).fetchall()
+        step = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, queued)
+        await audit(connection, step.changed)
+        result.cancelled += step.changed
+        result.in_flight += step.in_flight
+        return queued[-1][0] if queued else None
+
+    # Cancel the unsigned commands first. Otherwise the relay could sign one that the second pass has already left.
+    for database, cancel in ((operator_outbox(operator).database, cancel_unsigned), (operator.database, cancel_signed)):
+        after = 0
+        while after is not None:
+            after = await database.transact(partial(cancel, after=after), tenant=tenant)
     return result

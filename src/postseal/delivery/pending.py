@@ -4,7 +4,7 @@ A bulk operation handles each destination in batches of at most 1,000 deliveries
 for long, and an interrupted operation can be repeated. See `queue` for the lock order and the BETWEEN joins.
 """
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, LiteralString
@@ -12,6 +12,7 @@ from typing import Annotated, Any, LiteralString
 from msgspec import Meta, Struct
 from psycopg import AsyncCursor
 
+from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, Table, doc, operation
@@ -273,10 +274,14 @@ _END: LiteralString = """{found}, ended AS (
     SELECT tenant, stream, sequence, CASE WHEN expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END,
            attempt, attempt_limit
     FROM found
+), health AS MATERIALIZED (
+    SELECT h.tenant, h.stream, f.number
+    FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
+    JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
     UPDATE destination_health h SET settled = h.settled + f.number
-    FROM (SELECT tenant, stream, count(*) AS number FROM found GROUP BY tenant, stream) AS f
-    WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
+    FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """
@@ -326,36 +331,43 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 
+_LISTED: LiteralString = """
+WITH found AS MATERIALIZED (
+    SELECT q.*
+    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)
+    JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                    BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
+    WHERE {condition}
+    ORDER BY a.stream, a.sequence FOR UPDATE OF q {wait}
+)"""
+CANCEL_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition="true", wait=""))
+# The lease is checked again under the row lock, because its holder may have renewed it.
+_IS_EXPIRED: LiteralString = (
+    "q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())"
+)
+EXPIRE_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition=_IS_EXPIRED, wait="SKIP LOCKED"))
+
+
+async def end_listed(connection: Connection, statement: LiteralString, tenant: str, keys: Sequence[Any]) -> Step:
+    """Run CANCEL_LISTED or EXPIRE_LISTED for pairs of stream and sequence, which may be of many destinations."""
+    streams, sequences = (arrays.int8s([key[column] for key in keys]) for column in (0, 1))
+    return await _step(
+        connection, statement, tenant=arrays.repeated(tenant, len(keys)), stream=streams, sequence=sequences
+    )
+
+
 FIND_EXPIRED: LiteralString = """
-SELECT tenant, stream, array_agg(sequence)
+SELECT tenant, array_agg(ARRAY[stream, sequence])
 FROM (
     SELECT tenant, stream, sequence FROM queue
     WHERE expires_at <= statement_timestamp() AND (stage <> 'leased' OR due_at <= statement_timestamp())
       AND (SELECT true FROM fences WHERE fences.tenant = queue.tenant) IS NULL
     ORDER BY expires_at LIMIT %(rows)s
 ) AS expired
-GROUP BY tenant, stream
+GROUP BY tenant
 """
 
 
-async def find_expired(connection: Connection) -> list[tuple[str, int, list[int]]]:
-    """Return tenant, stream and sequences of the oldest expired deliveries that are not in flight."""
+async def find_expired(connection: Connection) -> list[tuple[str, list[list[int]]]]:
+    """Return by tenant the stream and sequence of the oldest expired deliveries that are not in flight."""
     return await (await execute_indexed(connection, FIND_EXPIRED, {"rows": MAX_STEP_ROWS})).fetchall()
-
-
-# The lease is checked again under the row lock, because its holder may have renewed it.
-_EXPIRED: LiteralString = """
-WITH found AS MATERIALIZED (
-    SELECT q.* FROM unnest(%(sequences)s::bigint[]) AS e (sequence) CROSS JOIN LATERAL (
-        SELECT q.* FROM queue q
-        WHERE q.tenant = %(tenant)s AND q.stream = %(stream)s AND q.sequence = e.sequence
-          AND q.expires_at <= clock_timestamp() IS TRUE AND (q.stage <> 'leased' OR q.due_at <= clock_timestamp())
-        FOR UPDATE SKIP LOCKED
-    ) AS q
-)"""
-EXPIRE: LiteralString = _END.replace("{found}", _EXPIRED)
-
-
-async def expire(connection: Connection, tenant: str, stream: int, sequences: list[int]) -> Step:
-    """Settle deliveries that `find_expired` returned. Locked rows are left for the next call."""
-    return await _step(connection, EXPIRE, tenant=tenant, stream=stream, sequences=sequences)

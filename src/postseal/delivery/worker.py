@@ -24,7 +24,7 @@ from postseal import tracing
 from postseal.database.pool import Database
 from postseal.delivery import queue
 from postseal.delivery.destination_secrets import read_fingerprint, read_targets
-from postseal.delivery.pending import expire, find_expired
+from postseal.delivery.pending import EXPIRE_LISTED, end_listed, find_expired
 from postseal.delivery.push.http import PushRequest, Sender
 from postseal.delivery.push.secrets import RESTORE_KEY, DeploymentKey, Secret, SecretUnusable, load_deployment_key
 from postseal.delivery.queue import Claimed, ClaimLimit, Lease, Settled, Settlement
@@ -511,10 +511,10 @@ class Worker:
             await asyncio.sleep(EXPIRE_PAUSE_S if settled else EXPIRE_EVERY_S)
             settled = 0
             with logging_errors("expiry_failed"):
-                for found in await self._database.transact(find_expired, tenant=None):
+                for tenant, keys in await self._database.transact(find_expired, tenant=None):
                     with logging_errors("expiry_failed"):
-                        step = await self._database.transact(lambda c, found=found: expire(c, *found), tenant=found[0])
-                        settled += step.changed
+                        expire = partial(end_listed, statement=EXPIRE_LISTED, tenant=tenant, keys=keys)
+                        settled += (await self._database.transact(expire, tenant=tenant)).changed
 
 
 def _split_permits(due: Due, permits: int, chance: Callable[[], float]) -> ClaimLimit:
