@@ -1,15 +1,26 @@
 """A broadcast reaches each device once, and before any later command."""
 
 import asyncio
+import json
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from test_enqueue import FailingKeys, enqueue_one, enqueued, refuse
 
 from fleet import as_owner
-from outgoing import PROJECT, TENANT, Destination, delivery_request, new_destination, require_whole
+from outgoing import (
+    PROJECT,
+    TENANT,
+    Destination,
+    decision,
+    delivery_request,
+    insert_intent,
+    new_destination,
+    require_whole,
+)
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
 from postseal.delivery import broadcasts
@@ -17,6 +28,7 @@ from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
 from postseal.registry.operation import Operator
+from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire.payload import Kind
 from until import until
@@ -189,6 +201,23 @@ async def test_one_statement_cancels_the_commands_of_many_devices(outbox: Outbox
     with as_owner(access) as owner:
         assert owner.execute("SELECT DISTINCT xmin::text, cmin::text FROM settlements").rowcount == 1
         assert owner.execute("SELECT sum(settled) FROM destination_health").fetchall() == [(3,)]
+
+
+async def test_the_relay_does_not_fill_the_disk(
+    outbox: Outbox, devices: list[Destination], destination: Destination, access: Access, folder: Path
+):
+    """One broadcast of large data used the reserve too, and PostgreSQL crashed."""
+    await send(outbox, "command-1")
+    insert_intent(access, data=json.dumps(decision()))
+    disk = Mock(min_free_bytes=100)
+    settings = Settings(data_dir=str(folder.parent), signing_keys_dir=str(folder))
+    async with composed_worker(settings, replace(access, disk=disk)) as delivery:
+        for free_bytes, intents, commands in ((99, 0, 0), (199, 1, 0), (200, 1, 1)):
+            disk.free_bytes, disk.has_room = free_bytes, free_bytes >= 100
+            delivery.relay._failed_tenants.discard(TENANT)
+            await delivery.relay.once()
+            await delivery.relay.serve_broadcasts()
+            assert (destination.highest(), devices[0].highest()) == (intents, commands)
 
 
 async def test_cancelling_waits_for_a_transaction_that_is_signing(

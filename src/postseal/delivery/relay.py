@@ -35,6 +35,7 @@ from postseal.delivery.pending import (
     check_code,
     project_table,
 )
+from postseal.errors import Unavailable
 from postseal.limits import Cache
 from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
@@ -84,11 +85,22 @@ class RefusedIntent(Struct, frozen=True, gc=False):
 
 
 class Relay:
-    """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently."""
+    """Enqueues due intents and calls `on_commit` afterwards. Any number of relays can run concurrently.
+
+    Intents wait while the outbox has no space. Broadcasts already wait while `is_disk_low`, because one of them can
+    take gigabytes, and would stop ingest for all tenants.
+    """
 
     def __init__(
-        self, outbox: Outbox, database: Database, *, poll_s: float, on_commit: Callable[[], None] = lambda: None
+        self,
+        outbox: Outbox,
+        database: Database,
+        *,
+        poll_s: float,
+        on_commit: Callable[[], None] = lambda: None,
+        is_disk_low: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_disk_low = is_disk_low
         self._outbox = outbox
         self._database = database
         self._poll_s = poll_s
@@ -115,6 +127,8 @@ class Relay:
             if self._failed_tenants.peek(tenant) or (stop and stop.is_set()):
                 continue
             try:
+                if self._is_disk_low():
+                    raise Unavailable("the database's disk is low: free some space, or cancel the broadcast")
                 count += await self._outbox.relay_broadcasts(tenant)
             except Exception as error:  # noqa: BLE001 - one tenant's error must not block the other tenants
                 self._failed_tenants.put(tenant, value=True)
@@ -166,8 +180,9 @@ class Relay:
         return count
 
     async def _serve(self, tenant: str) -> int:
-        with logging_errors("intents_not_enqueued", tenant=tenant):
-            return await self._relay(tenant)
+        if self._outbox.has_space():
+            with logging_errors("intents_not_enqueued", tenant=tenant):
+                return await self._relay(tenant)
         return 0
 
     async def _relay(self, tenant: str, only: UUID | None = None) -> int:

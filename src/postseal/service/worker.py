@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from postseal.database.access import Access
 from postseal.database.pool import Database, Part
@@ -62,7 +62,7 @@ async def composed_worker(
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
-        outbox = outbox_of(settings, database, signing_keys)
+        outbox = replace(outbox_of(settings, database, signing_keys), has_space=access.accepting)
         key = await load_key_at_start(settings, database)
         sender = sender or await stack.enter_async_context(configured_sender(settings, push_connections(settings)))
         targets = Targets(database, key, clock, deployment_key_file(settings))
@@ -74,7 +74,7 @@ async def composed_worker(
             worker_config(settings),
             clock=clock,
         )
-        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake)
+        relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake, is_disk_low=access.is_disk_low)
         yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings))
 
 
