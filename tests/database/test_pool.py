@@ -264,6 +264,25 @@ async def test_a_cancelled_caller_releases_its_share(after_steps: int) -> None:
     await hold(lambda: asyncio.sleep(0))
 
 
+async def test_a_connection_is_not_closed_while_its_interrupted_work_runs(single: Database):
+    """A deadline and a disconnect at once closed a socket that the loop still watched. uvloop aborted the process."""
+    gate, borrowed = Gate(), list[Connection]()
+
+    async def work(connection: Connection) -> None:
+        borrowed.append(connection)
+        await gate.wait(connection)
+
+    caller = asyncio.create_task(single.exchange(work, tenant=None))
+    await until_async(lambda: gate.inside == 1)
+    for _ in range(20):
+        caller.cancel()
+        await asyncio.sleep(0)
+    was_closed = borrowed[0].closed
+    gate.open.set()
+    await asyncio.wait([caller])
+    assert (was_closed, caller.cancelled(), borrowed[0].closed) == (False, True, True)
+
+
 async def test_cancelling_after_the_response_keeps_the_connection(single: Database):
     answered = asyncio.Event()
 

@@ -38,6 +38,8 @@ DATABASE_DEADLINE_S = 10.0
 """The client-side deadline, for a server that does not respond. The server's shorter timeouts give better errors."""
 INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
+INTERRUPT_STEPS = 50
+"""That wait has steps, so that a stall of the process cannot use it up."""
 
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
@@ -207,10 +209,22 @@ async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], 
 
 
 async def _interrupt(connection: Connection, task: asyncio.Task[Any]) -> None:
+    """Shut the socket down and wait for `task`, even if the caller is cancelled meanwhile.
+
+    The caller closes the connection next. If the task still watches the socket then, uvloop aborts the process.
+    """
     task.add_done_callback(_ignore_result)
     if not task.done():  # Otherwise the connection can be reused.
         discard(connection)
-        await asyncio.wait({task}, timeout=INTERRUPT_WAIT_S)
+    cancellation, steps = None, 0
+    while not task.done() and steps < INTERRUPT_STEPS:
+        try:
+            await asyncio.wait({task}, timeout=INTERRUPT_WAIT_S / INTERRUPT_STEPS)
+            steps += 1
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation:
+        raise cancellation
 
 
 def _ignore_result(task: asyncio.Task[Any]) -> None:
