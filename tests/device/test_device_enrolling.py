@@ -13,6 +13,9 @@ from postseal.device import home as home_module
 from postseal.device.enrolment import enrol
 from postseal.device.home import Home
 from postseal.device.http import HttpClient, Response
+from postseal.errors import Reason
+from postseal.limits import Quota
+from postseal.registry.authentication import Authenticator, RateLimited
 from postseal.wire import payload as wire_payload
 
 SEND = HttpClient.send
@@ -297,3 +300,23 @@ def test_a_revoked_key_is_not_trusted_while_no_key_set_can_be_verified(plane: Pl
     plane.create_signing_key()
     report = device.receive(lambda _event: None)
     assert (report.handled, report.deferred) == (0, 1)
+
+
+def test_enrolment_waits_while_its_address_is_over_the_limit(
+    plane: Plane, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Of 500 devices that enrolled from one address at once, 200 failed."""
+    code, charge, refusals = plane.invite("sensor"), Authenticator.charge, [1, 2]
+
+    async def refuse_twice(authenticator: Authenticator, peer: str, **options: bool) -> str:
+        if refusals and refusals.pop():
+            raise RateLimited(Reason.PEER_RATE_LIMITED, Quota(False, 1, 0, 0.01, 1), bytes(16))  # noqa: FBT003
+        return await charge(authenticator, peer, **options)
+
+    monkeypatch.setattr(Authenticator, "charge", refuse_twice)
+    with monkeypatch.context() as impatient:
+        impatient.setattr(enrolment, "RATE_LIMIT_WAIT_S", 0.0)
+        with pytest.raises(Unreachable, match="peer_rate_limited"):
+            enrol_with(plane, tmp_path / "home", code)
+    enrol_with(plane, tmp_path / "home", code)
+    assert opened(tmp_path / "home").send("heartbeat", beat(1)).sequence == 1

@@ -4,6 +4,7 @@ import hashlib
 import logging
 import sqlite3
 import threading
+import time
 from contextlib import closing, suppress
 from dataclasses import asdict
 from uuid import uuid4
@@ -11,7 +12,7 @@ from uuid import uuid4
 import msgspec
 
 from postseal.device.home import Home
-from postseal.device.http import HttpClient, Session, is_allowed_url
+from postseal.device.http import Backoff, HttpClient, Session, is_allowed_url
 from postseal.device.identity import (
     Identity,
     KeyStore,
@@ -32,6 +33,8 @@ from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled,
 from postseal.private_files import replace_private
 from postseal.wire.identity import FLEET_CODE_PREFIX
 from postseal.wire.keyset import KeysetRefused
+
+RATE_LIMIT_WAIT_S = 300.0
 
 _log = logging.getLogger("postseal.device")
 
@@ -135,9 +138,15 @@ def _redeem(url: str, key: SigningKey, tenant: str, device: str, code: str) -> t
     """Return the new identity, and the service's next sequence for each project."""
     session = Session(url)
     with closing(HttpClient(session)) as http:
-        response = http.post(
-            "/v1/enrolments", {"code": code, "device": device, **key.registration(tenant, device, code)}
-        )
+        document = {"code": code, "device": device, **key.registration(tenant, device, code)}
+        backoff, deadline_s = Backoff(), time.monotonic() + RATE_LIMIT_WAIT_S
+        # A fleet behind one address exceeds the service's limit when its devices are installed at the same time.
+        while (response := http.post("/v1/enrolments", document)).reason == Reason.PEER_RATE_LIMITED:
+            pause_s = backoff.pause_s(response.retry_after_s)
+            if time.monotonic() + pause_s > deadline_s:
+                break
+            _log.warning("too many enrolments come from this address: trying again in %.0f s", pause_s)
+            time.sleep(pause_s)
         if response.reason in (Reason.ENROLMENT_REFUSED, Reason.REQUEST_INVALID):
             if code.startswith(FLEET_CODE_PREFIX):
                 raise NotEnrolled(
