@@ -142,6 +142,24 @@ async def test_the_lifetime_counts_from_acceptance(outbox: Outbox, devices: list
     assert keys(devices[0]) == ["command-2"]
 
 
+async def test_refusals_count_against_the_budget_of_a_transaction(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """Refusing large data for many devices took longer than a transaction may, so the relay repeated it forever."""
+    for key in ("command-1", "command-2"):
+        request = delivery_request("", idempotency_key=key, expires_in_s=600)
+        await broadcasts.accept(outbox, TENANT, PROJECT, None, request, "owner-1")
+    await send(outbox, "command-3", ["a"])
+    monkeypatch.setattr("postseal.delivery.enqueue.GROUP_BUDGET_S", 0.0)
+    with as_owner(access) as owner:
+        owner.execute("UPDATE broadcasts SET created_at = created_at - interval '1 hour'")
+        for done in range(1, 7):
+            await outbox.relay_broadcasts(TENANT)
+            assert owner.execute("SELECT FROM broadcast_results").rowcount == done
+    await enqueued(outbox, delivery_request("a", idempotency_key="command-4"))
+    assert keys(devices[0]) == ["command-3", "command-4"]
+
+
 async def test_a_relay_that_lacks_the_kind_still_signs(outbox: Outbox, devices: list[Destination]):
     accepting = replace(outbox, kinds={"jobs.pause": Kind("jobs.pause", {}, lambda _data: None)})
     request = delivery_request("", data={"kind": "jobs.pause", "hours": 0.5})

@@ -387,7 +387,10 @@ class _Batch:
     replaceable: set[tuple[int, str]] = dataclasses.field(default_factory=set[tuple[int, str]])
     """Streams and replace keys of queued deliveries. A full destination accepts their replacements."""
 
-    async def enqueue(self, connection: Connection, items: Sequence[Item]) -> list[Enqueued | NotEnqueued]:
+    async def enqueue(
+        self, connection: Connection, items: Sequence[Item], *, may_stop: bool = False
+    ) -> list[Enqueued | NotEnqueued]:
+        """Return one result per item. With `may_stop`, the results end with the item that passes the deadline."""
         lookups = [
             Lookup(destination.stream, request.idempotency_key, request.delivery)
             for project, _, request in items
@@ -408,12 +411,14 @@ class _Batch:
         for item in items:
             results.append(await self.add(*item))
             await share.pause_if_busy()
+            if may_stop and time.monotonic() >= self.deadline_s:
+                break
         if self.rows:
             await insert_deliveries(connection, self.tenant, self.rows)
         return results
 
     async def enqueue_broadcasts(self, connection: Connection) -> None:
-        """Sign the broadcasts that wait for the locked destinations. Only a signing failure leaves a target queued."""
+        """Sign the broadcasts that wait for the locked destinations, until the budget is used or signing fails."""
         waiting = await broadcast_queue.read_targets(connection, self.tenant, self.locked.names)
         for number, group in groupby(waiting, key=lambda target: target.number):
             targets = list(group)
@@ -429,14 +434,15 @@ class _Batch:
                 (project, account, msgspec.structs.replace(request, destination=name, delivery=new_id()))
                 for project, name in (self.locked.names[target.stream] for target in targets)
             ]
-            for target, result in zip(targets, await self.enqueue(connection, items), strict=True):
+            # A refusal signs nothing, but it encodes the data too. Hundreds of them could outlast the transaction.
+            for target, result in zip(targets, await self.enqueue(connection, items, may_stop=True), strict=False):
                 if isinstance(result, Enqueued):
                     target.sequence = result.sequence
                 elif result.reason is not Reason.SIGNING_UNAVAILABLE:
                     target.code = result.code
             done = [target for target in targets if target.sequence or target.code]
             await broadcast_queue.record_results(connection, self.tenant, done)
-            if len(done) < len(targets):
+            if len(done) < len(targets) or (number != waiting[-1].number and time.monotonic() >= self.deadline_s):
                 self.is_behind = True
                 return
         self.is_behind = len(waiting) == broadcast_queue.MAX_TARGETS
