@@ -15,7 +15,16 @@ from fleet import as_owner
 from postseal.database.access import Access
 from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.delivery import commands
-from postseal.delivery.dead_letters import COUNT, DISMISS_ONE, DISMISS_SOME, PAGE, REDRIVE_ONE, REDRIVE_SOME
+from postseal.delivery.dead_letters import (
+    COUNT,
+    DISMISS_ONE,
+    DISMISS_SOME,
+    LOCK_ONE,
+    LOCK_SOME,
+    PAGE,
+    REDRIVE_ONE,
+    REDRIVE_SOME,
+)
 from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
@@ -149,6 +158,8 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("page", PAGE[False], [DEAD, DELIVERY, DESTINATION]),
     ("page of one", PAGE[True], [NAME, DEAD_OF_ONE, DELIVERY, DESTINATION]),
     ("count", COUNT, [("destinations_pkey", {"tenant"}), (DEAD_OF_ONE[0], {"tenant", "stream", "settled_at"})]),
+    ("lock for one", LOCK_ONE, [ID, SETTLEMENT, PAYLOAD, DESTINATION]),
+    ("lock for a redrive", LOCK_SOME[False], [DEAD, PAYLOAD, DESTINATION]),
     ("redrive one", REDRIVE_ONE, [ID, SETTLEMENT, *REDRIVEN]),
     ("redrive", REDRIVE_SOME[False], [DEAD, *REDRIVEN]),
     ("redrive of one", REDRIVE_SOME[True], [NAME, DEAD_OF_ONE, *REDRIVEN]),
@@ -259,7 +270,7 @@ def test_locks_are_taken_in_order(database: Access):
         (CLAIM["push"], ["stream"]),
         (LOCK_DESTINATIONS, ["stream"]),
         (DISMISS_ONE, ["stream", "sequence"]),
-        (REDRIVE_ONE, ["stream"]),
+        (LOCK_ONE, ["stream"]),
         (REDRIVE_ONE, ["stream", "sequence"]),
     ):
         plan = planned(database, statement)

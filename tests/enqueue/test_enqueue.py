@@ -26,13 +26,15 @@ from outgoing import (
     signing_key,
 )
 from postseal.database.access import Access
-from postseal.database.pool import Database
+from postseal.database.pool import Connection, Database, Part
+from postseal.delivery.dead_letters import DeadFilter, redrive_some
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox
 from postseal.errors import Reason, Unavailable
 from postseal.registry.signing_keys import PemFolder, SigningFailed
 from postseal.rules.delivery import EnqueueCode, State
 from postseal.wire import ed25519
 from postseal.wire.payload import NO_KINDS
+from until import until
 
 pytestmark = pytest.mark.anyio
 
@@ -329,3 +331,31 @@ async def test_retry_after_a_lock_timeout_succeeds(
 
 def test_repr_hides_the_data() -> None:
     assert "proposalId" not in repr(delivery_request())
+
+
+@pytest.mark.usefixtures("public_key")
+async def test_a_redrive_sees_the_replacement_that_it_waited_for(
+    outbox: Outbox, destination: Destination, access: Access
+):
+    await enqueued(outbox, delivery_request(replace_key="config"))
+    destination.end(1, "dead", "rejected")
+
+    def is_blocked() -> bool:
+        with as_owner(access) as owner:
+            waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+            return owner.execute(waiting).rowcount > 0
+
+    async def redrive(connection: Connection) -> int:
+        await connection.execute("SET LOCAL lock_timeout = 0")
+        return await redrive_some(connection, TENANT, PROJECT, DeadFilter(), budget=1)
+
+    async def send_replacement(connection: Connection) -> asyncio.Task[int]:
+        await outbox.enqueue_in(connection, TENANT, [(PROJECT, "owner-1", delivery_request(replace_key="config"))])
+        redriving = asyncio.create_task(admin.transact(redrive, tenant=TENANT))
+        await asyncio.to_thread(until, is_blocked)
+        return redriving
+
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        assert await (await outbox.database.transact(send_replacement, tenant=TENANT)) == 1
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT sequence FROM queue WHERE expires_at IS NULL").fetchall() == [(2,)]

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from msgspec import Meta
 
+from postseal.database import arrays
 from postseal.database.transaction import Connection
 from postseal.delivery.deliveries import MAX_PAGE_ROWS, NAMED, OneDelivery, PageLimit, find_delivery, narrow
 from postseal.delivery.pending import (
@@ -249,6 +250,19 @@ async def list_dead_letters(operator: Operator, request: DeadLettersQuery) -> De
     return DeadLetterList(items, rows[-1].cursor if len(rows) == request.limit else None)
 
 
+# The locks need a statement of their own. A statement that waits for a lock does not see what the holder inserted, and
+# would miss a replacement.
+_LOCK: LiteralString = """
+WITH found AS MATERIALIZED (
+    {found}
+)
+SELECT d.stream
+FROM (SELECT DISTINCT tenant, stream FROM found ORDER BY stream) AS f
+CROSS JOIN LATERAL (
+    SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
+    ORDER BY d.stream LIMIT 1 FOR SHARE
+) AS d
+"""
 # The payload's expiry is cleared even if this snapshot shows none, because a sweep may have set it since.
 # A delivery that has been replaced expires at once. Otherwise it would undo the effect of its successor.
 _REDRIVE: LiteralString = """
@@ -256,10 +270,10 @@ WITH found AS MATERIALIZED (
     {found}
 ), targets AS MATERIALIZED (
     SELECT d.tenant, d.stream, d.mode
-    FROM (SELECT DISTINCT tenant, stream FROM found ORDER BY stream) AS f
+    FROM (SELECT DISTINCT tenant, stream FROM found WHERE stream = ANY (%(locked)s::bigint[])) AS f
     CROSS JOIN LATERAL (
         SELECT * FROM destinations d WHERE d.tenant = f.tenant AND d.stream BETWEEN f.stream AND f.stream
-        ORDER BY d.stream LIMIT 1 FOR SHARE
+        ORDER BY d.stream LIMIT 1
     ) AS d
 ), ordered AS MATERIALIZED (
     SELECT f.tenant, f.stream, f.sequence, p.mode FROM targets p JOIN found f ON f.stream = p.stream
@@ -317,10 +331,18 @@ _HAS_PAYLOAD: LiteralString = """
           ORDER BY p.sequence LIMIT 1
       )
 """
+LOCK_ONE: LiteralString = _LOCK.replace("{found}", _NAMED + _HAS_PAYLOAD)
 REDRIVE_ONE: LiteralString = _REDRIVE.replace("{found}", _NAMED + _HAS_PAYLOAD)
 _MATCHING: LiteralString = "SELECT s.tenant, s.stream, s.sequence {filter}"
 _OLDEST: LiteralString = "ORDER BY s.settled_at, s.stream, s.sequence LIMIT %(rows)s"
+LOCK_SOME = _filtered(_LOCK.replace("{found}", _MATCHING + _HAS_PAYLOAD + _OLDEST))
 REDRIVE_SOME = _filtered(_REDRIVE.replace("{found}", _MATCHING + _HAS_PAYLOAD + _OLDEST))
+
+
+async def _redrive(connection: Connection, lock: LiteralString, change: LiteralString, values: dict[str, Any]) -> int:
+    await block_sweep(connection, values["tenant"])
+    locked = [stream async for (stream,) in await execute_indexed(connection, lock, values)]
+    return await _fetch_count(connection, change, values | {"locked": arrays.int8s(locked)})
 
 
 async def redrive_one(connection: Connection, tenant: str, project: str, delivery: UUID, *, budget: int) -> bool:
@@ -329,18 +351,17 @@ async def redrive_one(connection: Connection, tenant: str, project: str, deliver
     Returns False if the project has no such dead letter or its payload was deleted. The delivery keeps its attempt
     history and its expiry.
     """
-    await block_sweep(connection, tenant)
     parameters = {"tenant": tenant, "project": project, "delivery": delivery, "budget": budget}
-    return await _fetch_count(connection, REDRIVE_ONE, parameters) == 1
+    return await _redrive(connection, LOCK_ONE, REDRIVE_ONE, parameters) == 1
 
 
 async def redrive_some(
     connection: Connection, tenant: str, project: str, filters: DeadFilter, *, budget: int, limit: int = MAX_CHANGED
 ) -> int:
     """Like `redrive_one`, for the oldest matches that still have a payload. Returns their number."""
-    await block_sweep(connection, tenant)
     parameters = filters.parameters(tenant=tenant, project=project, budget=budget, rows=min(limit, MAX_CHANGED))
-    return await _fetch_count(connection, REDRIVE_SOME[filters.destination is not None], parameters)
+    is_of_one = filters.destination is not None
+    return await _redrive(connection, LOCK_SOME[is_of_one], REDRIVE_SOME[is_of_one], parameters)
 
 
 class RedriveOne(OneDelivery):
