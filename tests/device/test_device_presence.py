@@ -184,7 +184,7 @@ def test_requests_are_written_later_even_without_reports(
     plane: Plane, opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(presence, "LAST_FLUSH_TIMEOUT_S", 60)
-    monkeypatch.setattr(report.Reporter, "send_if_due", lambda _: False)
+    monkeypatch.setattr(report.Reporter, "send_if_due", lambda *_: False)
     select = "SELECT last_seen_at > '2020-01-01', accepted, refused FROM presence WHERE tenant = %s"
     with running_plane(plane.access, plane.signing.parent) as own:
         plane.enrol(tmp_path / "a", "sensor", url=own.url)

@@ -146,21 +146,21 @@ class Device:
         except DeviceError as error:
             # A small report may get through where the events did not. During an outage it would only add a wait.
             is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
-            if (is_reachable or self._syncer.batcher.is_partial) and not stop.is_set():
-                self._reporter.send_if_due()
+            if is_reachable or self._syncer.batcher.is_partial:
+                self._reporter.send_if_due(stop)
             raise
         if self._report(stop):
             with suppress(DeviceError):  # The next sync continues.
                 retried = sync(retry_for_s=0.0)
                 result.acknowledged += retried.acknowledged
                 result.pending = retried.pending
-                self._reporter.send_if_due()
+                self._reporter.send_if_due(stop)
         return result
 
     def _report(self, stop: threading.Event) -> bool:
         """Send a report if one is due. Return whether its response led to a built-in command."""
         with suppress(DeviceError):  # The next report asks again.
-            if not stop.is_set() and self._reporter.send_if_due():
+            if self._reporter.send_if_due(stop):
                 return self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
         return False
 

@@ -227,7 +227,9 @@ class Conditions:
                 return msgspec.json.decode(raw, type=Condition)
         except (FileNotFoundError, ValueError):  # After a power cut, the next attempt reports the condition again.
             return None
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.EMFILE:  # The file may not even exist.
+                return None
             return Condition(subject, "unknown", f"{self._file(subject)} cannot be read", "Delete this file.")
         return Condition(subject, "disk_full", f"The disk under {self._folder} is full", DISK_ADVICE[errno.ENOSPC])
 

@@ -5,6 +5,7 @@ Gateways, proxies and login pages also send responses. Only a response in the se
 """
 
 import base64
+import errno
 import http.client
 import os
 import random
@@ -41,6 +42,8 @@ SHORT_PAUSE_S: Final = 2.0
 FAILOVER_S: Final = 20.0  # A database failover takes about this long, and devices should return promptly after it.
 LONGEST_PAUSE_S: Final = 30.0
 MAX_RETRY_AFTER_S: Final = 3_600.0
+SLOW_UPKEEP_S: Final = 5.0
+UPKEEP_PAUSE_FACTOR: Final = 10
 RETRIES: Final = "The device retries automatically. If this persists,"
 NEW_CODE: Final = "Ask an operator for a code, and run `postseal device init`."
 
@@ -66,6 +69,24 @@ class Backoff:
         return limit_s * random.uniform(0.4, 1) + min(retry_after_s or 0.0, MAX_RETRY_AFTER_S)  # noqa: S311 - jitter
 
 
+def upkeep_pause_s(started_s: float) -> float:
+    """Return the pause after an optional request. If it hangs, it must leave most of the time to the main work."""
+    elapsed_s = time.monotonic() - started_s
+    return UPKEEP_PAUSE_FACTOR * elapsed_s if elapsed_s >= SLOW_UPKEEP_S else 0.0
+
+
+def start_timer(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
+    """Call `function` in a daemon thread after `delay_s`. Raises Unreachable if no thread can start."""
+    timer = threading.Timer(delay_s, function, arguments)
+    timer.daemon = True
+    try:
+        timer.start()
+    except RuntimeError as error:
+        advice = f"{RETRIES} end threads in this process, or raise its limit: `ulimit -u` or TasksMax."
+        raise Unreachable(f"a thread is needed: {error}", advice=advice, code="no_thread") from None
+    return timer
+
+
 @dataclass
 class Session:
     """The URL and credential for requests, in memory. An enrolled device uses `identity.StoredSession`."""
@@ -81,7 +102,7 @@ class Session:
     def signing_seed(self) -> bytes | None:
         """Return the private key that signs requests by default."""
 
-    def on_contact(self, now_ms: int) -> None:
+    def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:  # noqa: ARG002 - for subclasses
         """Record the service's time from a verified response."""
         self.contact_ms = now_ms
 
@@ -272,7 +293,9 @@ class HttpClient:
                 raise
             problem = f"{target.hostname} cannot be reached: {_describe(error)}"
             remedy = "check this machine's network"
-            if isinstance(error, ssl.SSLCertVerificationError):
+            if getattr(error, "errno", None) == errno.EMFILE:
+                remedy = "close files in this process, or raise its limit: `ulimit -n`"
+            elif isinstance(error, ssl.SSLCertVerificationError):
                 remedy = "check this machine's clock and CA certificates"
             elif type(error) is ssl.SSLError and connection is None:
                 problem = f"{target.hostname} cannot be reached: the TLS handshake failed ({error.reason})"
@@ -290,7 +313,8 @@ class HttpClient:
 
         def on_verified() -> None:
             # Some gateways drop the Date header. Without any time the credential would never be renewed.
-            self._session.on_contact(time.time_ns() // 1_000_000 if now_ms is None else now_ms)
+            contact_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
+            self._session.on_contact(contact_ms, is_authenticated=status != HTTPStatus.UNAUTHORIZED)
 
         if is_ok and media_type in ("application/json", "application/x-ndjson"):
             return Response(None, raw, None, now_ms, received_s, on_verified)
@@ -306,9 +330,7 @@ class HttpClient:
     def _deadline(self, timeout_s: float) -> Generator[None]:
         """Abort the block after `timeout_s`. A socket timeout would restart with every byte."""
         deadline_s = time.monotonic() + timeout_s
-        timer = threading.Timer(timeout_s, self.abort)
-        timer.daemon = True
-        timer.start()
+        timer = start_timer(timeout_s, self.abort)
         try:
             yield
         except (OSError, http.client.HTTPException):
@@ -369,6 +391,8 @@ class HttpClient:
                 if response.status != HTTPStatus.OK:
                     raise ConnectionRefusedError(None, f"it does not connect to {target} (status {response.status})")
         except (OSError, http.client.HTTPException) as error:
+            if getattr(error, "errno", None) == errno.EMFILE:
+                raise
             raise _proxy_error(f"the proxy {proxy.hostname} cannot be used: {_describe(error)}") from None
         return sock
 

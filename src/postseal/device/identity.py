@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from postseal.device.home import Home, file_error
-from postseal.device.http import NEW_CODE, HttpClient, Response, Session
+from postseal.device.http import NEW_CODE, HttpClient, Response, Session, upkeep_pause_s
 from postseal.device.repair import Row, select_all
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import DeviceError, HomeUnusable, KeyUnusable, NotEnrolled, OutboxFull, Reason
@@ -189,15 +189,17 @@ class StoredSession(Session):
         """Return the current key. Raises HomeUnusable."""
         return self._keys.find(read_identity(self._store).keyid).seed
 
-    def on_contact(self, now_ms: int) -> None:
+    def on_contact(self, now_ms: int, *, is_authenticated: bool) -> None:
         """Store the time and the skew. A gateway may have sent a wrong time before, so the renewal can move earlier."""
-        skew_ms = time.time_ns() // 1_000_000 - now_ms
+        local_ms = time.time_ns() // 1_000_000
         # Events are also sent from a full or read-only disk.
         with suppress(OutboxFull, HomeUnusable), self._store.transaction(durable=False) as database:
             [expires_ms] = database.execute("SELECT credential_expires_ms FROM device").fetchone()
+            if is_authenticated and now_ms > expires_ms:  # The credential still works, so the time is a gateway's.
+                now_ms = local_ms
             database.execute(
                 "UPDATE device SET contact_ms = ?, skew_ms = ?, credential_renews_ms = min(credential_renews_ms, ?)",
-                [now_ms, skew_ms, renewal_time_ms(now_ms, expires_ms)],
+                [now_ms, local_ms - now_ms, renewal_time_ms(now_ms, expires_ms)],
             )
 
     def switch_credential(self, refused: str) -> None:
@@ -259,7 +261,8 @@ def _describe_credential(token: PlainCredential) -> dict[str, str]:
 def _adopt_credential(store: Store, token: PlainCredential, response: Response) -> None:
     """Use `token` from now on. Raises Unreachable if the response is a refusal."""
     expires_ms = response.read(_RenewedCredential).expires_at_ms
-    renews_ms = renewal_time_ms(read_identity(store).contact_ms or 0, expires_ms)
+    is_plausible = response.now_ms is not None and response.now_ms < expires_ms
+    renews_ms = renewal_time_ms((response.now_ms if is_plausible else read_identity(store).contact_ms) or 0, expires_ms)
     update = """
         UPDATE device SET credential_before = credential, credential = credential_next, credential_next = NULL,
             credential_expires_ms = ?, credential_renews_ms = ?
@@ -291,6 +294,7 @@ class Renewer:
         if time.monotonic() < self._retry_at_s or not (identity.rotating or identity.is_renewal_due):
             return
         for name, renew in (("credential", self._renew_credential), ("key", self._finish_rotation)):
+            started_s = time.monotonic()
             try:
                 with self._home.lock("renewing"):
                     renew(read_identity(self._store))  # Another process may have renewed it meanwhile.
@@ -299,7 +303,8 @@ class Renewer:
                 text = f"the device's {name} is not renewed yet, and the current one stays in use: {error.problem}"
                 conditions.report(f"renewal of the {name}", error.code, text, error.advice)
             finally:
-                self._retry_at_s = time.monotonic() + RENEWAL_RETRY_S  # The attempt itself may have taken as long.
+                pause_s = max(RENEWAL_RETRY_S, upkeep_pause_s(started_s))
+                self._retry_at_s = max(self._retry_at_s, time.monotonic() + pause_s)
 
     def rotate_key(self) -> str:
         """Switch to a new key and return its id. Raises Unreachable, NotEnrolled and HomeUnusable."""

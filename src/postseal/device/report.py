@@ -3,6 +3,7 @@
 import hashlib
 import math
 import re
+import threading
 import time
 from contextlib import suppress
 from functools import cache
@@ -12,10 +13,11 @@ from typing import Final
 import msgspec
 
 from postseal.device.home import Home
-from postseal.device.http import HttpClient
+from postseal.device.http import HttpClient, upkeep_pause_s
+from postseal.device.identity import KEY_PROBLEMS
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Store
-from postseal.errors import DeviceError
+from postseal.errors import DeviceError, Unreachable
 from postseal.wire import report
 from postseal.wire.envelope import MAX_INTEGER
 from postseal.wire.report import DeviceReport, OutboxReport, RejectedEvent, ReportReceipt
@@ -29,21 +31,34 @@ class Reporter:
 
     def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient) -> None:
         self._home, self._store, self._outbox, self._http = home, store, outbox, http
-        self._sent_s = -math.inf
+        self._sent_s = self._paused_until_s = -math.inf
         self._problems: list[tuple[int, str | None]] = []
 
-    def send_if_due(self) -> bool:
+    def send_if_due(self, stop: threading.Event) -> bool:
         """Report once a minute, or sooner if the problems have changed. Return whether a built-in command is due.
 
-        A failure is ignored, because a report must never delay events.
+        A failure is not raised, because it must not stop the events.
         """
+        if stop.is_set() or time.monotonic() < self._paused_until_s:
+            return False
         with suppress(DeviceError, OSError):
             streams = self._outbox.streams()[: report.MAX_STREAMS]
             problems = [(stream.rejected, stream.blocked) for stream in streams]
             if problems != self._problems or time.monotonic() - self._sent_s >= REPORT_INTERVAL_S:
                 self._problems, self._sent_s = problems, time.monotonic()
                 document = msgspec.to_builtins(self._describe(streams))
-                receipt = self._http.post(report.REPORT_PATH, document).read(ReportReceipt)
+                try:
+                    response = self._http.post(report.REPORT_PATH, document)
+                    if response.reason in KEY_PROBLEMS:  # Sending and receiving report these, with their remedy.
+                        return False
+                    receipt = response.read(ReportReceipt)
+                except Unreachable as error:
+                    self._paused_until_s = time.monotonic() + upkeep_pause_s(self._sent_s)
+                    if not stop.is_set():
+                        text = f"the device's status report fails: {error.problem}"
+                        self._home.conditions.report("reporting", "report_failed", text, error.advice)
+                    return False
+                self._home.conditions.clear("reporting")
                 self._check_receiver(receipt)
                 return receipt.should_claim
         return False
