@@ -21,7 +21,7 @@ import msgspec
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
-from postseal.device.http import NEW_CODE, HttpClient, Response
+from postseal.device.http import NEW_CODE, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Event, Outbox, decode_payload
 from postseal.device.results import Result, Results
@@ -126,7 +126,7 @@ class Receiver:
         self._claim_number = 0
         self._last_tokens: set[str] = set()
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
-        self._unconfirmed: list[dict[str, object]] = []
+        self._unconfirmed: list[tuple[float, dict[str, object]]] = []  # Settlements, with the end of their lease.
 
     def receive(self, handler: Handlers | None, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
@@ -204,6 +204,7 @@ class Receiver:
         if self._unconfirmed:
             with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
                 self._settle([])
+        started_s = time.monotonic()
         try:
             response = self._post_claim(wait_s)
             claim = response.read(_Claim)
@@ -215,6 +216,8 @@ class Receiver:
             problem = "the response repeats an earlier one"
             raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
         self._last_tokens = tokens
+        # The service offers these commands again, so a settlement that never gets through does not stay forever.
+        self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
         if claim.disabled:
             problem = f"deliveries to this device are disabled in {', '.join(claim.disabled)}"
@@ -267,18 +270,20 @@ class Receiver:
         with suppress(OutboxFull, HomeUnusable):
             prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
             retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
-        self._settle(settlements)
+        self._settle([(received_s + claim.lease_s, settlement) for settlement in settlements])
 
-    def _settle(self, settlements: list[dict[str, object]]) -> None:
+    def _settle(self, settlements: list[tuple[float, dict[str, object]]]) -> None:
         """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""
         self._unconfirmed = [*self._unconfirmed, *settlements][-MAX_SETTLEMENTS:]
         count = len(self._unconfirmed)
         while self._unconfirmed:
+            items = [settlement for _, settlement in self._unconfirmed[:count]]
             try:
-                self._post("/v1/deliveries/settle", {"items": self._unconfirmed[:count]}).read(Settlements)
+                self._post("/v1/deliveries/settle", {"items": items}).read(Settlements)
                 del self._unconfirmed[:count]
             except RequestLost:
                 if count == 1:
+                    self._unconfirmed.append(self._unconfirmed.pop(0))  # A firewall may refuse only this one.
                     raise
                 count = max(1, count // 4)
                 self._claim_size = min(self._claim_size, count)
@@ -288,9 +293,7 @@ class Receiver:
         """Report a handler that outlasts the lease, and leave a file behind if the process dies in the block."""
         problem = f"the handler in process {os.getpid()} has not returned within {lease_s:g} s, so nothing is received"
         condition = ("handling", "handler_hangs", problem, "If it hangs, restart that process.")
-        timer = threading.Timer(lease_s, self._conditions.report, condition)
-        timer.daemon = True
-        timer.start()
+        timer = start_timer(lease_s, self._conditions.report, *condition)
         with suppress(OSError):
             self._home.handling.touch(0o600)
         try:
