@@ -17,11 +17,13 @@ from msgspec import Struct
 
 from postseal.consumer.events import Cursor, Event, Missing, Verifier
 from postseal.consumer.transport import Transport, log, require_names, run_in_thread
+from postseal.device.http import upkeep_pause_s
 from postseal.errors import Refused, Unavailable
 
 PAGE_ITEMS: Final = 1_000
 LONG_POLL_S: Final = 30
 ACK_INTERVAL_S: Final = 1
+ACK_RETRY_S: Final = 5.0
 BUSY_INTERVAL_S: Final = 0.02  # Between reads at the head, which keeps a reader within its rate limit.
 IDLE_INTERVAL_S: Final = 1.0  # Between empty reads. An overloaded service ends long polls immediately.
 CLOSE_RETRY_S: Final = 2.0
@@ -170,7 +172,7 @@ class _Reader:
         try:
             self._open()
             if self._is_ack_due():
-                self._save_cursor(self._transport)
+                self._try_to_save_cursor()
             elif not self._buffer:
                 self._fetch_page()
         except Unavailable:
@@ -204,10 +206,20 @@ class _Reader:
         if self._is_at_head:
             self._next_read_s = started_s + (BUSY_INTERVAL_S if page.items else IDLE_INTERVAL_S)
 
-    def _save_cursor(self, transport: Transport) -> None:
+    def _try_to_save_cursor(self) -> None:
+        """A failure must not stop the reading. It only makes more events repeat after a crash."""
+        started_s = time.monotonic()
+        try:
+            self._save_cursor(self._transport, retries=False)
+        except Unavailable as error:
+            self._next_ack_s = time.monotonic() + max(ACK_RETRY_S, upkeep_pause_s(started_s))
+            if not self._transport.closed.is_set():
+                log.warning("postseal: the cursor is not saved yet, and reading continues: %s", error)
+
+    def _save_cursor(self, transport: Transport, *, retries: bool = True) -> None:
         cursor = self._handled
         ack = {"position": cursor.position, "check": cursor.check, "partition": self._partition, "reader": self._reader}
-        transport.call("POST", f"{self._subscription_path}/ack", _Acknowledged, document=ack)
+        transport.call("POST", f"{self._subscription_path}/ack", _Acknowledged, document=ack, retries=retries)
         self._saved_position, self._next_ack_s = cursor.position, time.monotonic() + ACK_INTERVAL_S
 
     def _close(self) -> None:

@@ -63,6 +63,7 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         limit: int = 0,
         wait_s: int = 0,
+        retries: bool = True,
     ) -> T:
         """Send a request that is safe to repeat, and decode the response. `path` is relative to the project.
 
@@ -98,7 +99,7 @@ class Transport:
                 advice = error.advice.replace(RETRIES, "If this persists,") or "If this persists, check the service."
                 deadline_s = deadline_s or time.monotonic() + self._retry_for_s
                 pause_s = min(backoff.pause_s(error.retry_after_s), deadline_s - time.monotonic())
-                if pause_s <= 0:
+                if pause_s <= 0 or not retries:
                     raise Unavailable(f"{error.problem}. Try again. {advice}") from None
                 log.warning("postseal: %s. Retrying in %.1f s. %s", error.problem, pause_s, advice)
                 self.closed.wait(pause_s)
