@@ -365,6 +365,14 @@ class Outbox:
         select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
         return bool(self._store.query(select, project, newest))
 
+    def holds_back_s(self, event: PendingEvent) -> float:
+        """Seconds since the service acknowledged the next later event. 0 if there is none, or `event` is a filler."""
+        select = """
+            SELECT ended_ms FROM events WHERE project = ? AND state = 'acknowledged' AND sequence > ?
+                AND NOT (SELECT is_filler FROM events WHERE id = ?) ORDER BY sequence LIMIT 1"""
+        rows = self._store.query(select, event.project, event.sequence, event.number)
+        return time.time() - rows[0][0] / 1_000 if rows and isinstance(rows[0][0], int) else 0.0
+
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""
         return any(stream.pending + stream.rejected >= self._max_pending for stream in self.streams())

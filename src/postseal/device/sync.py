@@ -48,6 +48,8 @@ FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the servi
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
+MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
+MIN_LOSSES: Final = 5  # Fewer losses of the same event may be chance.
 RECONCILE_INTERVAL_S: Final = 600.0
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the events for its whole timeout.
@@ -177,13 +179,14 @@ class Batcher:
         self.has_delivered = False  # A batch reached the service in this round.
         self.is_partial = False  # The last round failed only for paused events or projects.
         self.skipped: set[str] = set()  # Projects paused at the round's start. They need another round in any case.
+        self.losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
+        self.last_loss: RequestLost | None = None
         self._outbox = outbox
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._projects: dict[str, _Pause] = {}
         self._events: dict[int, _Pause] = {}
         self._suspects: dict[int, _Pause] = {}  # Events that were lost on their own since the last success.
-        self._failed_probes = Counter[int]()  # A firewall may refuse the probe too, so the next round tries another.
 
     def begin_round(self) -> None:
         """Discard the unconfirmed suspects of the previous round."""
@@ -206,7 +209,7 @@ class Batcher:
                 del self._events[number]  # Another process has sent it.
         due = [number for number in sizes if number not in self._suspects and not _active(self._events.get(number))]
         if self._suspects:
-            return self._outbox.load(sorted(due, key=lambda number: (self._failed_probes[number], sizes[number]))[:1])
+            return self._outbox.load(sorted(due, key=lambda number: (self.losses[number], sizes[number]))[:1])
         if due and due[0] in self._events:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
         batch, size_bytes = list[int](), 0
@@ -226,18 +229,19 @@ class Batcher:
             self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
         for event in events:
             self._events.pop(event.number, None)
-            del self._failed_probes[event.number]
+            del self.losses[event.number]
         self._pause_suspects()
 
     def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, error: RequestLost) -> None:
         """Shrink the batch size. Raises `error` if the lost request was a probe."""
         self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
+        self.last_loss = error
         if len(events) > 1:
             return
         [event] = events
+        self.losses[event.number] += 1
         if self._suspects:
             self._threshold_bytes = MAX_BATCH_BYTES  # The size was not the cause.
-            self._failed_probes[event.number] += 1
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
         named = Unreachable(problem, None, error.advice, code=error.code)
@@ -386,6 +390,9 @@ class Syncer:
                     self._failures[project] += 1
                     if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, RequestLost)):
                         raise  # The failure is not specific to one project.
+                loss = self.batcher.last_loss if steps.get(project) is _Step.SHRINK else failed.get(project)
+                if loss and time.monotonic() >= deadline_s and not stop.is_set():  # Timeouts can add up to minutes.
+                    self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
             active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
             failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
             stalled = 0 if _Step.PROGRESS in steps.values() else stalled + (_Step.RETRY in steps.values())
@@ -419,7 +426,14 @@ class Syncer:
         project, last_s = stream.project, self._reconciled_s.get(stream.project)
         if stream.blocked is None and last_s is not None and time.monotonic() - last_s < RECONCILE_INTERVAL_S:
             return True
-        if (remote := self._fetch_stream(project)) is None:
+        try:
+            remote = self._fetch_stream(project)
+        except RequestLost:
+            if last_s is None or stream.blocked or not stream.pending:
+                raise
+            self._reconciled_s[project] = time.monotonic()  # A routine check can wait: verdicts also reveal a restore.
+            return True
+        if remote is None:
             self._outbox.block(project, Reason.ROUTE_MISMATCH)
             return False
         if remote.highest >= stream.next:
@@ -448,7 +462,7 @@ class Syncer:
         if (result := self._post(events)) and any(verdict.reason in UNVERIFIED for verdict in result[0]):
             result = self._post(events)
         if not result:
-            return _Step.SHRINK
+            return _Step.RETRY if self._is_stuck(events) and self._give_up(events, report) else _Step.SHRINK
         verdicts, now_ms = result
         refusals = [verdict.refusal() for verdict in verdicts]
         reasons = [None if refused is None else refused.reason for refused in refusals]
@@ -460,7 +474,7 @@ class Syncer:
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
             del self._reconciled_s[project]  # The service has lost events. Find out which.
             return _Step.DEFER
-        if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._reject_paused(project, report):
+        if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._give_up(self.batcher.paused_events(project), report):
             return _Step.RETRY
         if RefusalAction.BLOCK in actions:
             reason = reasons[actions.index(RefusalAction.BLOCK)]
@@ -502,10 +516,20 @@ class Syncer:
                         break
                     self._unrecorded[stream.project] = events[-1].sequence
 
-    def _reject_paused(self, project: str, report: SyncReport) -> bool:
+    def _is_stuck(self, lost: Sequence[PendingEvent]) -> bool:
+        """Whether a single event has long held back later ones, although the service can be reached."""
+        event, *others = lost
+        if others or self.batcher.losses[event.number] < MIN_LOSSES or self._outbox.holds_back_s(event) < MAX_GAP_S:
+            return False
+        remote = self._fetch_stream(event.project)
+        return remote is not None and any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+
+    def _give_up(self, events: Sequence[PendingEvent], report: SyncReport) -> bool:
         """Give up on events that never reach the service, because their gap now stops all later events."""
         refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
-        actions = self._outbox.settle([(event, refused) for event in self.batcher.paused_events(project)], 0)
+        actions = self._outbox.settle([(event, refused) for event in events], 0)
+        for event in events:
+            del self.batcher.losses[event.number]
         _count(actions, report)
         return RefusalAction.REJECT in actions
 

@@ -1,0 +1,175 @@
+"""A request that keeps failing stops no other work, and the status shows it."""
+
+import errno
+import json
+import socket
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+from hostile import answer, between, listening
+from plane import PROJECT, Plane, send, set_url
+
+from fleet import issue
+from postseal.consumer import Feed
+from postseal.device import Device, Unreachable, http, identity, report, sync
+from postseal.wire.envelope import unwrap
+
+FORBIDDEN = answer("403 Forbidden", b"<html>")
+
+
+@contextmanager
+def firewall(plane: Plane, device: Device, refuses: Callable[[bytes], bool]) -> Generator[str]:
+    with listening(between(plane.url, lambda request: FORBIDDEN if refuses(request) else None)) as port:
+        set_url(device, url := f"http://127.0.0.1:{port}")
+        yield url
+
+
+def codes(device: Device) -> list[str]:
+    return [condition.code for condition in device.status().conditions]
+
+
+def body(request: bytes) -> bytes:
+    return request.partition(b"\r\n\r\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("hours", "is_down", "numbers"), [(2, False, [0, 2]), (0, False, [2]), (2, True, [2])], ids=["old", "new", "outage"]
+)
+def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
+    plane: Plane, device: Device, hours: int, is_down: bool, numbers: list[int]
+):
+    has_failed = False
+
+    def refuses(request: bytes) -> bool:
+        lines = body(request).splitlines() if b"/envelopes" in request else []
+        return has_failed or any(b'"uptimeMs":1}' in unwrap(line).payload for line in lines)
+
+    send(device, 1, 2)
+    with firewall(plane, device, refuses):
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+        device._store.write("UPDATE events SET ended_ms = ended_ms - ?", hours * 3_600_000)
+        has_failed = is_down
+        for _ in range(sync.MIN_LOSSES + 1):
+            for pause in (*device._syncer.batcher._events.values(), *device._syncer.batcher._projects.values()):
+                pause.until_s = 0
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+    assert plane.numbers("sensor") == numbers
+    assert [entry.data["uptimeMs"] for entry in device.outbox.entries("rejected")] == [1] * numbers.count(0)
+
+
+@pytest.mark.usefixtures("unordered")
+def test_a_settlement_that_never_gets_through_holds_back_no_others(plane: Plane, device: Device):
+    def refuses(request: bytes) -> bool:
+        items = json.loads(body(request))["items"] if b"/settle" in request else []
+        return any(item["sequence"] == item["attempt"] == 1 for item in items)
+
+    plane.deliver("sensor", 3)
+    with firewall(plane, device, refuses):
+        with pytest.raises(Unreachable):
+            device.receive(lambda _: None)
+        assert device.receive(lambda _: None).claimed == 0
+        assert plane.states("sensor") == ["pending", "delivered", "delivered"]
+        device._receiver._unconfirmed = [(0, settlement) for _, settlement in device._receiver._unconfirmed]
+        plane.make_due()
+        assert device.receive(lambda _: None).duplicates == 1
+    assert plane.states("sensor") == ["delivered"] * 3
+
+
+def test_a_failure_is_shown_before_a_long_round_ends(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sync, "ROUND_S", 0.0)
+    shown: list[list[str]] = []
+
+    def refuses(request: bytes) -> bool:
+        if is_batch := b"/envelopes" in request:
+            shown.append(codes(device))
+        return is_batch and len(shown) == 1
+
+    send(device, 1, 2)
+    with firewall(plane, device, refuses):
+        assert device.sync().acknowledged == 2
+    assert shown[1] == ["not_the_service"]
+    assert codes(device) == []
+
+
+@pytest.mark.parametrize(("path", "code"), [("report", "report_failed"), ("credential", "not_the_service")])
+@pytest.mark.parametrize(("slow_s", "is_repeated"), [(600, True), (0, False)])
+def test_failing_upkeep_is_shown_and_pauses_if_it_is_slow(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str, code: str, slow_s: int, is_repeated: bool
+):
+    monkeypatch.setattr(report, "REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(identity, "RENEWAL_RETRY_S", 0.0)
+    monkeypatch.setattr(http, "SLOW_UPKEEP_S", slow_s)
+    monkeypatch.setattr(http, "UPKEEP_PAUSE_FACTOR", 1e6)
+    device._store.write("UPDATE device SET credential_renews_ms = 0")
+    refused: list[bytes] = []
+
+    def refuses(request: bytes) -> bool:
+        if is_upkeep := f"/v1/device/{path}".encode() in request:
+            refused.append(request)
+        return is_upkeep
+
+    with firewall(plane, device, refuses):
+        for number in (1, 2):
+            send(device, number)
+            assert device.sync().acknowledged == 1
+    assert (len(refused) > 1, codes(device)) == (is_repeated, [code])
+    set_url(device, plane.url)
+    device.sync()
+    assert codes(device) == ([] if is_repeated else [code])
+
+
+def test_a_feed_reads_on_while_its_cursor_cannot_be_saved(
+    plane: Plane, device: Device, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.consumer.feed.CLOSE_RETRY_S", 0.0)
+    send(device, 1, 2, 3)
+    device.sync()
+    secret = issue(plane.access, plane.tenant, None, [PROJECT], "consumer").reveal()
+    with (
+        firewall(plane, device, lambda request: b"/ack " in request) as url,
+        Feed(url, secret, project=PROJECT, subscription="log", follow=False, retry_for_s=1) as feed,
+    ):
+        assert len([feed.ack(event) for event in feed]) == 3
+        assert "the cursor is not saved yet" in caplog.text
+
+
+def test_a_date_beyond_the_credentials_expiry_causes_no_renewal(device: Device, monkeypatch: pytest.MonkeyPatch):
+    before = device.status().identity
+    monkeypatch.setattr(http, "_date_ms", lambda _: before.credential_expires_ms + 10**10)
+    send(device, 1)
+    device.sync()
+    assert (device.status().identity.credential, codes(device)) == (before.credential, [])
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "error", "advice"),
+    [
+        (threading.Timer, "start", RuntimeError("can't start new thread"), "ulimit -u"),
+        (socket, "create_connection", OSError(errno.EMFILE, "Too many open files"), "ulimit -n"),
+    ],
+)
+def test_an_exhausted_limit_is_named(device: Device, owner: object, name: str, error: Exception, advice: str):
+    def fail(*_: Any) -> None:
+        raise error
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(owner, name, fail)
+        with pytest.raises(Unreachable, match=advice):
+            device.sync(retry_for_s=0)
+    [condition] = device.status().conditions
+    assert advice in condition.advice
+
+
+def test_a_failed_routine_check_of_the_stream_stops_no_events(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    device.sync()
+    monkeypatch.setattr(sync, "RECONCILE_INTERVAL_S", 0.0)
+    send(device, 1)
+    with firewall(plane, device, lambda request: b"/streams/" in request):
+        assert device.sync(retry_for_s=0).acknowledged == 1
