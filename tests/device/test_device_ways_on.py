@@ -173,3 +173,14 @@ def test_a_failed_routine_check_of_the_stream_stops_no_events(
     send(device, 1)
     with firewall(plane, device, lambda request: b"/streams/" in request):
         assert device.sync(retry_for_s=0).acknowledged == 1
+
+
+def test_an_outage_is_shown_once(plane: Plane, device: Device):
+    refused = b"/report"
+    with firewall(plane, device, lambda request: refused in request):
+        device.sync()
+        refused = b"/v1/"
+        send(device, 1)
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    assert codes(device) == ["not_the_service"]
