@@ -18,9 +18,8 @@ GROUP_ITEMS: Final = 400
 """A group of this size takes no further submission. This bounds how long its destinations are locked."""
 MAX_GROUPS: Final = 2
 """Concurrent groups per tenant. The process signs one group while the database inserts the other."""
-GATHER_BELOW: Final = 64
 GATHER_S: Final = 0.002
-"""After a group of several callers, fewer than GATHER_BELOW queued items wait this long for more."""
+"""After a group of several callers, a group that is not full waits this long for more."""
 
 Item = TypeVar("Item")
 Outcome = TypeVar("Outcome")
@@ -65,7 +64,7 @@ class Groups(Generic[Item, Outcome]):
                 own = [next(outcomes) for _ in submission.items]
                 if not submission.outcomes.cancelled():
                     submission.outcomes.set_result(own)
-            if len(group) > 1 and self._queued_items < GATHER_BELOW:
+            if len(group) > 1 and self._queued_items < GROUP_ITEMS:
                 await asyncio.sleep(GATHER_S)
 
     def _take(self) -> list[_Submission[Item, Outcome]]:
