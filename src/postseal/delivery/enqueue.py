@@ -51,6 +51,7 @@ from postseal.wire.envelope import MAX_INTEGER, MAX_PAYLOAD_BYTES, PAYLOAD_TYPE,
 from postseal.wire.payload import (
     ID,
     IDEMPOTENCY_KEY,
+    LATEST_MS,
     PROTOCOL,
     SCHEMA_VERSION,
     Claims,
@@ -65,7 +66,6 @@ from postseal.wire.payload import (
 )
 
 PRODUCER: Final = "controlplane"
-LATEST_MS: Final = 4_102_444_800_000  # the year 2100
 MAX_ENQUEUED: Final = 100  # per call
 SIGNING_BUDGET_S: Final = 3.0
 """A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""

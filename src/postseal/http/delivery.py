@@ -18,7 +18,7 @@ from postseal.delivery import broadcasts, commands, deliveries
 from postseal.delivery.broadcasts import AcceptedBroadcast, Broadcast, DeviceList
 from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentCommand
 from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
-from postseal.delivery.enqueue import LATEST_MS, MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
+from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.groups import GROUP_ITEMS, MAX_GROUPS
 from postseal.delivery.pull import PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
@@ -48,6 +48,7 @@ from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, wrap
+from postseal.wire.payload import LATEST_MS
 
 DATA_EXPANSION = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""

@@ -36,6 +36,7 @@ RESULT_CODE: Final = re.compile("[a-z0-9_]{1,40}")
 MAX_RESULT_TEXT: Final = 500
 MAX_VALUE_BYTES: Final = 16 * 1024
 MAX_VALUE_DEPTH: Final = 32
+LATEST_MS: Final = 4_102_444_800_000  # the year 2100
 
 _MANY_VALUES: Final = 50
 
@@ -44,7 +45,7 @@ Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
 IdempotencyKey = Annotated[str, Meta(pattern=rf"^{IDEMPOTENCY_KEY.pattern}\Z")]
 Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 Sequence = Annotated[int, Meta(ge=1, le=MAX_INTEGER)]
-TimeMs = Annotated[int, Meta(ge=0, le=4_102_444_800_000)]  # up to the year 2100
+TimeMs = Annotated[int, Meta(ge=0, le=LATEST_MS)]
 Revision = Annotated[int, Meta(ge=1, le=2**31 - 1)]
 
 
@@ -225,13 +226,20 @@ class CustomPayload(_Event, frozen=True):
 
 
 class EncodedPayload(_Event, frozen=True):
-    """An event to encode whose `data`, of any kind, is already canonical JSON."""
+    """An event to encode. Its names and its key are valid, and its `data`, of any kind, is canonical JSON."""
 
     data: msgspec.Raw
 
 
+class _NamedKind(Struct):
+    kind: str
+
+
 # float() accepts numbers that are too large for msgspec. They are valid JSON, so a later check must refuse them.
 _CLAIMS = msgspec.json.Decoder(dict[str, Any], float_hook=float)
+_KIND = msgspec.json.Decoder(_NamedKind)
+_DATA = msgspec.json.Decoder[Data](Data)
+_CUSTOM_DATA = msgspec.json.Decoder(dict[str, Any])
 _PAYLOAD = msgspec.json.Decoder(Payload)
 _CUSTOM_PAYLOAD = msgspec.json.Decoder(CustomPayload)
 
@@ -316,11 +324,26 @@ def encode_payload(
     raw = _encode(payload)
     if len(raw) > max_bytes:
         raise ValueError(f"the payload has {len(raw)} bytes, more than {max_bytes}")
+    if isinstance(payload, EncodedPayload) and _is_plainly_valid(payload, kinds):
+        return raw
     try:
         _open(raw, kinds)
     except Refused as refused:
         raise ValueError(refused.detail) from None
     return raw
+
+
+def _is_plainly_valid(event: EncodedPayload, kinds: Kinds) -> bool:
+    """Check only what EncodedPayload leaves open, in a third of the time of `_open`. False proves nothing."""
+    if event.sequence > MAX_INTEGER or not 0 <= event.issued_at_ms <= LATEST_MS:
+        return False
+    try:
+        name = _KIND.decode(event.data).kind
+        if name in BUILT_IN_KINDS:  # Encoding again reveals a UUID in another spelling.
+            return canonical_json(_DATA.decode(event.data)) == bytes(event.data)
+        return name in kinds and kinds[name].fault(_CUSTOM_DATA.decode(event.data)) is None
+    except (ValueError, RecursionError):
+        return False
 
 
 def _members(payload: bytes) -> dict[str, Any]:
