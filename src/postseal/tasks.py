@@ -61,7 +61,7 @@ def watching(*tasks: asyncio.Task[None]) -> Generator[None]:
         try:
             task.result()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - reported below
-            # A task that nobody cancelled has crashed too: it awaited a cancelled future.
+            # A CancelledError without a cancel request is a crash too: the task awaited a cancelled future.
             if task.cancelled() and task.cancelling():
                 return
             name = getattr(task.get_coro(), "__qualname__", "")

@@ -104,6 +104,7 @@ class Commands:
     """Sends commands with a sender's credential. Threads and forked children may share it.
 
     All methods raise Refused if a retry cannot help, and Unavailable after retrying for `retry_for_s` seconds.
+    A malformed idempotency key raises ValueError.
 
     Example:
         with Commands(url, credential, project="apollo") as commands:

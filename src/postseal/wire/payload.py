@@ -148,7 +148,7 @@ class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result")
 
 
 def describe_excess(data: object, max_bytes: int) -> str | None:
-    """Say if decoded data is too large. Call this before any work on the canonical form, which is much slower."""
+    """Return an error message if decoded data is too large. Call this before the much slower canonical form."""
     with suppress(RecursionError):  # `canonical_json` reports this.
         if len(msgspec.json.encode(data)) > max_bytes:
             return f"data has more than {max_bytes} bytes: send less data"
