@@ -38,7 +38,16 @@ from postseal.errors import (
 )
 from postseal.rules.sending import RefusalAction, choose_action
 from postseal.wire.envelope import MAX_PAYLOAD_BYTES, canonical_json, is_canonical, wrap
-from postseal.wire.payload import CUSTOM_KIND, IDEMPOTENCY_KEY, PROTOCOL, SCHEMA_VERSION, Kind, Kinds, encode_payload
+from postseal.wire.payload import (
+    CUSTOM_KIND,
+    IDEMPOTENCY_KEY,
+    LATEST_MS,
+    PROTOCOL,
+    SCHEMA_VERSION,
+    Kind,
+    Kinds,
+    encode_payload,
+)
 
 MAX_PENDING: Final = 1_000_000  # Pending and rejected events per project: about 900 MB if they are small.
 RETENTION_S: Final = 7 * 86_400
@@ -48,7 +57,6 @@ PAYLOAD_ROWS: Final = 50  # Whole payloads to hold in memory or in one transacti
 CHUNK_ROWS: Final = 1_000
 FRAME_BYTES: Final = len(wrap(b"", "k" * 43, bytes(64)))  # An envelope without its payload.
 INDEX_PAGES: Final = 16  # Pages that one insertion may add to the indexes.
-MAX_ISSUED_AT_MS: Final = 4_102_444_800_000  # Timestamps are clamped, so that a wrong clock cannot prevent sending.
 
 State = Literal["pending", "acknowledged", "rejected"]
 Ranges = Sequence[tuple[int, int]]  # Inclusive ranges of sequences.
@@ -452,7 +460,7 @@ class _Writer:
             "eventId": event_id,
             "idempotencyKey": key,
             "sequence": sequence,
-            "issuedAtMs": min(max(time.time_ns() // 1_000_000, 0), MAX_ISSUED_AT_MS),
+            "issuedAtMs": min(max(time.time_ns() // 1_000_000, 0), LATEST_MS),  # A wrong clock must not stop sending.
             "data": data,
         }
         insert = """
