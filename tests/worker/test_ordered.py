@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from queueing import LONG_S, FakeSender, at_once, make_all_due, make_destination, make_worker, sql, stages
+from queueing import LONG_S, FakeSender, at_once, batch_worker, make_all_due, make_destination, make_worker, sql, stages
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -65,3 +65,14 @@ async def test_claim_does_not_pass_a_locked_leased_or_delayed_head(access: Acces
     [due] = await database.transact(lambda connection: find_due(connection, after=START, limit=10), tenant=None)
     assert not due.fresh_due
     assert not due.retries_due
+
+
+async def test_a_throttled_head_is_due_when_the_pause_ends(access: Access, database: Database):
+    """After `Retry-After: 1` the whole destination waited for the head's backoff of five seconds."""
+    make_ordered(access, 1)
+
+    async def throttle(_: PushRequest) -> AttemptResult:
+        return AttemptResult(Code.RATE_LIMITED, 1.0)
+
+    await batch_worker(database, FakeSender(throttle), backoff=Backoff()).run_once()
+    assert sql(access, "SELECT stage FROM queue WHERE due_at <= clock_timestamp() + interval '1 s'") == [("fresh",)]

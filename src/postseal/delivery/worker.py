@@ -431,6 +431,7 @@ class Worker:
             attempt_limit=lease.attempt_limit,
             schedule_attempt=lease.schedule_attempt,
             failing_long=lease.failing_long,
+            is_ordered=lease.is_ordered,
             backoff=self._config.backoff,
             random=self._chance(),
         )

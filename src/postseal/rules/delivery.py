@@ -154,6 +154,7 @@ def decide(
     random: float,
     schedule_attempt: int = 0,
     failing_long: bool = False,
+    is_ordered: bool = False,
 ) -> Decision:
     """Decide how to settle a delivery after attempt number `attempt`.
 
@@ -165,7 +166,10 @@ def decide(
         return Decision(Verdict.DELIVERED)
     counts = failing_long and attempted.code not in (Code.SECRET_UNUSABLE, Code.SENDER_FAILED)
     if (attempted.ours or attempted.throttled) and not counts:
-        return Decision(Verdict.RELEASE, attempted.code, backoff.delay_s(1, random))
+        delay_s = backoff.delay_s(1, random)
+        if is_ordered and attempted.throttled:  # No other delivery can go first, so a delay would extend the pause.
+            delay_s = min(delay_s, FIRST_PAUSE_S)
+        return Decision(Verdict.RELEASE, attempted.code, delay_s)
     if attempted.code in (Code.REJECTED, Code.INVALID) or attempt >= attempt_limit:
         return Decision(Verdict.DEAD, attempted.code)
     requested_s = min(attempted.retry_after_s or 0.0, backoff.cap_s)
