@@ -195,8 +195,8 @@ class _ResponseReader:
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
-        if status == HTTPStatus.SWITCHING_PROTOCOLS:
-            raise OSError("The receiver switched protocols.")
+        if status < HTTPStatus.CONTINUE or status == HTTPStatus.SWITCHING_PROTOCOLS:
+            raise OSError("The status is neither interim nor final.")
         if status >= HTTPStatus.OK:
             self.head.set_result(Response(status, self._headers))
         self._headers = {}  # Keeps interim headers and trailers out of the final head.
