@@ -17,6 +17,7 @@ from postseal.database.transaction import SET_BOUNDS_AND_PLANS
 from postseal.delivery import commands
 from postseal.delivery.dead_letters import (
     COUNT,
+    DISMISS_LISTED,
     DISMISS_ONE,
     DISMISS_SOME,
     LOCK_ONE,
@@ -200,6 +201,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("cancel listed", CANCEL_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("expire listed", EXPIRE_LISTED, [QUEUE, QUEUE, HEALTH, HEALTH]),
     ("dismiss one", DISMISS_ONE, [ID, SETTLEMENT, SETTLEMENT, SETTLEMENT]),
+    ("dismiss listed", DISMISS_LISTED, [SETTLEMENT, SETTLEMENT]),
     ("dismiss", DISMISS_SOME[False], [DEAD, SETTLEMENT, SETTLEMENT]),
     ("dismiss of one", DISMISS_SOME[True], [NAME, DEAD_OF_ONE, SETTLEMENT, SETTLEMENT]),
     ("cancel", CANCEL, [ID, DESTINATION, QUEUE, QUEUE, HEALTH]),

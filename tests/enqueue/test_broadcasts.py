@@ -255,3 +255,41 @@ async def test_cancelling_waits_for_a_transaction_that_is_signing(
         return cancelling
 
     assert await (await outbox.database.transact(sign, tenant=TENANT)) == (3, {"cancelled": 1, "refused": 2})
+
+
+async def test_cancelling_dismisses_the_dead_letters_of_one_broadcast(
+    outbox: Outbox, devices: list[Destination], access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    """A later redrive of all dead letters sent the cancelled command."""
+    await send(outbox, "before")
+    mistake = await send(outbox, "mistake")
+    await drain(outbox)
+    for device, sequence in ((devices[0], 1), (devices[0], 2), (devices[2], 2)):
+        device.end(sequence, "dead", "attempts_exhausted")
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_TARGETS", 2)
+    assert await cancel(access, outbox, mistake.broadcast) == (3, {"cancelled": 3})
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT sequence FROM settlements WHERE state = 'dead'").fetchall() == [(1,)]
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_signed_broadcast_does_not_count_while_others_wait(outbox: Outbox, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.delivery.broadcast_queue.MAX_DESTINATIONS", 1)
+    monkeypatch.setattr(broadcasts, "MAX_UNFINISHED", 2)
+    await send(outbox, "large")
+    await send(outbox, "small", ["a"])
+    await outbox.relay_broadcasts(TENANT)
+    assert (await send(outbox, "third")).new
+
+
+@pytest.mark.usefixtures("devices")
+async def test_a_cancellation_that_times_out_says_to_repeat_it(
+    outbox: Outbox, access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    mistake = await send(outbox, "mistake")
+    with monkeypatch.context() as patch, as_owner(access) as owner, owner.transaction():
+        patch.setattr("postseal.delivery.broadcast_queue.SET_PLANS", "set_config('lock_timeout', '1ms', true)")
+        owner.execute("SELECT FROM destinations FOR UPDATE")
+        with pytest.raises(Unavailable, match=r"timed out.*repeat it"):
+            await cancel(access, outbox, mistake.broadcast)
+    assert await cancel(access, outbox, mistake.broadcast) == (3, {"refused": 3})

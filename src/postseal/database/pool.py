@@ -68,6 +68,7 @@ LOG_EVERY_S = 10.0
 """Rate limit for logging one error. In an outage every request has it."""
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the log for the cause"
+BUSY = "the request timed out because the database is busy with other work: repeat it"
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (
@@ -290,7 +291,8 @@ class Database:
                             raise
         except psycopg.OperationalError as error:
             self._log_failure(error, kind)
-            raise Unavailable(UNUSABLE) from None
+            is_busy = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
+            raise Unavailable(BUSY if is_busy else UNUSABLE) from None
 
     @asynccontextmanager
     async def _borrow(self, wait_s: float) -> AsyncGenerator[Session]:

@@ -17,6 +17,7 @@ from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.delivery import broadcast_queue, pending
 from postseal.delivery.commands import ExpiresIn, KindName, ReplaceKey, check_kind
+from postseal.delivery.dead_letters import DISMISS_LISTED
 from postseal.delivery.deliveries import AttemptLimit, IdempotencyKey, check_data, operator_outbox, parse_data
 from postseal.delivery.enqueue import DeliveryRequest, Outbox, check_and_encode
 from postseal.delivery.pending import CancelledDeliveries, format_cancelled
@@ -63,8 +64,10 @@ INSERT: LiteralString = """
 INSERT INTO broadcasts (tenant, project, broadcast, idempotency_key, content_hash, account, request)
 VALUES (%(tenant)s, %(project)s, %(broadcast)s, %(key)s, %(content_hash)s, %(account)s, %(request)s)
 ON CONFLICT (tenant, project, idempotency_key) DO NOTHING
-RETURNING number,
-          (SELECT count(*) FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL)
+RETURNING number
+"""
+UNFINISHED: LiteralString = """
+SELECT FROM broadcasts WHERE tenant = %(tenant)s AND project = %(project)s AND request IS NOT NULL
 """
 FIND_BY_KEY: LiteralString = """
 SELECT broadcast::text, content_hash, devices FROM broadcasts
@@ -126,13 +129,16 @@ async def accept(
     }
 
     async def insert(connection: Connection) -> AcceptedBroadcast:
+        if (unfinished := (await connection.execute(UNFINISHED, values)).rowcount) >= MAX_UNFINISHED:
+            await broadcast_queue.finish(connection, tenant)  # A relay with a backlog postpones this.
+            unfinished = (await connection.execute(UNFINISHED, values)).rowcount
         inserted = await (await connection.execute(INSERT, values)).fetchone()
         if inserted is None:
             [(original, original_hash, count)] = await (await connection.execute(FIND_BY_KEY, values)).fetchall()
             if original_hash != content_hash:
                 raise Refused(Reason.IDEMPOTENCY_CONFLICT, "this idempotency key was used for other data or devices")
             return AcceptedBroadcast(original, key, count, new=False)
-        number, unfinished = inserted
+        [number] = inserted
         if unfinished >= MAX_UNFINISHED:
             raise Unavailable(f"{unfinished} broadcasts are still being signed: retry later, and check the worker")
         await outbox.check_broadcast(connection, tenant, project, request)
@@ -278,13 +284,9 @@ async def show_broadcast(operator: Operator, request: OneBroadcast) -> Broadcast
     return await describe(operator.connection, operator.tenant, request.project, request.broadcast)
 
 
-LIST_QUEUED: LiteralString = """
-SELECT r.stream, r.sequence
-FROM broadcast_results r
-JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                BETWEEN (r.tenant, r.stream, r.sequence) AND (r.tenant, r.stream, r.sequence)
-WHERE r.tenant = %(tenant)s AND r.number = %(number)s AND r.stream > %(after)s
-ORDER BY r.stream LIMIT %(limit)s
+LIST_RESULTS: LiteralString = """
+SELECT stream, sequence FROM broadcast_results WHERE tenant = %(tenant)s AND number = %(number)s AND stream > %(after)s
+ORDER BY stream LIMIT %(limit)s
 """
 
 
@@ -298,36 +300,38 @@ ORDER BY r.stream LIMIT %(limit)s
     show=format_cancelled,
 )
 async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> CancelledDeliveries:
-    """Cancel a broadcast for all devices that have not handled it. A command in flight may still run."""
+    """Cancel a broadcast's waiting commands and its dead letters. A command in flight may still run."""
     tenant, project, account = operator.tenant, request.project, operator.account
     number, *_ = await operator.transact(lambda step: _find(step.connection, tenant, project, request.broadcast))
+    result = CancelledDeliveries(0, 0)
 
-    async def audit(connection: Connection, count: int) -> None:
+    async def record(connection: Connection, count: int) -> None:
         if count:
+            result.cancelled += count
             detail = {"broadcast": request.broadcast, "devices": count}
             await record_event(
                 connection, tenant=tenant, project=project, account=account, action="broadcast.cancel", detail=detail
             )
 
-    result = CancelledDeliveries(0, 0)
-
     async def cancel_unsigned(connection: Connection, after: int) -> int | None:
         count, last = await broadcast_queue.cancel_some(connection, tenant, number, after)
-        await audit(connection, count)
-        result.cancelled += count
+        await record(connection, count)
         return last
 
-    async def cancel_signed(connection: Connection, after: int) -> int | None:
+    async def cancel_signed(statement: LiteralString, connection: Connection, after: int) -> int | None:
         values = {"tenant": tenant, "number": number, "after": after, "limit": broadcast_queue.MAX_TARGETS}
-        queued = await (await pending.execute_indexed(connection, LIST_QUEUED, values)).fetchall()
-        step = await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, queued)
-        await audit(connection, step.changed)
-        result.cancelled += step.changed
+        keys = await (await pending.execute_indexed(connection, LIST_RESULTS, values)).fetchall()
+        step = await pending.end_listed(connection, statement, tenant, keys)
+        await record(connection, step.changed)
         result.in_flight += step.in_flight
-        return queued[-1][0] if queued else None
+        return keys[-1][0] if keys else None
 
-    # Cancel the unsigned commands first. Otherwise the relay could sign one that the second pass has already left.
-    for database, cancel in ((operator_outbox(operator).database, cancel_unsigned), (operator.database, cancel_signed)):
+    # The passes follow the life of a command, so that a command that moves on meanwhile meets a later pass.
+    for database, cancel in (
+        (operator_outbox(operator).database, cancel_unsigned),
+        (operator.database, partial(cancel_signed, pending.CANCEL_LISTED)),
+        (operator.database, partial(cancel_signed, DISMISS_LISTED)),
+    ):
         after = 0
         while after is not None:
             after = await database.transact(partial(cancel, after=after), tenant=tenant)

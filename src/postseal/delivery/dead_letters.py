@@ -16,6 +16,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery.deliveries import MAX_PAGE_ROWS, NAMED, OneDelivery, PageLimit, find_delivery, narrow
 from postseal.delivery.pending import (
     IN_SCOPE,
+    LISTED_KEYS,
     MAX_COUNTED,
     CodeFilter,
     DestinationFilter,
@@ -74,7 +75,7 @@ class DeadFilter(Request):
 
 
 async def _fetch_count(connection: Connection, statement: LiteralString, parameters: dict[str, Any]) -> int:
-    [[count]] = await (await execute_indexed(connection, statement, parameters)).fetchall()
+    [[count, *_]] = await (await execute_indexed(connection, statement, parameters)).fetchall()
     return count
 
 
@@ -433,10 +434,11 @@ WITH found AS MATERIALIZED (
     FROM locked m
     WHERE (s.tenant, s.stream, s.sequence) BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
 )
-SELECT count(*) FROM locked
+SELECT count(*), max(sequence), 0 AS in_flight FROM locked
 """
 DISMISS_ONE: LiteralString = _DISMISS.replace("{found}", _NAMED)
 DISMISS_SOME = _filtered(_DISMISS.replace("{found}", _MATCHING + _OLDEST))
+DISMISS_LISTED: LiteralString = _DISMISS.replace("{found}", "SELECT * FROM {keys}").replace("{keys}", LISTED_KEYS)
 
 
 async def dismiss_some(

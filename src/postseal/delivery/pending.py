@@ -331,15 +331,17 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 
+LISTED_KEYS: LiteralString = (
+    "unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)"
+)
 _LISTED: LiteralString = """
 WITH found AS MATERIALIZED (
-    SELECT q.*
-    FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[]) AS a (tenant, stream, sequence)
+    SELECT q.* FROM {keys}
     JOIN queue q ON (q.tenant, q.stream, q.sequence)
                     BETWEEN (a.tenant, a.stream, a.sequence) AND (a.tenant, a.stream, a.sequence)
     WHERE {condition}
     ORDER BY a.stream, a.sequence FOR UPDATE OF q {wait}
-)"""
+)""".replace("{keys}", LISTED_KEYS)
 CANCEL_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition="true", wait=""))
 # The lease is checked again under the row lock, because its holder may have renewed it.
 _IS_EXPIRED: LiteralString = (
@@ -349,7 +351,7 @@ EXPIRE_LISTED: LiteralString = _END.replace("{found}", _LISTED.format(condition=
 
 
 async def end_listed(connection: Connection, statement: LiteralString, tenant: str, keys: Sequence[Any]) -> Step:
-    """Run CANCEL_LISTED or EXPIRE_LISTED for pairs of stream and sequence, which may be of many destinations."""
+    """Run a statement on LISTED_KEYS: pairs of stream and sequence, which may be of many destinations."""
     streams, sequences = (arrays.int8s([key[column] for key in keys]) for column in (0, 1))
     return await _step(
         connection, statement, tenant=arrays.repeated(tenant, len(keys)), stream=streams, sequence=sequences
