@@ -353,6 +353,17 @@ def test_deleting_a_destination_ends_its_pending_and_dead_deliveries(
     ]
 
 
+def test_one_command_deletes_several_destinations(outbound: Cli, access: Access) -> None:
+    """An invalid name stops the command before it deletes anything."""
+    for name in ("a", "b", "c"):
+        new_destination(access, name)
+    delete = ("destination", "delete", "acme", "apollo")
+    assert outbound(*delete, "c", "NO NAME", "--yes").code != 0
+    assert outbound(*delete, "a", "b", "--yes").text == "destination a is deleted\ndestination b is deleted\n"
+    left = {each["destination"] for each in outbound("destination", "list", "--json").document["items"]}
+    assert left & {"a", "b", "c"} == {"c"}
+
+
 async def backlog_of(access: Access) -> Gauges:
     """The numbers that /metrics shows."""
     async with Database(access.of(Part.DELIVERY), prepare=False, size=1) as database:

@@ -67,7 +67,7 @@ class Usage:
                 name = _flag_name(word)
                 usage.flags[name] = operation.description
             else:
-                field = by_metavar[word.strip("[]")]
+                field = by_metavar[word.strip("[].")]
                 name = field.name
                 usage.arguments[name] = field
             if not word.startswith("["):
@@ -85,6 +85,11 @@ class Usage:
     def accepts(self, given: dict[str, Any]) -> bool:
         """Whether `given` has all required parameters and none of another operation."""
         return self.required <= given.keys() <= {*self.arguments, *self.options, *self.flags}
+
+    @property
+    def repeated(self) -> str | None:
+        """The argument that takes several values."""
+        return list(self.arguments)[-1] if self.operation.command.endswith("...") else None
 
     def __str__(self) -> str:
         options = (
@@ -121,36 +126,40 @@ def _callback(usages: Sequence[Usage]) -> Callable[..., None]:
         operation = usage.operation
         if either_url is not None:
             service_url, given["url"] = _assign_url(operation, given, service_url, either_url)
-        request = _request(operation, given)
-        tenant = given.get("tenant")
-        arguments = {field.json_name: given[name] for name, field in usage.arguments.items() if name in given}
-        run = _runner(session, operation, tenant, service_url, credential_file)
-
-        # Text output and questions can also use the options.
-        inputs = {"tenant": tenant} | document_of(request)
-        if yes or _is_confirmed(operation, request, inputs, run):
-            result: Document = document_of(run(operation, request))
-        else:
-            result = dict.fromkeys(operation.result_type.__struct_encode_fields__ if operation.result_type else (), 0)
-        if operation.progress and wait_s:
-            result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
-
-        if session.as_json:
-            print_json(arguments | result)
-        elif operation.show:
-            _print(render(operation.show, inputs | result))
-        else:
-            _print(Table(result["items"], _columns(operation)) if "items" in result else arguments | result)
-        if not session.as_json and result.get("next") is not None and "before" not in operation.fields:
-            _print(f"continue with --after {result['next']}")
-        if operation.failure and (message := operation.failure(inputs | result)):
-            fail(message)
+        calls = [given | {name: value} for value in given[name]] if (name := usage.repeated) else [given]
+        requests = [_request(operation, each) for each in calls]
+        run = _runner(session, operation, given.get("tenant"), service_url, credential_file)
+        for each, request in zip(calls, requests, strict=True):
+            arguments = {field.json_name: each[name] for name, field in usage.arguments.items() if name in each}
+            # Text output and questions can also use the options.
+            inputs = {"tenant": given.get("tenant")} | document_of(request)
+            if yes or _is_confirmed(operation, request, inputs, run):
+                result: Document = document_of(run(operation, request))
+            else:
+                names = operation.result_type.__struct_encode_fields__ if operation.result_type else ()
+                result = dict.fromkeys(names, 0)
+            if operation.progress and wait_s:
+                result |= _wait_until_done(operation.progress, inputs | result, run, wait_s)
+            _report(session, operation, arguments, inputs, result)
 
     variants = (f"{usage.operation.command}: {usage.operation.description}" for usage in usages[1:])
     callback.__doc__ = "\n\n".join([usages[0].operation.description, *variants])
     session = Parameter("session", Parameter.POSITIONAL_ONLY)
     callback.__signature__ = Signature([session, *_parameters(usages)])  # pyright: ignore[reportFunctionMemberAccess] - Typer reads it
     return callback
+
+
+def _report(session: Session, operation: AnyOperation, arguments: Document, inputs: Document, result: Document) -> None:
+    if session.as_json:
+        print_json(arguments | result)
+    elif operation.show:
+        _print(render(operation.show, inputs | result))
+    else:
+        _print(Table(result["items"], _columns(operation)) if "items" in result else arguments | result)
+    if not session.as_json and result.get("next") is not None and "before" not in operation.fields:
+        _print(f"continue with --after {result['next']}")
+    if operation.failure and (message := operation.failure(inputs | result)):
+        fail(message)
 
 
 def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
@@ -163,7 +172,7 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
 
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
         kind, attributes = _typer_type(field)
-        yield declare(name, kind, Argument(**attributes))
+        yield declare(name, list[str] if name == usages[0].repeated else kind, Argument(**attributes))
     options = {name: field for usage in usages for name, field in usage.options.items()}
     for name, field in options.items():
         kind, attributes = _typer_type(field)

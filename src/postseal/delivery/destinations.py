@@ -458,7 +458,7 @@ DELETE_SECRETS: LiteralString = "DELETE FROM destination_secrets WHERE tenant = 
     "POST",
     PATH + "/{destination}/delete",
     atomic=False,
-    command="destination delete TENANT PROJECT DESTINATION",
+    command="destination delete TENANT PROJECT DESTINATION...",
     preview=list_destinations,
     confirm="Delete destination {destination} with {items[0][pending]} pending deliveries, "
     "its intents and its dead letters?",

@@ -210,7 +210,7 @@ async def rotate_webhook_secret(operator: Operator, request: WebhookRotation) ->
 @operation(
     "POST",
     PATH + "/{subscription}/delete",
-    command="webhook delete TENANT PROJECT SUBSCRIPTION",
+    command="webhook delete TENANT PROJECT SUBSCRIPTION...",
     confirm="Stop pushing subscription {subscription} and delete its secrets?",
     show="webhook {subscription} is deleted; the subscription keeps its position",
 )

@@ -375,6 +375,7 @@ class Operation(Generic[In, Out]):
     """The usage, such as `credential revoke TENANT ID` or `hold list [TENANT]`. All other fields become options.
 
     Operations can share a command if their arguments or a flag tell them apart: `credential revoke TENANT --all`.
+    If the last argument ends in `...`, the command runs the operation for each of its values, until one fails.
     """
     show: str | Callable[[Document], View] | None = None
     """A format string or a function for the text output. The default is a table of `items`, or else a record."""
