@@ -17,7 +17,7 @@ Claim times are the median milliseconds for 100 deliveries, from the second half
 * `claim_ms_million`: with a million pending deliveries, a tenth of them due in a month, and 100,000 dead letters
 * `claim_ms_held`: the same, while another transaction stays open
 
-Writes `bench/results/outbox.json`.
+Writes `bench/results/outbox.json`. `--no-peers --claims 0` measures only postseal's rates, and needs no npm.
 """
 
 import argparse
@@ -26,6 +26,7 @@ import os
 import platform
 import statistics
 import sys
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from importlib.metadata import version
 from pathlib import Path
@@ -56,12 +57,13 @@ def main() -> None:
     parser.add_argument("--pending", type=int, default=1_000_000, help="that wait while claims are timed")
     parser.add_argument("--claims", type=int, default=1_000, help="that are timed in each round")
     parser.add_argument("--peers", type=Path, default=Path("/var/tmp/postseal-bench-peers"), help="their folder")  # noqa: S108 - kept for the next run
+    parser.add_argument("--no-peers", action="store_true", help="measure only postseal")
     options = parser.parse_args()
-    installed = Installed(options.peers.resolve())
+    installed = None if options.no_peers else Installed(options.peers.resolve())
     with workspace() as folder, database(folder / "home") as access, receiving(folder) as receiver:
         bench = Bench(access, folder, receiver, installed)
         results = bench.run(options.jobs, options.rounds)
-        claims = bench.claims(options.pending, options.claims, options.rounds)
+        claims = bench.claims(options.pending, options.claims, options.rounds) if options.claims else [{}]
         server = bench.server_version()
     ours, peers = results.pop("postseal"), results
     publish(
@@ -75,7 +77,7 @@ def main() -> None:
                 "postseal": version("postseal"),
                 "python": platform.python_version(),
                 "postgresql": server,
-                **installed.versions(),
+                **(installed.versions() if installed else {}),
             },
             "ours": figures(ours) | {name: round(median(claims, name), 2) for name in claims[0]},
             "peers": {name: figures(rounds) for name, rounds in peers.items()},
@@ -92,7 +94,7 @@ def figures(rounds: list[Round]) -> dict[str, int]:
 class Bench:
     """The measurements on one server."""
 
-    def __init__(self, access: Access, folder: Path, receiver: Receiver, installed: Installed) -> None:
+    def __init__(self, access: Access, folder: Path, receiver: Receiver, installed: Installed | None) -> None:
         self._access = access
         self._folder = folder
         self._receiver = receiver
@@ -105,12 +107,13 @@ class Bench:
 
     def run(self, jobs: int, rounds: int) -> dict[str, list[Round]]:
         """Measure each queue in every round, and return the results by name."""
-        measured: dict[str, list[Round]] = {name: [] for name in ("postseal", *(peer.name for peer in PEERS))}
+        measured: dict[str, list[Round]] = defaultdict(list)
         for number in range(rounds):
             print(f"round {number + 1} of {rounds}", file=sys.stderr)
             measured["postseal"].append(self._ours(round_to_batches(jobs), number))
-            for peer in PEERS:
-                measured[peer.name].append(self._peer(peer, round_to_batches(jobs * peer.part)))
+            if self._installed:
+                for peer in PEERS:
+                    measured[peer.name].append(self._peer(self._installed, peer, round_to_batches(jobs * peer.part)))
         return measured
 
     def _ours(self, jobs: int, number: int) -> Round:
@@ -135,13 +138,13 @@ class Bench:
             found["http_client_rate"] = timed(outbound.http_client, pushes)
         return report("postseal", found)
 
-    def _peer(self, peer: Peer, jobs: int) -> Round:
+    def _peer(self, installed: Installed, peer: Peer, jobs: int) -> Round:
         with fresh(self._access, "bench_peer") as access:
             environment = libpq_environment(access) | {"BENCH_PAYLOAD": peer_payload()}
 
             def timed(action: str, count: int, left: int) -> float:
                 self._checkpoint()
-                seconds = self._installed.drive(peer, action, count, environment)
+                seconds = installed.drive(peer, action, count, environment)
                 with psycopg.connect(access.owner) as owner:
                     row = owner.execute(peer.pending).fetchone()
                 if row != (left,):
@@ -149,7 +152,7 @@ class Bench:
                 return count / seconds
 
             singles = jobs // 10
-            self._installed.drive(peer, "install", 0, environment)
+            installed.drive(peer, "install", 0, environment)
             found = {
                 "enqueue_single": timed("single", singles, singles),
                 "enqueue_batch": timed("batch", jobs, jobs + singles),
