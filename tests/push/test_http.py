@@ -208,7 +208,8 @@ async def test_a_failed_push_leaves_nothing_for_the_garbage_collector(script: Sc
             gc.enable()
 
 
-async def test_a_tenant_opens_one_connection_in_each_pass_of_the_loop(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("scheme", ["https", "http"])
+async def test_a_tenant_begins_one_handshake_in_each_pass_of_the_loop(monkeypatch: pytest.MonkeyPatch, scheme: str):
     """Receivers that close each connection filled every pass with hundreds of TLS handshakes."""
     order: list[str] = []
 
@@ -219,8 +220,8 @@ async def test_a_tenant_opens_one_connection_in_each_pass_of_the_loop(monkeypatc
 
     async with local_sender() as sender:
         monkeypatch.setattr(sender._pool, "connect", refuse)
-        await asyncio.gather(*(sender.send(to("https://127.0.0.1/")) for _ in range(5)))
-    assert all(pair != ("connect", "connect") for pair in pairwise(order))
+        await asyncio.gather(*(sender.send(to(f"{scheme}://127.0.0.1/")) for _ in range(5)))
+    assert (("connect", "connect") in pairwise(order)) == (scheme == "http")
 
 
 async def test_hanging_or_dripping_receiver_times_out():

@@ -143,7 +143,8 @@ class HttpSender:
                         return await self._post(connection, request, host, path)
                     except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
                         connected = False
-                await _wait_to_connect(request.tenant, limit)
+                if origin.tls or (proxy and proxy.tls):
+                    await _wait_to_connect(request.tenant, limit)
                 if proxy:
                     connection = await self._pool.connect_by_proxy(origin, proxy)
                 else:
