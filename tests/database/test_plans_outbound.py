@@ -26,7 +26,7 @@ from postseal.delivery.dead_letters import (
     REDRIVE_ONE,
     REDRIVE_SOME,
 )
-from postseal.delivery.deliveries import CANCEL, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
+from postseal.delivery.deliveries import LOCK_QUEUED, PAGE_BY_KEY, PAGE_OF_LEASED, PAGE_OF_QUEUE, SHOW
 from postseal.delivery.deliveries import PAGE as FOUND
 from postseal.delivery.pending import CANCEL as CANCEL_ALL
 from postseal.delivery.pending import CANCEL_LISTED, EXPIRE_LISTED, SEND_NOW
@@ -204,7 +204,7 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("dismiss listed", DISMISS_LISTED, [SETTLEMENT, SETTLEMENT]),
     ("dismiss", DISMISS_SOME[False], [DEAD, SETTLEMENT, SETTLEMENT]),
     ("dismiss of one", DISMISS_SOME[True], [NAME, DEAD_OF_ONE, SETTLEMENT, SETTLEMENT]),
-    ("cancel", CANCEL, [ID, DESTINATION, QUEUE, QUEUE, HEALTH]),
+    ("lock queued", LOCK_QUEUED, [ID, DESTINATION, QUEUE]),
 ]
 SCANS = {
     "Index Scan",

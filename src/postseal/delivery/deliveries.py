@@ -542,14 +542,6 @@ PAGE_BY_KEY: LiteralString = _PAGE.replace(
 )
 
 
-def _page_statement(query: DeliveriesQuery) -> LiteralString:
-    if query.idempotency_key is not None:
-        return PAGE_BY_KEY
-    if query.state == "delivering":
-        return PAGE_OF_LEASED
-    return PAGE_OF_QUEUE if query.state == "pending" else PAGE
-
-
 async def find_page(
     connection: Connection, tenant: str, project: str, query: DeliveriesQuery, *, pull_only: bool = False
 ) -> DeliveryList:
@@ -569,7 +561,9 @@ async def find_page(
         "max_scanned": MAX_SCANNED,
         "rows": query.limit,
     }
-    rows = await decode_rows(await execute_indexed(connection, _page_statement(query), parameters), DeliveryItem)
+    by_state: dict[str | None, LiteralString] = {"pending": PAGE_OF_QUEUE, "delivering": PAGE_OF_LEASED}
+    statement = PAGE_BY_KEY if query.idempotency_key else by_state.get(query.state, PAGE)
+    rows = await decode_rows(await execute_indexed(connection, statement, parameters), DeliveryItem)
     items = [row for row in rows if row.delivery]
     is_last = len(items) == len(rows) < query.limit
     return DeliveryList(items, None if is_last else f"{rows[-1].destination}:{rows[-1].sequence}")
@@ -635,34 +629,19 @@ class Cancelled(StrEnum):
 CANCEL_INTENT: LiteralString = """
 DELETE FROM intents WHERE tenant = %(tenant)s AND project = %(project)s AND delivery = %(delivery)s
 """
-CANCEL: LiteralString = """
-WITH locked AS MATERIALIZED (
-    SELECT q.*, q.stage = 'leased' AND q.due_at > clock_timestamp() AS in_flight,
-           q.expires_at <= clock_timestamp() IS TRUE AS expired
-    FROM {named} AS v
-    CROSS JOIN LATERAL (
-        SELECT d.project FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
-        ORDER BY d.stream LIMIT 1
-    ) AS d
-    JOIN queue q ON (q.tenant, q.stream, q.sequence)
-                    BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
-    WHERE d.project = %(project)s
-    FOR NO KEY UPDATE OF q
-), ended AS (
-    DELETE FROM queue q USING locked m
-    WHERE NOT m.in_flight
-      AND (q.tenant, q.stream, q.sequence)
-          BETWEEN (m.tenant, m.stream, m.sequence) AND (m.tenant, m.stream, m.sequence)
-    RETURNING m.*
-), settled AS (
-    INSERT INTO settlements (tenant, stream, sequence, state, attempt, attempt_limit)
-    SELECT tenant, stream, sequence, CASE WHEN expired THEN 'expired' ELSE 'cancelled' END, attempt, attempt_limit
-    FROM ended
-), counted AS (
-    UPDATE destination_health h SET settled = h.settled + 1
-    FROM ended e WHERE (h.tenant, h.stream) BETWEEN (e.tenant, e.stream) AND (e.tenant, e.stream)
-)
-SELECT CASE WHEN in_flight THEN 'delivering' WHEN expired THEN 'expired' ELSE 'cancelled' END FROM locked
+LOCK_QUEUED: LiteralString = """
+SELECT q.stream, q.sequence,
+       CASE WHEN q.stage = 'leased' AND q.due_at > clock_timestamp() THEN 'delivering'
+            WHEN q.expires_at <= clock_timestamp() THEN 'expired' ELSE 'cancelled' END
+FROM {named} AS v
+CROSS JOIN LATERAL (
+    SELECT d.project FROM destinations d WHERE d.tenant = v.tenant AND d.stream BETWEEN v.stream AND v.stream
+    ORDER BY d.stream LIMIT 1
+) AS d
+JOIN queue q ON (q.tenant, q.stream, q.sequence)
+                BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
+WHERE d.project = %(project)s
+FOR UPDATE OF q
 """.replace("{named}", NAMED)
 
 
@@ -672,8 +651,11 @@ async def cancel(connection: Connection, tenant: str, project: str, delivery: UU
     # The intent comes first. If a worker is signing it, this waits until the delivery exists.
     if (await execute_indexed(connection, CANCEL_INTENT, key)).rowcount:
         return Cancelled.INTENT_CANCELLED
-    row = await (await connection.execute(CANCEL, key)).fetchone()
-    return Cancelled(row[0]) if row else Cancelled.NOT_QUEUED
+    row = await (await connection.execute(LOCK_QUEUED, key)).fetchone()
+    outcome = Cancelled(row[2]) if row else Cancelled.NOT_QUEUED
+    if outcome in (Cancelled.CANCELLED, Cancelled.EXPIRED):
+        await pending.end_listed(connection, pending.CANCEL_LISTED, tenant, [row])
+    return outcome
 
 
 async def cancel_as(connection: Connection, account: str, tenant: str, project: str, delivery: UUID) -> Cancelled:
