@@ -509,11 +509,9 @@ class Skip(DestinationName):
     reason: AuditReason
 
 
-SET_HIGHEST: LiteralString = """
-UPDATE destinations SET highest = %(through)s WHERE tenant = %(tenant)s AND stream = %(stream)s
-"""
 # Skipped sequences count as settled, so that the number of pending deliveries stays the same.
-COUNT_AS_SETTLED: LiteralString = """
+SKIP: LiteralString = """
+WITH skipped AS (UPDATE destinations SET highest = %(through)s WHERE tenant = %(tenant)s AND stream = %(stream)s)
 UPDATE destination_health SET settled = settled + %(number)s WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
@@ -535,8 +533,7 @@ async def skip_sequences(operator: Operator, request: Skip) -> Destination:
         raise AdminError(
             Reason.REQUEST_INVALID, f"destination {name!r} can skip through {row.highest + MAX_SKIPPED} at most"
         )
-    await operator.execute(SET_HIGHEST, request, stream=row.stream)
-    await operator.execute(COUNT_AS_SETTLED, stream=row.stream, number=number)
+    await operator.execute(SKIP, request, stream=row.stream, number=number)
     await _audit(operator, SKIPPED, request, reason=request.reason, **{"from": row.highest, "to": request.through})
     return await _describe(operator, row.stream)
 
