@@ -172,7 +172,9 @@ def _parameters(usages: Sequence[Usage]) -> Iterator[Parameter]:
 
     for name, field in {name: field for usage in usages for name, field in usage.arguments.items()}.items():
         kind, attributes = _typer_type(field)
-        yield declare(name, list[str] if name == usages[0].repeated else kind, Argument(**attributes))
+        if name == usages[0].repeated:
+            kind, attributes["help"] = list[str], f"{field.description} Name one or more."
+        yield declare(name, kind, Argument(**attributes))
     options = {name: field for usage in usages for name, field in usage.options.items()}
     for name, field in options.items():
         kind, attributes = _typer_type(field)
