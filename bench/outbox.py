@@ -63,7 +63,7 @@ def main() -> None:
     with workspace() as folder, database(folder / "home") as access, receiving(folder) as receiver:
         bench = Bench(access, folder, receiver, installed)
         results = bench.run(options.jobs, options.rounds)
-        claims = bench.claims(options.pending, options.claims, options.rounds) if options.claims else [{}]
+        claims = bench.claims(options.pending, options.claims, options.rounds) if options.claims else [Round()]
         server = bench.server_version()
     ours, peers = results.pop("postseal"), results
     publish(
