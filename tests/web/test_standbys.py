@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 
 import psycopg
 import pytest
@@ -14,6 +15,7 @@ from wire import get
 
 from own_server import OwnServer, own_server
 from postseal.database import transaction
+from postseal.database.access import Access
 from postseal.database.migrate import find_failover_risk
 from postseal.database.pool import Database, Part, connect
 from postseal.delivery import failover
@@ -64,6 +66,21 @@ def test_service_warns_while_commits_do_not_wait_for_the_standby(pair: Pair, mon
         execute(primary, "ALTER ROLE postseal_ingest SET synchronous_commit = local")
         wait_for_warning("from local to on")
     assert len({entry["why"] for entry in logged if entry["event"] == "failover_unsafe"}) == 2
+
+
+def test_service_is_ready_although_it_may_not_read_the_state_of_replication(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(failover, "CHECK_EVERY_S", 0.01)
+    with psycopg.connect(access.owner, autocommit=True) as owner:
+        owner.execute("REVOKE ALL ON pg_stat_replication FROM PUBLIC")
+        try:
+            with capture_logs() as logged, running_site(access, Settings()) as site:
+                until(lambda: owner.execute("SELECT FROM postseal.timelines").rowcount == 1)
+                until(lambda: "database_failed" in [entry["event"] for entry in logged])
+                assert site.ask(get("/readyz")).status == 200
+        finally:
+            owner.execute("GRANT SELECT ON pg_stat_replication TO PUBLIC")
 
 
 @pytest.mark.anyio
@@ -133,7 +150,9 @@ async def test_a_process_that_starts_after_a_promotion_notices_it(pair: Pair, mo
 
 
 @pytest.mark.anyio
-async def test_older_files_of_the_same_server_are_noticed_but_a_restart_is_not():
+@pytest.mark.parametrize("has_later_wal", [False, True])
+async def test_older_files_of_the_same_server_are_noticed_but_a_restart_is_not(*, has_later_wal: bool):
+    """An ANALYZE on the restored server, before the service could connect, hid the rollback."""
     with own_server() as server:
         conninfo, data = server.access.of(Part.DELIVERY), server.home.data
         assert not await went_back(server, conninfo)
@@ -141,11 +160,17 @@ async def test_older_files_of_the_same_server_are_noticed_but_a_restart_is_not()
         subprocess.run(["cp", "-a", data, f"{data}.old"], check=True)
         server.start()
         execute(server, "SELECT pg_switch_wal()")
+        if has_later_wal:
+            execute(server, "UPDATE postseal.timelines SET seen_at = seen_at - interval '1 minute'")
+            async with Database(conninfo, prepare=False, size=1) as database:
+                await database.transact(partial(failover.check_clock, lease_s=60), tenant=None)
         assert not await went_back(server, conninfo)
         server.stop()
         shutil.rmtree(data)
         shutil.move(f"{data}.old", data)
         server.start()
+        if has_later_wal:
+            execute(server, *["SELECT pg_switch_wal()", "ANALYZE postseal.timelines"] * 3)
         assert await went_back(server, conninfo)
 
 

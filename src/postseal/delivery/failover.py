@@ -5,7 +5,7 @@ would refuse new deliveries that reuse them, so each destination skips ahead.
 
 The newest row of `timelines` identifies the last known server. Every transaction that assigns sequences compares that
 row with its own server, so detection survives restarts. Older files under the same server identity are detected only by
-a process that remembers a later write-ahead log (WAL) position.
+a process that remembers a later position.
 """
 
 import asyncio
@@ -18,11 +18,12 @@ from functools import lru_cache
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
+import psycopg
 import structlog
 from structlog.typing import FilteringBoundLogger
 
 from postseal.database.migrate import find_durability_problem, find_failover_risk
-from postseal.database.pool import Database
+from postseal.database.pool import OPTIONAL, Database
 from postseal.database.transaction import SET_PLANS, Connection
 from postseal.errors import Unavailable
 from postseal.logs import logging_errors
@@ -34,8 +35,10 @@ CLOCK_TOLERANCE_S: Final = 10.0
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
-_positions: dict[datetime, int] = {}
-"""The latest WAL position that this process has seen, keyed by the timeline's start time."""
+Position = tuple[int, int]
+"""The write-ahead log's position, and the timeline's ticks. Maintenance of a restored server advances only the log."""
+_positions: dict[datetime, Position] = {}
+"""The latest position that this process has seen, keyed by the timeline's start time."""
 
 # A server is identified by its cluster, database, tables and PostgreSQL timeline. Promotion and point-in-time recovery
 # change that timeline. A crash loses nothing before the flushed position.
@@ -46,7 +49,7 @@ SELECT concat_ws('/', c.system_identifier, d.oid, 'destinations'::regclass::oid,
 FROM pg_control_system() c, pg_database d WHERE d.datname = current_database()
 """
 READ_TIMELINE: LiteralString = """
-SELECT t.timeline, t.began_at, s.position, t.server = s.server
+SELECT t.timeline, t.began_at, s.position, t.ticks, t.server = s.server
 FROM ({server}) AS s LEFT JOIN (SELECT * FROM timelines ORDER BY timeline DESC LIMIT 1) AS t ON true
 """.replace("{server}", _SERVER)
 # If several processes detect the rollback at once, only one insert succeeds.
@@ -57,17 +60,18 @@ ON CONFLICT DO NOTHING
 """.replace("{server}", _SERVER)
 
 
-def seen_positions() -> dict[datetime, int]:
-    """Return the known WAL positions. Call this before sending READ_TIMELINE, since results can arrive out of order."""
+def seen_positions() -> dict[datetime, Position]:
+    """Return the known positions. Call this before sending READ_TIMELINE, since results can arrive out of order."""
     return _positions.copy()
 
 
-async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: dict[datetime, int]) -> int:
+async def check_timeline(connection: Connection, read: tuple[Any, ...] | None, seen: dict[datetime, Position]) -> int:
     """Return the current timeline, given the row from READ_TIMELINE. Begins a new timeline after a rollback."""
     assert read is not None  # noqa: S101 - there is always a server
-    timeline, began_at, position, is_same_server = read
-    if is_same_server and position >= seen.get(began_at, 0):
-        _positions[began_at] = max(position, _positions.get(began_at, 0))
+    timeline, began_at, log, ticks, is_same_server = read
+    seen_log, seen_ticks = seen.get(began_at, (0, 0))
+    if is_same_server and log >= seen_log and ticks >= seen_ticks:
+        _positions[began_at] = max((log, ticks), _positions.get(began_at, (0, 0)))
         return timeline
     await begin_timeline(connection, after=timeline or 0)
     if timeline:
@@ -126,7 +130,7 @@ SELECT extract(epoch FROM clock_timestamp())::float8, extract(epoch FROM clock_t
 FROM timelines ORDER BY timeline DESC LIMIT 1
 """
 RECORD_CLOCK: LiteralString = """
-UPDATE timelines SET seen_at = clock_timestamp() WHERE timeline = (
+UPDATE timelines SET seen_at = clock_timestamp(), ticks = ticks + 1 WHERE timeline = (
     SELECT timeline FROM timelines
     WHERE timeline = (SELECT max(timeline) FROM timelines)
       AND abs(extract(epoch FROM clock_timestamp() - seen_at)) > %(tolerated_s)s
@@ -273,13 +277,14 @@ async def watched_database(
         before, problem = problem, await find_durability_problem(connection)
         if problem not in (None, before):
             _log.error("durability_problem", why=problem)
-        on_risk(await find_failover_risk(connection))
         await detect_rollback(connection)
         return await check_clock(connection, scan, lease_s=lease_s)
 
     async def run() -> None:
         nonlocal scan
         while True:
+            with suppress(Unavailable, psycopg.Error):  # The pool logs both. A provider may hide replication's state.
+                on_risk(await database.transact(find_failover_risk, tenant=None, kind=OPTIONAL))
             with logging_errors("database_not_checked"), suppress(Unavailable):  # The pool logs an outage.
                 if (scan := await database.transact(check, tenant=None)) != START:
                     continue

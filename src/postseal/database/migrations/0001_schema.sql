@@ -477,10 +477,12 @@ CREATE TABLE timelines (
     server   text NOT NULL,
     began_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- The last time that the service read from the database's clock, which can be set back.
-    seen_at  timestamptz NOT NULL DEFAULT clock_timestamp()
+    seen_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- Counts the changes of `seen_at`, so that a running process notices an older copy of the database.
+    ticks    bigint NOT NULL DEFAULT 0
 );
 GRANT SELECT ON timelines TO {prefix}_admin;
-GRANT SELECT, INSERT, UPDATE (seen_at) ON timelines TO {prefix}_delivery;
+GRANT SELECT, INSERT, UPDATE (seen_at, ticks) ON timelines TO {prefix}_delivery;
 
 -- A destination is an outbound stream. A deleted destination keeps its row, so a new one with the same name continues
 -- after its last sequence.
