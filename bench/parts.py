@@ -75,7 +75,8 @@ def check_claims(payload: bytes) -> None:
 
 def decide_group(arrivals: list[Arrival]) -> list[Verdict | None]:
     """Decide one group on an empty stream."""
-    stream = LockedStream(Cursor(), retired=False, retention_s=RETENTION_S)
+    project, device = arrivals[0].project, arrivals[0].caller.device or ""
+    stream = LockedStream(project, device, Cursor(), retired=False, retention_s=RETENTION_S)
     group = Group({arrivals[0].stream: stream}, {("bench", arrivals[0].keyid): KeyState.ACTIVE})
     return [decide_entry(group, each, WINDOW) for each in arrivals]
 

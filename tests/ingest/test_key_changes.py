@@ -35,3 +35,23 @@ async def test_key_state_under_the_stream_lock_decides(
         uses = owner.execute("SELECT count(*) FROM key_uses").fetchone()
         kept = owner.execute("SELECT count(*) FROM identities").fetchone()
     assert uses == kept == (int(isinstance(answer, Outcome)),)
+
+
+async def test_a_cached_stream_id_that_now_belongs_to_another_device_is_not_written(
+    access: Access, service: Service, device: Device
+) -> None:
+    """After a restore, ids are assigned again. The event was acknowledged in the other device's stream."""
+    inbound = device.inbound(device.envelope(1))
+    await service.inbox._find_signer(inbound.caller, device.project, device.keyid)
+    with as_owner(access) as owner:
+        owner.execute("SET session_replication_role = replica")
+        owner.execute("UPDATE streams SET producer = 'other'")
+        owner.execute(
+            "INSERT INTO streams (tenant, project, producer) VALUES (%s, %s, %s)",
+            [inbound.caller.tenant, device.project, inbound.caller.device],
+        )
+    assert (await service.inbox.receive(inbound)).reason is Reason.UNAVAILABLE
+    assert (await service.inbox.receive(inbound)).outcome is Outcome.ACCEPTED
+    with as_owner(access) as owner:
+        written = owner.execute("SELECT producer FROM streams WHERE highest > 0").fetchall()
+    assert written == [(inbound.caller.device,)]

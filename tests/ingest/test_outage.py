@@ -8,9 +8,10 @@ from contextlib import contextmanager
 import pytest
 from psycopg_pool.base import AttemptWithBackoff
 
-from fleet import PEER, Device, enrol, stored
+from fleet import PEER, Device, as_owner, enrol, stored
 from own_server import OwnServer, own_server
 from postseal.database import pool
+from postseal.database.access import Access
 from postseal.errors import Outcome, Reason, Receipt, Unavailable
 from postseal.ingest import commit
 from postseal.ingest.receive import Inbound
@@ -110,3 +111,17 @@ async def test_service_recovers_after_a_database_freeze(server: OwnServer):
             assert results in (Outcome.ACCEPTED, Outcome.DUPLICATE)
     assert stored(server.access, known).cursor == (0, 2, 2)
     assert stored(server.access, stranger).cursor == (0, 1, 1)
+
+
+async def test_the_process_is_not_ready_while_an_id_sequence_is_behind_its_table(
+    access: Access, service: Service, device: Device
+) -> None:
+    """Logical replication copies rows but no sequences. Every commit failed, and the probe passed."""
+    for sequence in range(1, 6):
+        await service.inbox.receive(device.inbound(device.envelope(sequence)))
+    with as_owner(access) as owner:
+        owner.execute("SELECT setval(pg_get_serial_sequence('audit_events', 'id'), 1, false)")
+    for _ in range(3):
+        await service.inbox.receive(device.inbound(device.envelope(6)))
+    with pytest.raises(Unavailable, match="UniqueViolation"):
+        await service.readiness.require()

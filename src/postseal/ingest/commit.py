@@ -348,7 +348,8 @@ class CommitConnection:
         return Unavailable("the commit was not confirmed")
 
     def _report(self, error: Exception, entries: int) -> None:
-        if entries and isinstance(error, PERSISTENT_ERRORS):
+        # Duplicates are found under the stream's lock, so a unique violation means that the database is damaged.
+        if entries and isinstance(error, (*PERSISTENT_ERRORS, psycopg.errors.UniqueViolation)):
             self._failures.add(error)
         cause = cause_of(error)
         if isinstance(error, psycopg.OperationalError):
@@ -382,6 +383,8 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
     stream = group.streams.get(key)
     if stream is None:
         return None
+    if (stream.project, stream.producer) != (entry.project, entry.caller.device):
+        return unavailable(entry.correlation_id, identity)  # The id is from a cache, and a restore has reassigned it.
     cursor = group.cursors.get(key, stream.cursor)
     result = decide(
         cursor,

@@ -46,7 +46,7 @@ UNKNOWN_KEY_PERMITS = 3
 """Extra cost of an envelope with an unknown key or kind: each one needs a query."""
 SIGNER_CACHE_ENTRIES = 50_000
 SIGNER_CACHE_TTL_S = 60.0
-"""Cached data is immutable. A key's state is not cached: it is read under the stream's lock."""
+"""Only a restore changes the cached data. The key's state and the stream's owner are read under the stream's lock."""
 WINDOW_S = 60.0
 """Repeated refusals within this time share one audit event."""
 
@@ -105,7 +105,7 @@ class Inbox:
         await share_of(inbound.caller.tenant).begin()
         entry = await self._check(inbound.caller, inbound.body, set())  # 1 to 4
         [verdict] = await self._committer.commit([entry])  # 5 to 7
-        self._presence.on_verdict(entry.caller, entry.project, verdict)
+        self._on_verdict(entry, verdict)
         return verdict
 
     async def receive_batch(self, inbound: Inbound) -> Refusal | list[Verdict]:
@@ -148,8 +148,14 @@ class Inbox:
             indexes.append(index)
         verdicts = await self._committer.commit(committed)
         for entry, verdict in zip(committed, verdicts, strict=True):
-            self._presence.on_verdict(entry.caller, entry.project, verdict)
+            self._on_verdict(entry, verdict)
         return [verdicts[index] for index in indexes]
+
+    def _on_verdict(self, entry: Entry, verdict: Verdict) -> None:
+        self._presence.on_verdict(entry.caller, entry.project, verdict)
+        if isinstance(verdict, Refusal) and verdict.reason is Reason.UNAVAILABLE and isinstance(entry, Arrival):
+            # A restore may have given the device another stream id.
+            self._signers.discard((entry.caller.tenant, entry.caller.device or "", entry.project, entry.keyid))
 
     async def refuse(self, inbound: Inbound, reason: Reason, detail: str) -> Refusal:
         """Audit a refusal by the HTTP layer. Beyond the rate limit, refusals share an audit event."""

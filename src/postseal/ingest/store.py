@@ -82,6 +82,8 @@ KeyUses = dict[tuple[StreamKey, str], int]
 class LockedStream(Struct, frozen=True, gc=False):
     """A stream under this transaction's lock."""
 
+    project: str
+    producer: str
     cursor: Cursor
     retired: bool
     retention_s: int
@@ -103,7 +105,7 @@ class Group(Struct, frozen=True):
 
 
 LOCK_STREAMS: LiteralString = """
-SELECT s.tenant, s.stream, s.floor, s.contiguous, s.highest, s.above, s.retired, s.archived,
+SELECT s.tenant, s.stream, s.project, s.producer, s.floor, s.contiguous, s.highest, s.above, s.retired, s.archived,
        extract(epoch FROM coalesce(p.payload_retention, t.payload_retention))::bigint
 FROM unnest(%(tenants)s::text[], %(streams)s::bigint[]) AS wanted (tenant, stream)
 JOIN streams s ON s.tenant = wanted.tenant AND s.stream = wanted.stream
@@ -193,12 +195,24 @@ async def open_group(
     _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
     group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
     with_archive: set[StreamKey] = set()
-    for tenant, stream, floor, contiguous, highest, above, retired, archived, retention_s in locked.rows:
+    for (
+        tenant,
+        stream,
+        project,
+        producer,
+        floor,
+        contiguous,
+        highest,
+        above,
+        retired,
+        archived,
+        retention_s,
+    ) in locked.rows:
         if archived:
             with_archive.add(StreamKey(tenant, stream))
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))
         kept_s = default_retention_s if retention_s is None else retention_s
-        group.streams[StreamKey(tenant, stream)] = LockedStream(cursor, retired, kept_s)
+        group.streams[StreamKey(tenant, stream)] = LockedStream(project, producer, cursor, retired, kept_s)
     for tenant, keyid, state in states.rows:
         group.keys[tenant, keyid] = KeyState(state)
     for by_event_id, tenant, stream, name, value in found.rows:
