@@ -6,13 +6,23 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 import structlog
 
 from postseal.errors import TaskCrashed
 from postseal.logs import cause_of, logging_errors
 
+T = TypeVar("T")
+
 _log = structlog.get_logger("postseal")
+
+
+def start_shared(work: Coroutine[object, object, T]) -> asyncio.Task[T]:
+    """Start a task that may outlive its callers. asyncio logs no traceback if it fails after they have left."""
+    task = asyncio.create_task(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> bool:

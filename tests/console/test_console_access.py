@@ -225,6 +225,8 @@ def test_forged_cookies_are_limited_and_lock_no_session_out(site: ConsoleSite, s
         paths = [sample.base + RETIRE, "/sign-out"] * 2
         assert [forger.post(path).status for path in paths] == [303, 303, 429, 429]
         assert visitor.get("/-/-/projects").status == 200
+        assert limited.sign_in().get("/-/-/projects").status == 200
+        assert forger.post("/sign-in", secret="psl_forged").status == 429
 
 
 def test_refusals_are_audited(site: ConsoleSite, sample: Tenant, tenant: Tenant):

@@ -219,7 +219,7 @@ async def test_waiting_for_a_connection_share_times_out(database: Database, monk
 
 
 async def test_invented_credentials_do_not_delay_a_valid_one(access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postseal.registry.authentication.SLOW_QUERY_S", 60)
+    monkeypatch.setattr("postseal.database.pool.SLOW_LOOKUP_S", 60)
     credentials = [*(generate_credential() for _ in range(500)), enrol(access).token]
     async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         verifier = TokenVerifier(ingest)
@@ -230,7 +230,7 @@ async def test_invented_credentials_do_not_delay_a_valid_one(access: Access, mon
 async def test_a_frozen_connection_does_not_stop_the_lookup_of_credentials(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postseal.registry.authentication.SLOW_QUERY_S", 0.05)
+    monkeypatch.setattr("postseal.database.pool.SLOW_LOOKUP_S", 0.05)
     credential = enrol(access).token.reveal()
     async with Database(access.of(Part.INGEST), prepare=True) as ingest:
         await ingest._pool.wait()

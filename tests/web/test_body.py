@@ -159,6 +159,11 @@ def test_anonymous_clients_have_a_separate_budget(site: Site) -> None:
     assert site.ask(post_batch("nobody", HALF)).reason == "unauthenticated"
 
 
+def test_unfinished_anonymous_bodies_do_not_block_enrolments(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postseal.http.request.BodyBudget.limits_of", lambda *_: {"exhausted": 0})
+    assert site.ask(request("POST", "/v1/enrolments", b"{}", content_type="application/json")).status == 400
+
+
 def test_refused_body_releases_its_budget(site: Site) -> None:
     part = b"x" * (PENDING_BYTES - 1)
     for _ in range(3):

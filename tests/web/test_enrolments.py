@@ -11,12 +11,14 @@ import pytest
 from served import Site, running_site
 from wire import Answer, get, request
 
+import fleet
 from fleet import as_owner
 from postseal.database.access import Access
+from postseal.device.identity import SigningKey
 from postseal.registry.devices import new_code
 from postseal.settings import Settings
 from postseal.wire import ed25519
-from postseal.wire.identity import sign_proof
+from postseal.wire.identity import generate_credential, recovery_code, sign_proof
 
 BURST = 8
 
@@ -130,3 +132,21 @@ def test_reusing_a_code_consumes_a_permit(site: Site) -> None:
     answers = [enrol(site, document, peer="192.0.2.6") for _ in range(BURST + 1)]
     assert [answer.status for answer in answers] == [200] * BURST + [429]
     assert answers[-1].reason == "peer_rate_limited"
+    assert enrol(site, wanted(invite(site, "modest"), "modest", ed25519.generate()), peer="192.0.2.6").status == 200
+
+
+def test_a_flood_blocks_no_valid_code_or_recovery_from_its_address(site: Site) -> None:
+    device, token, peer = fleet.enrol(site.access, "expired"), generate_credential(), "192.0.2.7"
+    with as_owner(site.access) as owner:
+        owner.execute("UPDATE credentials SET expires_at = now() WHERE device = 'expired'")
+
+    def recover(seed: bytes) -> int:
+        code = recovery_code(token.credential_id, token.secret_hash)
+        body = SigningKey(seed).registration("acme", "expired", code) | {"tenant": "acme", "device": "expired"}
+        body |= {"credentialId": str(token.credential_id), "secretHash": base64url(token.secret_hash)}
+        headers = {"content_type": "application/json", "x_forwarded_for": peer}
+        return site.ask(request("POST", "/v1/device/recovery", json.dumps(body).encode(), **headers)).status
+
+    assert [recover(ed25519.generate()) for _ in range(BURST + 1)] == [403] * BURST + [429]
+    assert enrol(site, wanted(invite(site, "behind"), "behind", ed25519.generate()), peer=peer).status == 200
+    assert [recover(device.seed) for _ in range(BURST + 1)] == [200] * BURST + [429]

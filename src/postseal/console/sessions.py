@@ -8,7 +8,6 @@ Another way to sign in, such as OIDC, only has to build a `Grant` and call `_sta
 import hashlib
 import hmac
 import secrets
-import time
 from datetime import timedelta
 from typing import Annotated, Final, LiteralString
 
@@ -16,9 +15,7 @@ from msgspec import Struct, structs
 from nacl.secret import SecretBox
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.database.transaction import require_active
 from postseal.errors import Reason, Refused
-from postseal.limits import Cache
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
 from postseal.registry.operation import (
     Id,
@@ -26,7 +23,6 @@ from postseal.registry.operation import (
     Request,
     Result,
     SecretResult,
-    decode_rows,
     doc,
     operation,
     record_event,
@@ -36,7 +32,7 @@ from postseal.settings import Settings
 LINK_PREFIX: Final = "psl_"
 LINK_LIFETIME: Final = timedelta(minutes=15)
 SESSION_LIFETIME: Final = timedelta(hours=12)
-MAX_KNOWN_SESSIONS: Final = 10_000
+LINK_ENDED: Final = "the link is used or expired: run `postseal console login` again"
 SIGN_IN_PERMITS: Final = 500
 """The cost of a sign-in in the caller's limit of calls. Each sign-in stores a session and an audit event."""
 
@@ -71,14 +67,13 @@ INSERT INTO console_sessions (secret_hash, is_link, tenant, account, may_write, 
 VALUES (%(hash)s, %(is_link)s, %(tenant)s, %(account)s, %(may_write)s, %(may_read_payloads)s, %(encrypted_credential)s,
         now() + %(lifetime)s)
 """
-USE_LINK: LiteralString = """
-DELETE FROM console_sessions WHERE secret_hash = %s AND is_link AND now() < expires_at
-RETURNING tenant, account, may_write, may_read_payloads
-"""
+DELETE: LiteralString = "DELETE FROM console_sessions WHERE secret_hash = %s"
 FIND: LiteralString = """
-SELECT tenant, account, may_write, may_read_payloads, encrypted_credential,
-       CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END AS projects
-FROM console_sessions s WHERE secret_hash = %s AND NOT is_link AND now() < expires_at
+SELECT hash, is_link, tenant, account, may_write, may_read_payloads, encrypted_credential,
+       CASE WHEN tenant IS NOT NULL THEN ARRAY(SELECT project FROM projects p WHERE p.tenant = s.tenant) END
+FROM unnest(%s::text[]) AS wanted (hash)
+CROSS JOIN LATERAL (SELECT * FROM console_sessions WHERE secret_hash = decode(hash, 'hex') LIMIT 1) AS s
+WHERE now() < expires_at
 """
 
 
@@ -113,26 +108,25 @@ class Sessions:
         self._database = database
         self._authenticator = authenticator
         self._settings = settings
-        # Behind a tunnel all visitors are one peer. Sessions that were valid are exempt from its limit.
-        # They also use their tenant's share of connections, which invented cookies and codes cannot fill.
-        self._once_valid: Cache[bytes, Grant] = Cache(
-            entries=MAX_KNOWN_SESSIONS, ttl_s=SESSION_LIFETIME.total_seconds(), clock=time.monotonic
-        )
+
+    async def _look_up(self, peer: str, secret: str, *, is_link: bool) -> Grant:
+        """Charge the peer only for an invalid secret. Behind a tunnel, all visitors are one peer."""
+        row = await self._database.look_up(FIND, _hash(secret).hex(), kind="find_sessions")
+        if row is None or row[0] != is_link:
+            await self._authenticator.charge(peer)
+            raise Refused(Reason.UNAUTHENTICATED, LINK_ENDED if is_link else "the session has ended: sign in again")
+        return Grant(*row[1:])
 
     async def start_with_link(self, peer: str, token: str) -> str:
         """Use up a link and return the new session's cookie."""
-        cookie = secrets.token_urlsafe(32)
+        cookie, grant = secrets.token_urlsafe(32), await self._look_up(peer, token, is_link=True)
 
         async def use_link(connection: Connection) -> None:
-            grants = await decode_rows(await connection.execute(USE_LINK, [_hash(token)]), Grant)
-            if not grants:
-                raise Refused(Reason.UNAUTHENTICATED, "the link is used or expired: run `postseal console login` again")
-            await require_active(connection, grants[0].tenant or UNKNOWN_TENANT)
-            await _start(connection, cookie, grants[0])
+            if not (await connection.execute(DELETE, [_hash(token)])).rowcount:
+                raise Refused(Reason.UNAUTHENTICATED, LINK_ENDED)
+            await _start(connection, cookie, grant)
 
-        charged = await self._authenticator.charge(peer)
-        await self._database.transact(use_link, tenant=UNKNOWN_TENANT)
-        self._authenticator.refund(charged)
+        await self._database.transact(use_link, tenant=grant.tenant or UNKNOWN_TENANT)
         return cookie
 
     async def start_with_credential(
@@ -149,20 +143,7 @@ class Sessions:
 
     async def find(self, peer: str, cookie: str) -> Grant:
         """Return the current rights of a session, within the limits that the settings put on all sessions."""
-        digest = _hash(cookie)
-
-        async def find_session(connection: Connection) -> list[Grant]:
-            return await decode_rows(await connection.execute(FIND, [digest]), Grant)
-
-        known = self._once_valid.peek(digest)
-        charged = None if known else await self._authenticator.charge(peer)
-        grants = await self._database.transact(find_session, tenant=known.tenant if known else UNKNOWN_TENANT)
-        if not grants:
-            self._once_valid.discard(digest)
-            raise Refused(Reason.UNAUTHENTICATED, "the session has ended: sign in again")
-        self._authenticator.refund(charged)
-        [grant] = grants
-        self._once_valid.put(digest, structs.replace(grant, projects=None))
+        grant = await self._look_up(peer, cookie, is_link=False)
         if grant.encrypted_credential:
             caller = await self._authenticator.identify(peer, _box(cookie).decrypt(grant.encrypted_credential).decode())
             require_role(caller, Role.OPERATOR)
@@ -177,8 +158,7 @@ class Sessions:
 
     async def end(self, cookie: str) -> None:
         """Delete a session."""
-        query = "DELETE FROM console_sessions WHERE secret_hash = %s"
-        await self._database.transact(lambda each: each.execute(query, [_hash(cookie)]), tenant=UNKNOWN_TENANT)
+        await self._database.transact(lambda each: each.execute(DELETE, [_hash(cookie)]), tenant=UNKNOWN_TENANT)
 
 
 class NewLink(Request):

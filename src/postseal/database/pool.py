@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Self, TypeVar
+from typing import Any, LiteralString, Self, TypeVar
 from weakref import WeakValueDictionary
 
 import psycopg
@@ -14,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg_pool import AsyncConnectionPool, PoolTimeout
 from structlog.typing import FilteringBoundLogger
 
+from postseal.database import arrays
 from postseal.database.transaction import (
     DATABASE_DEADLINE_S,
     Connection,
@@ -28,8 +29,10 @@ from postseal.database.transaction import (
 )
 from postseal.errors import StartupError, Unavailable
 from postseal.limits import metered
+from postseal.tasks import start_shared
 
 T = TypeVar("T")
+_Rows = dict[str, tuple[Any, ...]]
 
 _log: FilteringBoundLogger = structlog.get_logger("postseal.database")
 
@@ -44,6 +47,8 @@ UNKNOWN_TENANT = ""
 """The tenant of callers that are not authenticated yet. They have one share together."""
 READ_POOL_SIZE = 4
 """Consumers read through a separate pool, so that they cannot starve ingestion."""
+SLOW_LOOKUP_S = 0.5
+"""A lookup that takes this long is repeated on another connection, because its own may be frozen."""
 MAX_IDLE_S = 300.0
 CLOSE_WAIT_S = 0.25
 """How long closing waits for an attempt to connect. A process closes several pools in turn, so their waits add up."""
@@ -193,6 +198,9 @@ class Database:
         """False if the settings say that a pooler in transaction mode may share server sessions."""
         self._failures: dict[str, Failures] = {}
         self._logged_s: dict[str, float] = {}
+        self._looking_up = asyncio.Lock()
+        self._next_lookups: dict[str, tuple[set[str], asyncio.Task[_Rows]]] = {}
+        """The keys and the task of each query that has not started yet."""
         self._pool: AsyncConnectionPool[Session] = AsyncConnectionPool(
             conninfo,
             connection_class=Session,
@@ -241,6 +249,41 @@ class Database:
         return await self.exchange(
             lambda c: in_transaction(c, work, tenant), tenant=tenant, kind=kind or _name_of(work)
         )
+
+    async def look_up(self, query: LiteralString, key: str, *, kind: str) -> tuple[Any, ...] | None:
+        """Find a row for a caller that is not authenticated yet. Raises Unavailable.
+
+        `query` takes an array of keys. Its first column is the key, and the others are returned. One query runs at a
+        time, for all keys that arrived meanwhile. Any number of invented keys therefore uses one connection, and delays
+        a valid key by one query. Every caller depends on that query, so a slow one is repeated.
+        """
+        if query not in self._next_lookups:
+            keys = set[str]()
+            self._next_lookups[query] = keys, start_shared(self._look_up_all(query, keys, kind))
+        keys, finding = self._next_lookups[query]
+        keys.add(key)
+        return (await asyncio.shield(finding)).get(key)
+
+    async def _look_up_all(self, query: LiteralString, keys: set[str], kind: str) -> _Rows:
+        def stop_collecting() -> None:
+            if query in self._next_lookups and self._next_lookups[query][0] is keys:
+                del self._next_lookups[query]
+
+        async def find(connection: Connection) -> _Rows:
+            stop_collecting()  # A later caller must use the next query, because this one could miss a revocation.
+            cursor = await connection.execute(query, [arrays.texts(list(keys))])
+            return {row[0]: row[1:] for row in await cursor.fetchall()}
+
+        queries: list[asyncio.Task[_Rows]] = []
+        try:
+            async with self._looking_up:
+                while True:  # Each query has a deadline. It is not cancelled, which would cost a healthy connection.
+                    queries.append(start_shared(self.transact(find, tenant=None, kind=kind)))
+                    done, _ = await asyncio.wait(queries, timeout=SLOW_LOOKUP_S, return_when=asyncio.FIRST_COMPLETED)
+                    if done:
+                        return done.pop().result()
+        finally:
+            stop_collecting()
 
     def _log_failure(self, error: psycopg.Error, kind: str) -> None:
         # An error without an SQLSTATE is about the connection, and hits all kinds at once.

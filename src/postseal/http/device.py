@@ -25,11 +25,13 @@ from postseal.http.routing import (
 )
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
-from postseal.registry.enrolment import add_key, enrol, recover_credential, renew_credential
+from postseal.registry.devices import code_hash
+from postseal.registry.enrolment import add_key, enrol, find_tenant, has_key, recover_credential, renew_credential
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import Id, milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
+from postseal.wire import ed25519
 from postseal.wire.envelope import from_base64url, to_base64url
 from postseal.wire.keyset import SignedKeyset
 from postseal.wire.nats import KEY_PATH, NatsKey
@@ -205,10 +207,12 @@ class DeviceEndpoints:
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code or a fleet code."""
         authenticator, settings = self._service.authenticator, self._service.settings
-        # A wrong code costs a signature check, and a reused code also writes rows. So every attempt is charged to
-        # the client address first, and refunded only after an outage or the first use of a code.
-        charged = await authenticator.charge(request.peer)
         body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), Enrolment)
+        digest = code_hash(body.code)
+        known = digest.hex() if digest and await find_tenant(self._service.admin, digest) else ""
+        # A known code costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
+        # refunded only after an outage or the first use of a code.
+        charged = await authenticator.charge(request.peer, holder_of=known)
         try:
             enrolled = await enrol(
                 self._service.admin,
@@ -258,13 +262,16 @@ class DeviceEndpoints:
 
     async def recover_credential(self, request: Request) -> Response:
         """Register a device's next credential after its last one has expired. The request is idempotent."""
-        await self._service.authenticator.charge(request.peer)
         body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), CredentialRecovery)
+        public_key = decode_base64url(body.public_key, "publicKey")
+        keyid = ed25519.thumbprint(public_key)
+        is_known = await has_key(self._service.admin, body.tenant, body.device, keyid)
+        await self._service.authenticator.charge(request.peer, holder_of=f"{body.tenant}/{keyid}" if is_known else "")
         expires_at = await recover_credential(
             self._service.admin,
             tenant=body.tenant,
             device=body.device,
-            public_key=decode_base64url(body.public_key, "publicKey"),
+            public_key=public_key,
             proof=decode_base64url(body.proof, "proof"),
             new_id=body.credential_id,
             secret_hash=decode_base64url(body.secret_hash, "secretHash"),

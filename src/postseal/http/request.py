@@ -14,6 +14,8 @@ from postseal.registry.authentication import VerifiedIdentity, caller_key
 UNKNOWN_PEER = "unknown"
 SHARES = 8
 MIN_SHARE_BYTES = 2 * 1024 * 1024  # Twice the largest body.
+UNCOUNTED_BYTES = 16 * 1024
+"""Anonymous bodies with at most this limit bypass the budget, so that a neighbour cannot block enrolment or sign-in."""
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
 
@@ -152,7 +154,8 @@ class Request:
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, "Content encodings are not supported.")
         if self.media_type != media_type:
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, f"Content-Type must be {media_type}.")
-        self._limits = self._budget.limits_of(self.caller, self.peer)
+        if self.caller or max_bytes > UNCOUNTED_BYTES:
+            self._limits = self._budget.limits_of(self.caller, self.peer)
         body, has_more = bytearray(), True
         while has_more:
             message = await (self._receive() if self.deadline is None else self._receive_in_time(body))

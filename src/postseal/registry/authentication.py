@@ -17,14 +17,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, LiteralString, Protocol
-from uuid import UUID
+from typing import LiteralString, Protocol
 
 from postseal.correlation import new_correlation_id
-from postseal.database import arrays
-from postseal.database.pool import Connection, Database
+from postseal.database.pool import Database
 from postseal.errors import Reason, Refused, TenantFenced
 from postseal.limits import Cache, Quota, Rate, RateLimiter, peer_key
+from postseal.tasks import start_shared
 from postseal.wire.identity import parse_credential, parse_signature
 
 CACHE_SIZE = 20_000
@@ -38,8 +37,6 @@ PEER_WAIT_S = 3.0
 REFUSED_WAIT_S = 0.5
 """A shorter wait for a recently refused credential, so that its retries leave permits for the peer's other devices."""
 REFUSED_TTL_S = 600.0
-SLOW_QUERY_S = 0.5
-"""A lookup of credentials that takes this long is repeated on another connection, because its own may be frozen."""
 CALLS = Rate(per_s=2000, burst=20_000)
 """Per caller, about a quarter of one process's capacity. One permit is the work for one envelope of a batch."""
 CALL_PERMITS = 5
@@ -81,28 +78,19 @@ class CredentialVerifier(Protocol):
 
 
 FIND_CREDENTIALS: LiteralString = """
-SELECT credential_id, secret_hash, tenant, account, device, role, projects,
+SELECT id, secret_hash, tenant, account, device, role, projects,
        (SELECT true FROM fences WHERE fences.tenant = c.tenant)
-FROM unnest(%(ids)s::uuid[]) AS wanted (id)
-CROSS JOIN LATERAL (SELECT * FROM credentials WHERE credential_id = wanted.id LIMIT 1) AS c
+FROM unnest(%s::text[]) AS wanted (id)
+CROSS JOIN LATERAL (SELECT * FROM credentials WHERE credential_id = wanted.id::uuid LIMIT 1) AS c
 WHERE revoked_at IS NULL AND clock_timestamp() < expires_at
 """
-_Rows = dict[UUID, tuple[Any, ...]]
 
 
 class TokenVerifier:
-    """The default `CredentialVerifier`, which looks credentials up in PostgreSQL.
-
-    One query runs at a time, for all credentials that arrived during the previous query. Any number of invented
-    credentials therefore uses one connection, and delays a valid credential by one query. Every caller depends on
-    that query, so a slow one is repeated, and the first result counts.
-    """
+    """The default `CredentialVerifier`, which looks credentials up in PostgreSQL, in batches."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._querying = asyncio.Lock()
-        self._next: tuple[set[UUID], asyncio.Task[_Rows]] | None = None
-        """The ids and the task of the query that has not started yet."""
 
     async def verify(self, credential: str) -> VerifiedIdentity | None:
         """See `CredentialVerifier`."""
@@ -110,48 +98,14 @@ class TokenVerifier:
             token = parse_credential(credential)
         except ValueError:
             return None
-        if self._next is None:
-            wanted = set[UUID]()
-            self._next = wanted, asyncio.create_task(self._find(wanted))
-            self._next[1].add_done_callback(_retrieve_error)
-        wanted, finding = self._next
-        wanted.add(token.credential_id)
-        row = (await asyncio.shield(finding)).get(token.credential_id)
+        row = await self._database.look_up(FIND_CREDENTIALS, str(token.credential_id), kind="find_credentials")
         # An unknown id costs the same comparison as a known one.
-        if not hmac.compare_digest(token.secret_hash, row[1] if row else bytes(32)) or row is None:
+        if not hmac.compare_digest(token.secret_hash, row[0] if row else bytes(32)) or row is None:
             return None
-        _, _, tenant, account, device, role, projects, is_fenced = row
+        _, tenant, account, device, role, projects, is_fenced = row
         if is_fenced:
             raise TenantFenced
         return VerifiedIdentity(tenant, account, device, Role(role), str(token.credential_id), frozenset(projects))
-
-    async def _find(self, wanted: set[UUID]) -> _Rows:
-        async def find_credentials(connection: Connection) -> _Rows:
-            # A later caller must use the next query, because this one could miss a revocation.
-            self._stop_collecting(wanted)
-            cursor = await connection.execute(FIND_CREDENTIALS, {"ids": arrays.uuids([each.bytes for each in wanted])})
-            return {row[0]: row for row in await cursor.fetchall()}
-
-        queries: list[asyncio.Task[_Rows]] = []
-        try:
-            async with self._querying:
-                while True:  # Each query has a deadline. It is not cancelled, which would cost a healthy connection.
-                    queries.append(asyncio.create_task(self._database.transact(find_credentials, tenant=None)))
-                    queries[-1].add_done_callback(_retrieve_error)
-                    done, _ = await asyncio.wait(queries, timeout=SLOW_QUERY_S, return_when=asyncio.FIRST_COMPLETED)
-                    if done:
-                        return done.pop().result()
-        finally:
-            self._stop_collecting(wanted)
-
-    def _stop_collecting(self, wanted: set[UUID]) -> None:
-        if self._next and self._next[0] is wanted:
-            self._next = None
-
-
-def _retrieve_error(task: asyncio.Task[Any]) -> object:
-    """Keep asyncio from logging a traceback if every caller has left."""
-    return task.cancelled() or task.exception()
 
 
 class RateLimited(Refused):
@@ -188,9 +142,12 @@ class Authenticator:
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
-    async def charge(self, peer: str, *, was_refused: bool = False) -> str:
-        """Take one of the peer's permits and return the key for `refund`. Raises RateLimited."""
-        key = peer_key(peer)
+    async def charge(self, peer: str, *, was_refused: bool = False, holder_of: str = "") -> str:
+        """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
+
+        `holder_of` names a known code or key. Its holder has separate permits, which its neighbours cannot use up.
+        """
+        key = f"{peer_key(peer)} {holder_of}" if holder_of else peer_key(peer)
         quota = self.limiter.take(key, within_s=REFUSED_WAIT_S if was_refused else PEER_WAIT_S)
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())
@@ -287,8 +244,7 @@ class Authenticator:
             # An operator needs one that started later.
             running = self._verifying.get(digest)
         if running is None:
-            running = self._verifying[digest] = asyncio.create_task(verify_once())
-            running.add_done_callback(_retrieve_error)
+            running = self._verifying[digest] = start_shared(verify_once())
         # Other requests may wait for the result, and cancelling would cost a database connection.
         return await asyncio.shield(running)
 

@@ -9,9 +9,8 @@ from datetime import datetime
 from typing import Any, LiteralString, NoReturn
 from uuid import UUID
 
-from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.database.transaction import require_active
-from postseal.errors import Reason, Refused
+from postseal.database.pool import Connection, Database
+from postseal.errors import Reason, Refused, TenantFenced
 from postseal.registry import credentials, devices, fleet_codes, keys
 from postseal.registry.authentication import Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
@@ -51,10 +50,15 @@ class Invitation:
     credential_id: UUID | None
 
 
-FIND_TENANT: LiteralString = """
-SELECT tenant FROM invitations WHERE code_hash = %(hash)s AND clock_timestamp() < expires_at
-UNION ALL
-SELECT tenant FROM fleet_codes WHERE code_hash = %(hash)s AND clock_timestamp() < expires_at AND revoked_at IS NULL
+FIND_CODES: LiteralString = """
+SELECT hash, tenant FROM unnest(%s::text[]) AS wanted (hash)
+CROSS JOIN LATERAL (
+    SELECT tenant, expires_at FROM invitations WHERE code_hash = decode(hash, 'hex')
+    UNION ALL
+    SELECT tenant, expires_at FROM fleet_codes WHERE code_hash = decode(hash, 'hex') AND revoked_at IS NULL
+    LIMIT 1
+) AS code
+WHERE clock_timestamp() < expires_at
 """
 LOCK_INVITATION: LiteralString = """
 SELECT tenant, device, account, projects, adds_key, reach, keyid, proof_hash, credential_id
@@ -93,6 +97,12 @@ SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success
 """
 
 
+async def find_tenant(database: Database, hash_of_code: bytes) -> str | None:
+    """Return the tenant of a code, or None if it is unknown, expired or revoked. Raises Unavailable."""
+    row = await database.look_up(FIND_CODES, hash_of_code.hex(), kind="find_codes")
+    return row[0] if row else None
+
+
 async def enrol(
     database: Database,
     *,
@@ -114,10 +124,6 @@ async def enrol(
     if hash_of_code is None:
         _refuse()
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
-
-    async def find_tenant(connection: Connection) -> str:
-        [tenant] = await (await connection.execute(FIND_TENANT, {"hash": hash_of_code})).fetchone() or _refuse()
-        return tenant
 
     async def work(connection: Connection) -> Enrolled:
         invitation_hash = hash_of_code
@@ -147,8 +153,7 @@ async def enrol(
         await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
-    # Waiting for one tenant's locks must not use the connections that all unauthenticated callers share.
-    return await database.transact(work, tenant=await database.transact(find_tenant, tenant=UNKNOWN_TENANT))
+    return await database.transact(work, tenant=await find_tenant(database, hash_of_code) or _refuse())
 
 
 async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:
@@ -276,6 +281,19 @@ WHERE c.expires_at <= clock_timestamp() AND clock_timestamp() < c.expires_at + m
   AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
                    ORDER BY registered_at DESC LIMIT 1)
 """
+FIND_KEYS: LiteralString = """
+SELECT name, (SELECT device FROM keys WHERE tenant = split_part(name, '/', 1) AND keyid = split_part(name, '/', 2)),
+       (SELECT true FROM fences WHERE tenant = split_part(name, '/', 1))
+FROM unnest(%s::text[]) AS wanted (name)
+"""
+
+
+async def has_key(database: Database, tenant: str, device: str, keyid: str) -> bool:
+    """Return whether a device has this key, in any state. Raises Unavailable and TenantFenced."""
+    owner, is_fenced = await database.look_up(FIND_KEYS, f"{tenant}/{keyid}", kind="find_keys") or (None, False)
+    if is_fenced:
+        raise TenantFenced
+    return owner == device
 
 
 async def recover_credential(
@@ -298,11 +316,6 @@ async def recover_credential(
     if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
         _refuse()
 
-    async def require_key(connection: Connection) -> None:
-        await require_active(connection, tenant)
-        if not await keys.find(connection, tenant, device, keyid):
-            _refuse()
-
     async def work(connection: Connection) -> datetime:
         if not await _lock_if_active(connection, tenant, device):
             _refuse()
@@ -318,7 +331,8 @@ async def recover_credential(
         return expires_at
 
     # The key is looked up first, so that a stranger can neither lock the device nor use the tenant's connections.
-    await database.transact(require_key, tenant=UNKNOWN_TENANT)
+    if not await has_key(database, tenant, device, keyid):
+        _refuse()
     return await database.transact(work, tenant=tenant)
 
 
