@@ -83,6 +83,17 @@ def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.Mo
         assert greedy[-1].is_closed()
 
 
+def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """New connections replace the tenant's only while it has more than twice as many."""
+    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        greedy = [stack.enter_context(Client(small.port, source=f"127.0.0.{host}")) for host in range(2, 6)]
+        assert [client.ask(get("/v1/keys", site.device.token.reveal())).status for client in greedy] == [200] * 4
+        assert stack.enter_context(small.client()).ask(get("/healthz")).status == 200
+        assert greedy[-1].is_closed()
+        assert small.ask(get("/healthz")).status == 503
+
+
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
     """Run another server on the same database with a connection limit."""
     monkeypatch.setattr("postseal.http.server._max_connections", lambda _settings: connections)

@@ -90,8 +90,8 @@ class App:
             tracing.describe(http, tenant=caller.tenant, device=caller.device)
 
         with ExitStack() as stack:
-            request.on_authenticated = open_span
-            stack.callback(setattr, request, "on_authenticated", None)  # A reference cycle would keep the body.
+            request.on_authenticated.append(open_span)
+            stack.callback(request.on_authenticated.clear)  # A reference cycle would keep the body.
             response = await self._respond(request)
             error = str(response.status) if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else None
             tracing.describe({"http.response.status_code": response.status}, error=error)

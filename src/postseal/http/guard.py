@@ -19,11 +19,13 @@ from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import UNKNOWN_TENANT
 from postseal.errors import Reason, Refusal, Refused
 from postseal.http import responses
 from postseal.http.app import App
 from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.limits import peer_key
+from postseal.registry.authentication import VerifiedIdentity
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
@@ -31,7 +33,7 @@ MAX_CHUNKS = 2048  # Each chunk costs event loop time, however small it is.
 MAX_PIPELINED_BYTES = 64 * 1024
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
-PEER_SHARES = 16  # A full process evicts only from a peer that has more than 1/PEER_SHARES of the connections.
+SHARES = 16  # A full process evicts only from a peer or a tenant that has more than 1/SHARES of the connections.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -45,6 +47,37 @@ _REQUEST_LINE = re.compile(rb"(?:\r\n)?[a-z_-]+ [!-~]+ http/1\.([01])\r\n")
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
 
 
+class _Owners:
+    """Connections by peer, or by the tenant that last used them."""
+
+    def __init__(self, max_connections: int) -> None:
+        self._share = max_connections // SHARES
+        self._owners: dict[Connection, str] = {}
+        self._connections: dict[str, dict[Connection, None]] = {}
+
+    def assign(self, connection: "Connection", owner: str) -> None:
+        if self._owners.get(connection) != owner:
+            self.discard(connection)
+            self._owners[connection] = owner
+            self._connections.setdefault(owner, {})[connection] = None
+
+    def discard(self, connection: "Connection") -> None:
+        if (owner := self._owners.pop(connection, None)) is not None:
+            del self._connections[owner][connection]
+            if not self._connections[owner]:
+                del self._connections[owner]
+
+    def evict_for(self, new: "Connection") -> bool:
+        """Close the newest connection of an owner that has far more than `new`'s. Return whether there was one."""
+        most = max(self._connections.values(), key=len)
+        if len(most) <= max(self._share, 2 * len(self._connections[self._owners[new]])):
+            return False
+        newest = next(reversed(most))
+        self.discard(newest)
+        newest.transport.abort()
+        return True
+
+
 class Guard:
     """The connections of one process, and the ASGI application that uvicorn calls for them."""
 
@@ -53,7 +86,7 @@ class Guard:
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
-        self.by_peer: dict[str, dict[Connection, None]] = {}
+        self.by_peer, self.by_tenant = _Owners(max_connections), _Owners(max_connections)
         # Both are ordered oldest first.
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
@@ -69,14 +102,6 @@ class Guard:
             return False
         del self.idle_since[oldest]
         oldest.transport.abort()
-        return True
-
-    def evict_greedy(self, peer: str) -> bool:
-        """Close the newest connection of a peer that has far more than `peer`. Return whether there was one."""
-        most = max(self.by_peer.values(), key=len)
-        if len(most) <= max(self.max_connections // PEER_SHARES, 2 * len(self.by_peer[peer])):
-            return False
-        most.popitem()[0].transport.abort()
         return True
 
     def add_unread(self, connection: "Connection") -> None:
@@ -191,11 +216,12 @@ class Connection(asyncio.Protocol):
         self.get_extra_info = transport.get_extra_info
         self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
         self._http.connection_made(cast("asyncio.Transport", self))
-        self._guard.connections.add(self)
-        self._peer_key = peer_key(self.peer)
-        self._guard.by_peer.setdefault(self._peer_key, {})[self] = None
-        excess = len(self._guard.connections) - self._guard.max_connections
-        if excess > 0 and not (self._guard.evict_idle() or self._guard.evict_greedy(self._peer_key)):
+        guard = self._guard
+        guard.connections.add(self)
+        guard.by_peer.assign(self, peer_key(self.peer))
+        guard.by_tenant.assign(self, UNKNOWN_TENANT)
+        excess = len(guard.connections) - guard.max_connections
+        if excess > 0 and not (guard.evict_idle() or guard.by_peer.evict_for(self) or guard.by_tenant.evict_for(self)):
             self._is_discarding = excess <= MAX_EXCESS
             self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
         else:
@@ -206,9 +232,8 @@ class Connection(asyncio.Protocol):
         """Cancel the handler and release the connection's resources."""
         self._is_closed = True
         self._guard.connections.discard(self)
-        self._guard.by_peer.get(self._peer_key, {}).pop(self, None)
-        if not self._guard.by_peer.get(self._peer_key):
-            self._guard.by_peer.pop(self._peer_key, None)
+        self._guard.by_peer.discard(self)
+        self._guard.by_tenant.discard(self)
         self._guard.idle_since.pop(self, None)
         self._cancel_timer()
         self._detach()
@@ -267,6 +292,7 @@ class Connection(asyncio.Protocol):
             return
         app, error = self._guard.app, self._framing.error
         request = Request(scope, receive, app.proxies, app.budget, self._deadline)
+        request.on_authenticated.append(self._on_authenticated)
         self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
         try:
             await self._send(send, await (app.respond_invalid(request, error) if error else app.respond(request)))
@@ -284,6 +310,10 @@ class Connection(asyncio.Protocol):
             self._guard.idle_since[self] = time.monotonic()
             if self._buffer:
                 self._forward()
+
+    def _on_authenticated(self, caller: VerifiedIdentity) -> None:
+        if not self._is_closed:
+            self._guard.by_tenant.assign(self, caller.tenant)
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)

@@ -111,7 +111,7 @@ class Request:
         self.path: dict[str, str] = {}
         self.route = ""  # The template of a path that has parameters.
         self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
-        self.on_authenticated: Callable[[VerifiedIdentity], None] | None = None
+        self.on_authenticated: list[Callable[[VerifiedIdentity], None]] = []
         self._receive = receive
         self.deadline = deadline
         self._budget = budget
@@ -139,8 +139,8 @@ class Request:
     def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
         """Record the result of the request's first authentication, and return it."""
         self.caller = caller
-        if self.on_authenticated:
-            self.on_authenticated(caller)
+        for callback in self.on_authenticated:
+            callback(caller)
         return caller
 
     async def read_body(self, media_type: str, max_bytes: int) -> bytes:
