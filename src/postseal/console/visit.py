@@ -13,7 +13,17 @@ from postseal.database.transaction import SET_PLANS
 from postseal.delivery.sweep import sweep_now
 from postseal.errors import Reason, Refused
 from postseal.http.responses import status_of
-from postseal.registry.operation import AnyOperation, In, Operation, Operator, Out, Request, Row, load_operations
+from postseal.registry.operation import (
+    AnyOperation,
+    In,
+    Operation,
+    Operator,
+    Out,
+    Request,
+    Result,
+    Row,
+    load_operations,
+)
 from postseal.service.compose import Service
 
 NONE: Final = "-"
@@ -106,9 +116,11 @@ class Visit:
             await operator.execute(LIMIT_TIME)
             return await operation(operator, request)
 
-        if operation.method == "GET" and operation.atomic:
-            return self.redact(await self.operator.transact(read))
-        return self.redact(await operation(self.operator, request))
+        is_read = operation.method == "GET" and operation.atomic
+        result = await (self.operator.transact(read) if is_read else operation(self.operator, request))
+        if isinstance(result, Result) and (caller := self.grant.caller):
+            self.service.authenticator.charge_caller(caller, result.permits)
+        return self.redact(result)
 
     async def fetch(
         self, row_type: type[Row], query: LiteralString, request: Request | None = None, /, **values: Any

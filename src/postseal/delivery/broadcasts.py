@@ -57,6 +57,7 @@ class AcceptedBroadcast(Result):
     idempotency_key: str
     devices: int
     new: bool
+    charged_field = "devices"
 
 
 # A concurrent request with the same key waits here until the first request has committed.
@@ -174,6 +175,7 @@ class Broadcast(Result):
     devices: int
     states: dict[str, int]
     refused: list[RefusedDevice]
+    charged_field = "devices"
 
 
 FIND: LiteralString = """

@@ -381,6 +381,7 @@ class Redriven(Result):
     """The number of dead letters that were queued again."""
 
     redriven: int
+    charged_field = "redriven"
 
 
 @operation(
@@ -467,6 +468,7 @@ class Dismissed(Result):
     """The number of dead letters that were cancelled."""
 
     dismissed: int
+    charged_field = "dismissed"
 
 
 @operation(

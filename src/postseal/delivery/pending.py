@@ -250,6 +250,7 @@ class DueNow(Result):
     """The number of delayed deliveries that are now due."""
 
     due_now: int
+    charged_field = "due_now"
 
 
 @operation(
@@ -302,6 +303,7 @@ class CancelledDeliveries(Result):
 
     cancelled: int
     in_flight: int
+    charged_field = "cancelled"
 
 
 def format_cancelled(result: Document) -> str:

@@ -56,7 +56,6 @@ MAX_BATCH_BYTES = 1024 * 1024
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
-DEVICES_PER_PERMIT = 10
 FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
 
@@ -272,17 +271,15 @@ class SenderEndpoints:
         async with self._batches.permit(caller.tenant):
             parsed = self._parse(caller, body, _require_key(request))
             result = await broadcasts.accept(self._outbox, caller.tenant, project, devices, parsed, caller.account)
-        self._service.authenticator.charge_caller(caller, result.devices // DEVICES_PER_PERMIT)
+        self._service.authenticator.charge_caller(caller, result.permits)
         return json_response(result, 202 if result.new else 200)
 
     async def show_broadcast(self, request: ApiRequest[Nothing, Nothing]) -> Broadcast:
         """Get the progress of a broadcast."""
         tenant, project, broadcast = request.caller.tenant, request.project, request.path["broadcast"]
-        result = await self._service.admin.transact(
+        return await self._service.admin.transact(
             lambda connection: broadcasts.describe(connection, tenant, project, broadcast), tenant=tenant
         )
-        self._service.authenticator.charge_caller(request.caller, result.devices // DEVICES_PER_PERMIT)
-        return result
 
     async def show(self, request: ApiRequest[Nothing, Nothing]) -> Delivery:
         """Get a delivery's state, its failed attempts, and the reason why it is still waiting."""

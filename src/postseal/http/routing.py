@@ -35,6 +35,7 @@ from postseal.registry.operation import (
     Id,
     Keyid,
     Operation,
+    Result,
     Uuid,
     fields_of,
     load_operations,
@@ -182,7 +183,8 @@ class Router:
             valid = await self._validate(request, roles, query, bodies, path if is_signed else None)
             result = await handler(valid)
             response = result if isinstance(result, Response) else json_response(result, status)
-            self.authenticator.charge_caller(valid.caller, len(response.body) // BYTES_A_PERMIT)
+            permits = result.permits if isinstance(result, Result) else 0
+            self.authenticator.charge_caller(valid.caller, permits + len(response.body) // BYTES_A_PERMIT)
             return response
 
         if is_signed:

@@ -20,7 +20,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from importlib import import_module
 from inspect import getdoc
-from typing import Annotated, Any, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
+from typing import Annotated, Any, ClassVar, Concatenate, Final, Generic, Literal, LiteralString, ParamSpec, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -37,6 +37,7 @@ from postseal.wire.envelope import KEYID
 from postseal.wire.payload import ID
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+ROWS_PER_PERMIT: Final = 10
 DEFAULT_LIMIT: Final = 100
 
 
@@ -46,6 +47,14 @@ class Request(Struct, rename="camel", forbid_unknown_fields=True):
 
 class Result(Struct, rename="camel"):
     """The output of an operation, or a part of it."""
+
+    charged_field: ClassVar[str] = ""
+    """The field that counts the devices or deliveries of a bulk call."""
+
+    @property
+    def permits(self) -> int:
+        """The additional cost of the call in the caller's rate limit."""
+        return getattr(self, self.charged_field, 0) // ROWS_PER_PERMIT
 
 
 class SecretResult(Result):
