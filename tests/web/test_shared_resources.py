@@ -23,7 +23,8 @@ from postseal.http.request import Request
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from postseal.tasks import Waiters
-from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult
+from postseal.wire.envelope import canonical_json
+from postseal.wire.payload import MAX_VALUE_BYTES, CommandResult, describe_excess
 from until import WAIT_LIMIT_S, until_async, waits_for_lock
 
 STALLED_LOG = """
@@ -137,6 +138,14 @@ def test_size_is_checked_before_content(site: Site, role: str, path: str, body: 
         "POST", f"/v1/{path}", json.dumps(body).encode(), credential=credential, content_type="application/json"
     )
     assert detail in site.ask(raw).document["detail"]
+
+
+@pytest.mark.parametrize("number", [1.0, -0.0, 1.05, 1e15, 1e16, 1e-7, 1.2345678901234e16, -1.2345678901234568e17])
+def test_data_whose_canonical_form_fits_is_not_too_large(number: float) -> None:
+    data = {"values": [number] * 100}
+    size = len(canonical_json(data))
+    assert describe_excess(data, size) is None
+    assert describe_excess(data, size // 5)
 
 
 def test_the_size_of_a_result_is_checked_before_its_content() -> None:

@@ -48,7 +48,7 @@ from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, wrap
-from postseal.wire.payload import LATEST_MS
+from postseal.wire.payload import LATEST_MS, describe_excess
 
 DATA_EXPANSION = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
@@ -346,9 +346,8 @@ class SenderEndpoints:
         if len(raw) > DATA_EXPANSION * max_bytes:
             raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_bytes} bytes")
         data = decode_body(raw, dict[str, Any], name="data")
-        if len(msgspec.json.encode(data)) > max_bytes:
-            detail = f"data has more than {max_bytes} bytes without white space and escapes"
-            raise Refused(Reason.PAYLOAD_INVALID, detail)
+        if problem := describe_excess(data, max_bytes):
+            raise Refused(Reason.PAYLOAD_INVALID, problem)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")
         if item.expires_in_s and item.expires_at_ms is not UNSET:

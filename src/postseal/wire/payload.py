@@ -39,6 +39,8 @@ MAX_VALUE_DEPTH: Final = 32
 LATEST_MS: Final = 4_102_444_800_000  # the year 2100
 
 _MANY_VALUES: Final = 50
+_OMITTED_DIGITS: Final = re.compile(rb"\.0\b|-0\.(?=0\b)|e1[6-9](?<=[0-9]{13}e1.).")
+"""Matches at least as many bytes as the canonical form saves on 1.0, -0.0 and 1.2345678901234568e16."""
 
 # msgspec searches a pattern anywhere, and `$` would let a newline follow.
 Id = Annotated[str, Meta(pattern=rf"^{ID.pattern}\Z")]
@@ -148,9 +150,13 @@ class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result")
 
 
 def describe_excess(data: object, max_bytes: int) -> str | None:
-    """Return an error message if decoded data is too large. Call this before the much slower canonical form."""
+    """Return an error message if decoded data is too large. Call this before the much slower canonical form.
+
+    None proves nothing, because the canonical form can be longer than this estimate.
+    """
     with suppress(RecursionError):  # `canonical_json` reports this.
-        if len(msgspec.json.encode(data)) > max_bytes:
+        raw = msgspec.json.encode(data)
+        if len(raw) > max_bytes and len(_OMITTED_DIGITS.sub(b"", raw)) > max_bytes:
             return f"data has more than {max_bytes} bytes: send less data"
     return None
 
