@@ -118,6 +118,7 @@ POISON: dict[str, tuple[dict[str, Any], EnqueueCode]] = {
     "a great float": ({"data": '{"kind":1e999}'}, EnqueueCode.PAYLOAD_INVALID),
     "free text": ({"data": json.dumps(decision(note="x"))}, EnqueueCode.PAYLOAD_INVALID),
     "too much": ({"data": json.dumps(decision(note="x" * 7000))}, EnqueueCode.PAYLOAD_INVALID),
+    "a reserved kind": ({"data": '{"kind":"outbox-retry"}'}, EnqueueCode.PAYLOAD_INVALID),
     "no destination": ({"destination": "nowhere"}, EnqueueCode.DESTINATION_UNKNOWN),
     "no project": ({"project": "nowhere"}, EnqueueCode.DESTINATION_UNKNOWN),
     "expired": ({"expires_at": "2020-01-01Z"}, EnqueueCode.EXPIRED),

@@ -411,7 +411,7 @@ def test_unsigned_intent_can_be_shown_and_cancelled(publisher: Publisher) -> Non
 NEXT = "/v1/projects/apollo/destinations/orders/next-sequence"
 
 
-def envelope(publisher: Publisher, sequence: int = 1, **route: str) -> bytes:
+def envelope(publisher: Publisher, sequence: int = 1, data: object = None, **route: str) -> bytes:
     [key_file] = (publisher.folder / "signing" / publisher.tenant).iterdir()
     own = {"tenant": publisher.tenant, "project": "apollo", "producer": "controlplane", "audience": "orders"}
     payload = {
@@ -422,7 +422,7 @@ def envelope(publisher: Publisher, sequence: int = 1, **route: str) -> bytes:
         "idempotencyKey": str(uuid4()),
         "sequence": sequence,
         "issuedAtMs": 1,
-        "data": decision(),
+        "data": data or decision(),
     }
     return signed(payload, ed25519.seed_from_pem(key_file.read_bytes()))
 
@@ -476,6 +476,34 @@ def test_other_projects_and_roles_are_refused(publisher: Publisher):
         assert post(publisher, envelope(publisher), credential=credential).reason == reason
         assert publisher.read(NEXT, credential=credential).reason == reason
     assert publisher.destination.highest() == zeus.highest() == 0
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        {"kind": "outbox-retry"},
+        {"kind": "command-result", "command": str(uuid4()), "status": "rejected"},
+        {
+            "kind": "alert",
+            "incident": str(uuid4()),
+            "state": "firing",
+            "alert": "a",
+            "subject": "",
+            "text": "",
+            "atMs": 1,
+        },
+    ],
+)
+def test_only_operators_can_enqueue_reserved_kinds(publisher: Publisher, data: dict[str, Any]):
+    content = {"kind": data["kind"], "data": data}
+    answers = [
+        publisher.send(content | {"destination": "orders"}),
+        publisher.post("/v1/projects/apollo/broadcasts", content | {"devices": "all"}, idempotency_key="k"),
+        post(publisher, envelope(publisher, data=data)),
+    ]
+    assert [answer.document.get("reason") for answer in answers] == ["payload_invalid"] * 3
+    path, operator = "/v1/admin/projects/apollo/deliveries", publisher.credential("operator")
+    assert publisher.post(path, {"destination": "orders", "data": data}, credential=operator).status == 200
 
 
 def test_signed_envelopes_have_limits(publisher: Publisher):

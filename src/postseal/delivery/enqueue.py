@@ -59,7 +59,9 @@ from postseal.wire.payload import (
     Identities,
     Kind,
     Kinds,
+    Payload,
     Route,
+    describe_reserved,
     encode_payload,
     open_delivery,
     read_claims,
@@ -304,6 +306,7 @@ class Outbox:
         *,
         attempt_limit: int | None = None,
         expires_at_ms: int | None = None,
+        is_sender: bool = False,
     ) -> Enqueued:
         """Commit an envelope that the sender signed with an active or retiring key of the tenant. Raises Refused.
 
@@ -315,6 +318,9 @@ class Outbox:
         envelope = unwrap(body, self.max_payload_bytes)
         claims = read_claims(envelope.payload)
         name, ids = _read_address(claims, tenant, project)
+        is_checked = is_sender and isinstance(claims.event, Payload)
+        if is_checked and (problem := describe_reserved(claims.members["data"]["kind"])):
+            raise Refused(Reason.PAYLOAD_INVALID, problem)
 
         async def insert(connection: Connection) -> Enqueued | Refused:
             kinds = await self.find_kinds(connection, tenant, [claims.custom_kind])

@@ -41,7 +41,7 @@ from postseal.logs import cause_of, logging_errors
 from postseal.registry.operation import DEFAULT_LIMIT, Limit, Operator, ProjectFilter, Request, Result, doc, operation
 from postseal.rules.delivery import EnqueueCode, gives_up
 from postseal.tasks import wait_until_set
-from postseal.wire.payload import describe_excess
+from postseal.wire.payload import describe_excess, describe_reserved
 
 CONCURRENCY: Final = 2
 """Tenants served at once, so that one slow signing key blocks no other tenant. Less than a worker's smallest pool."""
@@ -229,7 +229,7 @@ class Relay:
                 data, problem = {}, "data is not a valid JSON object"
             else:
                 problem = describe_excess(data, max_bytes) if len(intent.data) > max_bytes else None
-            if problem:
+            if problem := problem or describe_reserved(data.get("kind")):
                 refused.append(RefusedIntent(intent.delivery, EnqueueCode.PAYLOAD_INVALID, problem, intent.tries))
                 continue
             requests[intent] = DeliveryRequest(

@@ -48,7 +48,7 @@ from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, wrap
-from postseal.wire.payload import LATEST_MS, describe_excess
+from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 
 DATA_EXPANSION = 4
 """Escapes and white space may make `data` this many times as long as the largest payload."""
@@ -218,7 +218,7 @@ class SenderEndpoints:
             self._service.authenticator.charge_caller(caller, 1)
             limit, expiry = _or_none(request.query.attempt_limit), _or_none(request.query.expires_at_ms)
             result = await self._outbox.enqueue_signed(
-                caller.tenant, project, body, caller.account, attempt_limit=limit, expires_at_ms=expiry
+                caller.tenant, project, body, caller.account, attempt_limit=limit, expires_at_ms=expiry, is_sender=True
             )
         elif request.query != EnvelopeOptions():
             raise Refused(Reason.REQUEST_INVALID, "put attemptLimit and expiresAtMs in the JSON body, not in the query")
@@ -346,7 +346,7 @@ class SenderEndpoints:
         if len(raw) > DATA_EXPANSION * max_bytes:
             raise Refused(Reason.PAYLOAD_INVALID, f"data has more than {DATA_EXPANSION * max_bytes} bytes")
         data = decode_body(raw, dict[str, Any], name="data")
-        if problem := describe_excess(data, max_bytes):
+        if problem := describe_excess(data, max_bytes) or describe_reserved(item.kind):
             raise Refused(Reason.PAYLOAD_INVALID, problem)
         if data.setdefault("kind", item.kind) != item.kind:
             raise Refused(Reason.REQUEST_INVALID, "data.kind differs from kind; leave it out")

@@ -184,6 +184,13 @@ Data = (
     Proposal | ProposalDecision | TaskStatus | Acknowledgement | Heartbeat | CommandResult | OutboxRetry | AlertNotice
 )
 BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
+RESERVED_KINDS: Final = (OUTBOX_RETRY, "alert", "command-result")
+"""Receivers take these kinds for the word of an operator, the service or a device, so senders cannot enqueue them."""
+
+
+def describe_reserved(kind: object) -> str | None:
+    """Return an error message if a sender must not enqueue this kind."""
+    return f"the kind {kind} is reserved for operators and the service: use another" if kind in RESERVED_KINDS else None
 
 
 class Route(Closed, frozen=True):
