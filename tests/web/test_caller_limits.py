@@ -1,9 +1,11 @@
 """Cost-based rate limits for authenticated callers, and auditing of refusals."""
 
 import asyncio
+import itertools
 import time
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ from served import Site
 from wire import get, request
 
 from fleet import as_owner
+from outgoing import decision
 from postseal.database.access import Access
 from postseal.database.pool import Database
 from postseal.limits import Rate
@@ -116,6 +119,29 @@ def test_data_with_many_values_costs_more(publisher: Publisher) -> None:
     nested = delivery("orders") | {"data": {"a": [[[]]] * 1600}}
     assert publisher.send(nested).reason == "payload_invalid"
     assert publisher.send().status == 429
+
+
+def test_data_that_is_slow_to_encode_costs_more(publisher: Publisher, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "thread_time", partial(next, itertools.count(step=0.1)))
+    assert publisher.send(delivery() | {"data": {"a": [1e-7] * 200}}).reason == "payload_invalid"
+    assert publisher.send().status == 429
+
+
+@pytest.mark.parametrize(("role", "prefix"), [("sender", "/v1"), ("operator", "/v1/admin")])
+def test_a_broadcast_is_charged_per_device(publisher: Publisher, role: str, prefix: str) -> None:
+    with as_owner(publisher.site.access) as owner:
+        owner.execute(
+            "INSERT INTO destinations (tenant, project, destination, mode, unordered, max_pending)"
+            " SELECT %s, 'apollo', 'd' || n, 'pull', false, 10 FROM generate_series(1, 500) AS n",
+            [publisher.tenant],
+        )
+    path, credentials = f"{prefix}/projects/apollo/broadcasts", [publisher.credential(role) for _ in range(3)]
+    data = decision()
+    body = {"kind": data["kind"], "data": data} | ({"devices": "all"} if role == "sender" else {"allDevices": True})
+    sent = publisher.post(path, body, credential=credentials[0], idempotency_key="k").document["broadcast"]
+    assert publisher.read(f"{path}/{sent}", credential=credentials[1]).status == 200
+    assert publisher.order(f"{path}/{sent}/cancel", credential=credentials[2]).document["cancelled"] == 500
+    assert [publisher.read(CALLS[role], credential=each).status for each in credentials] == [429] * 3
 
 
 def test_an_operator_revoked_while_the_body_arrives_is_refused(publisher: Publisher) -> None:

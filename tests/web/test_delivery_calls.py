@@ -236,7 +236,7 @@ def test_large_data_is_refused_before_it_is_parsed(publisher: Publisher) -> None
     assert [item["status"] for item in items] == [201, 422, 422, 201]
     assert [item["detail"] for item in items[1:3]] == [
         "data has more than 262144 bytes",
-        "data has more than 65536 bytes without white space and escapes",
+        "data has more than 65536 bytes: send less data",
     ]
 
 

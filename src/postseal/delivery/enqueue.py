@@ -70,7 +70,7 @@ from postseal.wire.payload import (
 PRODUCER: Final = "controlplane"
 MAX_ENQUEUED: Final = 100  # per call
 SIGNING_BUDGET_S: Final = 3.0
-"""A transaction starts no signature after this time, because it holds the destinations' locks while it signs."""
+"""A transaction starts on no new request after this time, because it holds the destinations' locks."""
 MAX_SIGNED_BYTES: Final = 8 * 1024 * 1024
 """A transaction starts no signature after this many bytes of payloads."""
 GROUP_BUDGET_S: Final = 1.0
@@ -110,6 +110,8 @@ class DeliveryRequest(Struct, frozen=True, kw_only=True):
     """Whether the destination must be a device."""
     delivery: UUID = field(default_factory=new_id)
     traceparent: str | None = field(default_factory=tracing.current_traceparent)
+    canonical: bytes = b""
+    """The canonical JSON of `data`, if the caller has made it. The transaction then holds its locks for less time."""
 
     def __repr__(self) -> str:
         return f"DeliveryRequest({self.delivery})"  # keeps the data out of logs
@@ -388,6 +390,7 @@ class _Batch:
     rows: list[DeliveryRow]
     signing_failure: EnqueueCode | None = None
     signed_bytes: int = 0
+    has_tried: bool = False
     is_behind: bool = False
     """A broadcast may still wait for one of the destinations, so nothing else can be signed."""
     replaceable: set[tuple[int, str]] = dataclasses.field(default_factory=set[tuple[int, str]])
@@ -535,11 +538,14 @@ class _Batch:
         )
 
     def _defer(self, delivery: UUID) -> NotEnqueued | None:
-        """Leave a request for another transaction once the budget is used. The first signature ignores the budget."""
-        is_spent = self.signed_bytes and (self.signed_bytes >= MAX_SIGNED_BYTES or time.monotonic() >= self.deadline_s)
-        if self.signing_failure or not (is_spent or self.is_behind):
+        """Leave a request for another transaction once the budget is used. The first request ignores the budget."""
+        is_spent = self.has_tried and (self.signed_bytes >= MAX_SIGNED_BYTES or time.monotonic() >= self.deadline_s)
+        if not (is_spent or self.is_behind):
+            self.has_tried = True
             return None
-        slow = "the tenant's signing key is too slow for this batch; send the delivery again"
+        if self.signing_failure:
+            return NotEnqueued(delivery, self.signing_failure, _NO_KEY)
+        slow = "the batch took too long to check and sign; send the delivery again"
         return NotEnqueued(delivery, EnqueueCode.SIGNING_FAILED, _BEHIND if self.is_behind else slow, tried=False)
 
     async def _sign(self, delivery: UUID, payload: bytes) -> Envelope | NotEnqueued:
@@ -585,7 +591,7 @@ def check_and_encode(request: DeliveryRequest) -> tuple[bytes, bytes]:
         raise ValueError(f"an idempotency key has {PATTERNS[IDEMPOTENCY_KEY.pattern]}")
     if problem := _check_options(request.attempt_limit, request.expires_at_ms):
         raise ValueError(problem)
-    data = canonical_json(request.data)
+    data = request.canonical or canonical_json(request.data)
     return data, hashlib.sha256(data).digest()
 
 

@@ -47,7 +47,7 @@ from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentit
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
-from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, wrap
+from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE, MAX_ENVELOPE_BYTES, MAX_INTEGER, canonical_json, wrap
 from postseal.wire.payload import LATEST_MS, describe_excess, describe_reserved
 
 DATA_EXPANSION = 4
@@ -56,6 +56,8 @@ MAX_BATCH_BYTES = 1024 * 1024
 SMALL_BATCH_BYTES = 64 * 1024
 MAX_SETTLE_BYTES = 64 * 1024
 VALUES_PER_PERMIT = 100
+PERMIT_S = 0.000_125
+"""Processor time that costs one permit."""
 FIRST_POLL_S = 0.02
 LONGEST_POLL_S = 1.0
 
@@ -366,7 +368,18 @@ class SenderEndpoints:
             expires_in_s=item.expires_in_s,
             replace_key=item.replace_key,
             is_command=isinstance(item, NewCommand),
+            canonical=self._encode(caller, data) if values > VALUES_PER_PERMIT else b"",
         )
+
+    def _encode(self, caller: VerifiedIdentity, data: dict[str, Any]) -> bytes:
+        """Return canonical JSON, and charge its time: some numbers take far longer than others. Raises Refused."""
+        began_s = time.thread_time()
+        try:
+            return canonical_json(data)
+        except ValueError as error:
+            raise Refused(Reason.PAYLOAD_INVALID, str(error)) from None
+        finally:
+            self._service.authenticator.charge_caller(caller, int((time.thread_time() - began_s) / PERMIT_S))
 
 
 def _decode_deliveries(raw: bytes) -> NewDelivery | NewDeliveries:

@@ -340,7 +340,7 @@ def encode_payload(
     if isinstance(payload, EncodedPayload) and _is_plainly_valid(payload, kinds):
         return raw
     try:
-        _open(raw, kinds)
+        _open(raw, kinds, has_canonical_data=isinstance(payload, EncodedPayload))
     except Refused as refused:
         raise ValueError(refused.detail) from None
     return raw
@@ -367,12 +367,12 @@ def _members(payload: bytes) -> dict[str, Any]:
         raise Refused(Reason.ENVELOPE_MALFORMED, "the payload is not a JSON object") from None
 
 
-def _open(payload: bytes, kinds: Kinds) -> Payload | CustomPayload:
+def _open(payload: bytes, kinds: Kinds, *, has_canonical_data: bool = False) -> Payload | CustomPayload:
     try:
         opened = _decode(payload)
     except (ValueError, RecursionError) as error:
         raise _refusal(payload, _describe_error(error)) from None
-    if not _is_canonical(payload, opened):
+    if not ((has_canonical_data and isinstance(opened, CustomPayload)) or _is_canonical(payload, opened)):
         raise Refused(Reason.PAYLOAD_INVALID, "the payload is not in RFC 8785 canonical form with ASCII member names")
     _require_schema(opened, kinds, if_unknown=Reason.PAYLOAD_INVALID)
     return opened
