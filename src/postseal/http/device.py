@@ -15,6 +15,7 @@ from postseal.http.responses import Response
 from postseal.http.routing import (
     JSON,
     ApiRequest,
+    B,
     Content,
     Nothing,
     Route,
@@ -207,7 +208,7 @@ class DeviceEndpoints:
     async def enrol(self, request: Request) -> Response:
         """Enrol a device with a one-time code or a fleet code."""
         authenticator, settings = self._service.authenticator, self._service.settings
-        body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), Enrolment)
+        body = await self._read_anonymous(request, Enrolment)
         digest = code_hash(body.code)
         known = digest.hex() if digest and await find_tenant(self._service.admin, digest) else ""
         # A known code costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
@@ -262,7 +263,7 @@ class DeviceEndpoints:
 
     async def recover_credential(self, request: Request) -> Response:
         """Register a device's next credential after its last one has expired. The request is idempotent."""
-        body = decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), CredentialRecovery)
+        body = await self._read_anonymous(request, CredentialRecovery)
         public_key = decode_base64url(body.public_key, "publicKey")
         keyid = ed25519.thumbprint(public_key)
         is_known = await has_key(self._service.admin, body.tenant, body.device, keyid)
@@ -300,6 +301,13 @@ class DeviceEndpoints:
     async def get_keyset(self, request: ApiRequest[Nothing, Nothing]) -> SignedKeyset:
         """Get the signed key set, with which a client that trusts one key can follow rotations and revocations."""
         return await self._keysets.of(request.caller.tenant)
+
+    async def _read_anonymous(self, request: Request, schema: type[B]) -> B:
+        try:
+            return decode_body(await request.read_body(JSON, MAX_ENROLMENT_BYTES), schema)
+        except Refused:
+            await self._service.authenticator.charge(request.peer)
+            raise
 
     def _take_permit(self, caller: VerifiedIdentity, limiter: RateLimiter | None = None) -> None:
         quota = (limiter or self._limiter).take(f"{caller.tenant}/{caller.device}")
