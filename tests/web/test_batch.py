@@ -9,7 +9,7 @@ from wire import NDJSON, Answer, post_batch, request
 
 from fleet import Device, as_owner, enrol
 from postseal.database.access import Access
-from postseal.http.guard import MAX_HEAD_BYTES
+from postseal.http.server import MAX_HEAD_BYTES
 from postseal.settings import Settings
 from postseal.wire.envelope import undecodable_identity
 from until import until

@@ -68,8 +68,8 @@ def test_oversized_content_length_is_refused_before_the_body(site: Site) -> None
 
 
 def test_413_reaches_a_client_that_sends_the_whole_body(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postseal.http.guard.LINGER_S", 60.0)
-    monkeypatch.setattr("postseal.http.guard.DISCARD_PAUSE_S", 0.001)
+    monkeypatch.setattr("postseal.http.server.LINGER_S", 60.0)
+    monkeypatch.setattr("postseal.http.server.DISCARD_PAUSE_S", 0.001)
     answer = site.ask(post(site.device.token.reveal(), bytes(8_000_000)))
     assert answer.status == 413
 

@@ -11,8 +11,8 @@ from served import Site, running_site
 from wire import ANSWER_S, ENVELOPE, Client, get, post, request
 
 from fleet import as_owner, enrol
-from postseal.http import guard, responses
-from postseal.http.guard import MAX_HEAD_BYTES, MAX_HEADERS
+from postseal.http import responses, server
+from postseal.http.server import MAX_HEAD_BYTES, MAX_HEADERS
 from postseal.settings import Settings
 from until import until
 
@@ -31,9 +31,9 @@ def require_refused(client: Client, raw: bytes, status: int) -> None:
 
 def test_slow_head_times_out(site: Site) -> None:
     """The deadline also covers leading empty lines and later requests."""
-    with running_site(site.access, Settings(receive_deadline_s=DEADLINE_S), device=site.device) as server:
+    with running_site(site.access, Settings(receive_deadline_s=DEADLINE_S), device=site.device) as impatient:
         for earlier, raw in ((0, b"GET /healthz HTTP/1.1\r\nx: "), (0, b"\r\n"), (2, b"G")):
-            with server.client() as client:
+            with impatient.client() as client:
                 assert [client.ask(get("/healthz")).status for _ in range(earlier)] == [200] * earlier
                 began_s = time.monotonic()
                 client.send(raw)
@@ -49,7 +49,7 @@ def test_response_before_end_of_body_closes_connection(site: Site) -> None:
 
 
 def test_idle_connection_is_closed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "IDLE_S", 0.1)
+    monkeypatch.setattr(server, "IDLE_S", 0.1)
     with site.client() as client:
         assert client.is_closed()
 
@@ -62,7 +62,7 @@ def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytes
         return from_refusal(*args, **changes)
 
     monkeypatch.setattr(responses, "from_refusal", once_sent)
-    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as first, small.client() as second:
         assert (first.ask(get("/healthz")).status, second.ask(get("/healthz")).status) == (200, 200)
         with small.client() as third:
@@ -75,7 +75,7 @@ def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytes
 
 
 def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
         greedy = [stack.enter_context(Client(small.port, source="127.0.0.2")) for _ in range(4)]
         assert [client.ask(get("/healthz")).status for client in greedy] == [200] * 4
@@ -85,7 +85,7 @@ def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.Mo
 
 def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """New connections replace the tenant's only while it has more than twice as many."""
-    monkeypatch.setattr(guard, "EVICTABLE_S", 600.0)
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
         greedy = [stack.enter_context(Client(small.port, source=f"127.0.0.{host}")) for host in range(2, 6)]
         assert [client.ask(get("/v1/keys", site.device.token.reveal())).status for client in greedy] == [200] * 4
@@ -145,7 +145,7 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n"
         HEAD + b"x: a\r\n b\r\n\r\n",
         HEAD + b"x: a\0b\r\n\r\n",
         CHUNKED + b"\r\n2\n{}\r\n0\r\n\r\n",
-        CHUNKED + b"\r\n" + b"1\r\nx\r\n" * (guard.MAX_CHUNKS + 1) + b"0\r\n\r\n",
+        CHUNKED + b"\r\n" + b"1\r\nx\r\n" * (server.MAX_CHUNKS + 1) + b"0\r\n\r\n",
         CHUNKED + b"\r\nzz\r\n{}\r\n0\r\n\r\n",
         CHUNKED + b"\r\n2\r\n{}x\r\n0\r\n\r\n",
         CHUNKED + b"\r\n2\r\n{}\r\n0\r\nauthorization: Bearer x\r\n\r\n",
@@ -214,7 +214,7 @@ def test_invalid_pipelined_request_is_rejected_after_the_earlier_response(site: 
 
 
 def test_pipelined_input_is_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "MAX_PIPELINED_BYTES", 1000)
+    monkeypatch.setattr(server, "MAX_PIPELINED_BYTES", 1000)
     with site.client() as client:
         assert client.ask(get("/healthz") * 100).headers["connection"] == "close"
         assert client.is_closed()
@@ -222,7 +222,7 @@ def test_pipelined_input_is_limited(site: Site, monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("raw", [get("/"), post(None, get("/")), CHUNKED + b"\r\n4;x=y\r\n\r\n\r\n\r\n0\r\n\r\n"])
 def test_request_boundary_does_not_depend_on_read_size(raw: bytes) -> None:
-    framing, stream = guard._Framing(), raw + get("/next")
+    framing, stream = server._Framing(), raw + get("/next")
     for size in range(1, len(stream) + 1):
         assert sum(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == len(raw)
         assert framing.is_complete
@@ -256,15 +256,15 @@ def test_response_has_date_but_no_server_header(site: Site) -> None:
 
 
 def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    exceeded, add = threading.Event(), guard.Guard.add_unread
+    exceeded, add = threading.Event(), server.Guard.add_unread
 
-    def add_unread(self: guard.Guard, connection: guard.Connection) -> None:
+    def add_unread(self: server.Guard, connection: server.Connection) -> None:
         if len(self.unread) == 2:
             exceeded.set()
         add(self, connection)
 
-    monkeypatch.setattr(guard, "MAX_UNREAD", 2)
-    monkeypatch.setattr(guard.Guard, "add_unread", add_unread)
+    monkeypatch.setattr(server, "MAX_UNREAD", 2)
+    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
     completed: list[set[int]] = []
     with ExitStack() as stack:
         clients = [stack.enter_context(Client(site.port, buffer_bytes=4096)) for _ in range(3)]
@@ -278,7 +278,7 @@ def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pyt
 
 
 def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "EVICTABLE_S", 0.0)
+    monkeypatch.setattr(server, "EVICTABLE_S", 0.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as oldest, small.client() as other:
         assert other.ask(get("/healthz")).status == 200
         assert small.ask(get("/healthz")).status == 200
@@ -307,7 +307,7 @@ def test_invalid_chunks_of_authenticated_caller_are_audited(site: Site, path: st
     with site.client() as client:
         client.send(head)
         assert client.answer().status == 100
-        client.send(b"1\r\nx\r\n" * (guard.MAX_CHUNKS + 1))
+        client.send(b"1\r\nx\r\n" * (server.MAX_CHUNKS + 1))
         correlation_id = client.answer().document["correlationId"]
     until(lambda: site.audits(correlation_id) == [("refused", "request_invalid", None, None, False)])
 

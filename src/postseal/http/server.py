@@ -1,23 +1,41 @@
-"""Serves HTTP on uvicorn, in the caller's event loop."""
+"""Serves HTTP on uvicorn, with the connection limits that make the service safe without a reverse proxy.
+
+`listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
+ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes connections of
+slow clients, and cancels the handler when the client disconnects. Body sizes are limited in `request.py`.
+"""
 
 import asyncio
 import math
 import os
+import re
 import resource
 import socket
+import time
+from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from functools import partial
-from typing import cast
+from email.utils import formatdate
+from functools import lru_cache, partial
+from http import HTTPStatus
+from typing import Any, cast
 
+import httptools
 import structlog
 import uvicorn
+from starlette.types import Receive, Scope, Send
+from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
-from postseal.errors import StartupError
+from postseal.correlation import new_correlation_id
+from postseal.database.pool import UNKNOWN_TENANT
+from postseal.errors import Reason, Refusal, Refused, StartupError
+from postseal.http import responses
 from postseal.http.app import App
-from postseal.http.guard import IDLE_S, Connection, Guard
 from postseal.http.nats import NatsConsumer
+from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.http.routing import Route
+from postseal.limits import peer_key
+from postseal.registry.authentication import VerifiedIdentity
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
 from postseal.settings import Settings
@@ -32,6 +50,24 @@ CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
 ACCEPT_RETRY_S = 1.0
 ACCEPT_PAUSE_S = 0.002
 
+MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
+MAX_HEADERS = 64
+MAX_CHUNKS = 2048  # Each chunk costs event loop time, however small it is.
+MAX_PIPELINED_BYTES = 64 * 1024
+MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
+MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
+SHARES = 16  # A full process evicts only from a peer or a tenant that has more than 1/SHARES of the connections.
+WRITE_BUFFER_BYTES = 16 * 1024
+WRITE_PART_BYTES = 64 * 1024
+IDLE_S = 20
+EVICTABLE_S = 1.0  # Time to send a request before a full process may evict the connection.
+UNREAD_S = 30.0
+LINGER_S = 2.0
+DISCARD_PAUSE_S = 0.05
+
+_CONNECTION = "postseal.connection"
+_REQUEST_LINE = re.compile(rb"(?:\r\n)?[a-z_-]+ [!-~]+ http/1\.([01])\r\n")
+_CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*([0-9]+)")
 _log = structlog.get_logger()
 
 
@@ -180,3 +216,368 @@ def _max_connections(settings: Settings) -> int:
         return MAX_CONNECTIONS
     available = min(1, (limit - SPARE_DESCRIPTORS) / (files_needed(settings) - SPARE_DESCRIPTORS))
     return max(1, int(MAX_CONNECTIONS * available))
+
+
+class _Owners:
+    """Connections by peer, or by the tenant that last used them."""
+
+    def __init__(self, max_connections: int) -> None:
+        self._share = max_connections // SHARES
+        self._owners: dict[Connection, str] = {}
+        self._connections: dict[str, dict[Connection, None]] = {}
+
+    def assign(self, connection: "Connection", owner: str) -> None:
+        if self._owners.get(connection) != owner:
+            self.discard(connection)
+            self._owners[connection] = owner
+            self._connections.setdefault(owner, {})[connection] = None
+
+    def discard(self, connection: "Connection") -> None:
+        if (owner := self._owners.pop(connection, None)) is not None:
+            del self._connections[owner][connection]
+            if not self._connections[owner]:
+                del self._connections[owner]
+
+    def evict_for(self, new: "Connection") -> bool:
+        """Close the newest connection of an owner that has far more than `new`'s. Return whether there was one."""
+        most = max(self._connections.values(), key=len)
+        if len(most) <= max(self._share, 2 * len(self._connections[self._owners[new]])):
+            return False
+        newest = next(reversed(most))
+        self.discard(newest)
+        newest.transport.abort()
+        return True
+
+
+class Guard:
+    """The connections of one process, and the ASGI application that uvicorn calls for them."""
+
+    def __init__(self, app: App, receive_deadline_s: float, max_connections: int) -> None:
+        self.app = app
+        self.receive_deadline_s = receive_deadline_s
+        self.max_connections = max_connections
+        self.connections: set[Connection] = set()
+        self.by_peer, self.by_tenant = _Owners(max_connections), _Owners(max_connections)
+        # Both are ordered oldest first.
+        self.idle_since: OrderedDict[Connection, float] = OrderedDict()
+        self.unread: dict[Connection, asyncio.TimerHandle] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one request."""
+        await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
+
+    def evict_idle(self) -> bool:
+        """Close the connection that has gone longest without a complete request. Return whether there was one."""
+        oldest = next(iter(self.idle_since), None)
+        if oldest is None or time.monotonic() - self.idle_since[oldest] < EVICTABLE_S:
+            return False
+        del self.idle_since[oldest]
+        oldest.transport.abort()
+        return True
+
+    def add_unread(self, connection: "Connection") -> None:
+        """Start the write timeout. Above MAX_UNREAD, the peer with most unread responses loses its oldest."""
+        self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
+        if len(self.unread) > MAX_UNREAD:
+            [(peer, _)] = Counter(each.peer for each in self.unread).most_common(1)
+            oldest = next(each for each in self.unread if each.peer == peer)
+            self.unread.pop(oldest).cancel()
+            oldest.transport.abort()
+
+    def abort_all(self) -> None:
+        """Drop every connection, which cancels its handler."""
+        for connection in list(self.connections):
+            connection.transport.abort()
+
+
+class _Framing:
+    """Validates requests and finds where each ends. httptools checks the syntax but reports no offsets."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpRequestParser(self)
+        self.reset()
+
+    def reset(self) -> None:
+        self.has_head = self.is_complete = self._is_last_part = False
+        self._data_bytes = self._overhead_bytes = self._chunks = 0
+        self.error: InvalidRequest | None = None
+        self._pending = b""  # An incomplete head or chunk size line.
+
+    def on_message_complete(self) -> None:
+        self.is_complete = True
+
+    def scan(self, data: bytes) -> int:
+        """Return how many bytes of `data` belong to the current request. Stops at invalid input and sets `error`."""
+        offset = 0
+        try:
+            while offset < len(data) and not self.is_complete:
+                offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
+        except httptools.HttpParserUpgrade:
+            self.error = InvalidRequest("Protocol upgrades are not supported.")
+        except (httptools.HttpParserError, ValueError):
+            self.error = InvalidRequest("The request is not valid HTTP.")
+        except InvalidRequest as error:
+            self.error = error
+        return offset
+
+    def _scan_data(self, data: bytes, offset: int) -> int:
+        part = data[offset : offset + self._data_bytes]
+        self._parser.feed_data(part)
+        self._data_bytes -= len(part)
+        if self._is_last_part and not self._data_bytes and not self.is_complete:
+            raise InvalidRequest("Trailers are not supported.")  # uvicorn would treat them as headers.
+        return len(part)
+
+    def _scan_lines(self, data: bytes, offset: int) -> int:
+        window = self._pending + data[offset : offset + MAX_HEAD_BYTES + 1]
+        text, end, _ = window.partition(b"\r\n" if self.has_head else b"\r\n\r\n")
+        if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or text.count(b"\n") > MAX_HEADERS:
+            raise InvalidRequest("The request headers are too large.", 431)
+        part = window[len(self._pending) : len(text) + len(end)]
+        self._parser.feed_data(part)
+        self._pending = b"" if end else text
+        if end and self.has_head:
+            self._start_chunk(text)
+        elif end:
+            self._start_body(text.lower() + end)
+        return len(part)
+
+    def _start_body(self, head: bytes) -> None:
+        line, length = _REQUEST_LINE.match(head), _CONTENT_LENGTH.search(head)
+        if line is None:
+            raise InvalidRequest("The request line is not valid HTTP/1.0 or HTTP/1.1.")
+        # A proxy could interpret these requests differently (RFC 9112).
+        is_http_1_0, hosts = line[1] == b"0", head.count(b"\nhost:")
+        if hosts > 1 or not (hosts or is_http_1_0):
+            raise InvalidRequest("Send exactly one Host header.")
+        if b"\ntransfer-encoding:" in head and (length or is_http_1_0 or self.is_complete):
+            raise InvalidRequest("The length of the body is ambiguous.")
+        self.has_head, self._overhead_bytes = True, len(head)
+        if length:
+            self._data_bytes, self._is_last_part = int(length[1]), True
+
+    def _start_chunk(self, line: bytes) -> None:
+        self._chunks += 1
+        if self._chunks > MAX_CHUNKS:
+            raise InvalidRequest(f"The body has more than {MAX_CHUNKS} chunks. Send larger chunks.")
+        size = int(line.partition(b";")[0], 16)
+        self._overhead_bytes += max(0, len(line) - len(b"ffffffff"))
+        self._data_bytes, self._is_last_part = size + len(b"\r\n"), size == 0
+
+
+class Connection(asyncio.Protocol):
+    """A protocol to the socket, and a transport to uvicorn. `options` are uvicorn's protocol arguments."""
+
+    def __init__(self, guard: Guard, **options: Any) -> None:
+        self._guard = guard
+        self._loop = asyncio.get_running_loop()
+        self._http: asyncio.Protocol = AutoHTTPProtocol(**options | {"app_state": {_CONNECTION: self}})
+        self._framing = _Framing()
+        self._buffer = b""  # Input that uvicorn has not seen yet.
+        self._deadline: float | None = None  # Set while a request is partly received.
+        self._timer: asyncio.TimerHandle | None = None
+        self._handler: tuple[asyncio.Task[Any], Request] | None = None
+        self._output: list[bytes] | None = None  # Set while a response is being sent.
+        self._is_discarding = self._is_closed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Accept the connection, or respond with 503 if the process is full."""
+        self.transport = cast("asyncio.Transport", transport)
+        self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
+        self.get_extra_info = transport.get_extra_info
+        self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
+        self._http.connection_made(cast("asyncio.Transport", self))
+        guard = self._guard
+        guard.connections.add(self)
+        guard.by_peer.assign(self, peer_key(self.peer))
+        guard.by_tenant.assign(self, UNKNOWN_TENANT)
+        excess = len(guard.connections) - guard.max_connections
+        if excess > 0 and not (guard.evict_idle() or guard.by_peer.evict_for(self) or guard.by_tenant.evict_for(self)):
+            self._is_discarding = excess <= MAX_EXCESS
+            self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
+        else:
+            self._guard.idle_since[self] = time.monotonic()
+            self._timer = self._loop.call_later(IDLE_S, self.close)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
+        """Cancel the handler and release the connection's resources."""
+        self._is_closed = True
+        self._guard.connections.discard(self)
+        self._guard.by_peer.discard(self)
+        self._guard.by_tenant.discard(self)
+        self._guard.idle_since.pop(self, None)
+        self._cancel_timer()
+        self._detach()
+        self.resume_writing()
+
+    def data_received(self, data: bytes) -> None:
+        """Pass on the current request, and buffer pipelined ones. Reading continues so that a disconnect is seen."""
+        if self._is_discarding or self._is_closed:
+            # Discard slowly, so that a large rejected request takes no time from other clients.
+            self.pause_reading()
+            self._loop.call_later(DISCARD_PAUSE_S, self.resume_reading)
+            return
+        self._buffer += data
+        if not self._framing.is_complete:
+            self._forward()
+        if len(self._buffer) > MAX_PIPELINED_BYTES:
+            self._buffer, self._is_discarding = b"", True
+
+    def pause_writing(self) -> None:
+        """Suspend the response until the client reads."""
+        self._http.pause_writing()
+        self._guard.add_unread(self)
+
+    def resume_writing(self) -> None:
+        """Continue the response."""
+        self._http.resume_writing()
+        if timer := self._guard.unread.pop(self, None):
+            timer.cancel()
+
+    def _forward(self) -> None:
+        size = self._framing.scan(self._buffer)
+        if self._framing.error:
+            self._is_discarding = True
+            if self._handler or not self._framing.has_head:
+                self._reject(self._framing.error)
+                return
+            # Otherwise uvicorn gets the valid part, so that `handle` can identify the caller before it refuses.
+        if self._framing.is_complete:
+            self._deadline = None
+            self._guard.idle_since.pop(self, None)
+        elif self._deadline is None:
+            self._deadline = self._loop.time() + self._guard.receive_deadline_s
+            self._guard.idle_since[self] = time.monotonic()
+            self._guard.idle_since.move_to_end(self)
+            self._cancel_timer()
+            self._timer = self._loop.call_at(self._deadline, self.close)
+        if self._framing.has_head:
+            self._cancel_timer()  # The handler enforces the deadline from here, so that it can respond with 408.
+        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        self._http.data_received(data)
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application for the current request, then start the next request."""
+        if self._is_closed:
+            self._detach()
+            return
+        app, error = self._guard.app, self._framing.error
+        request = Request(scope, receive, app.proxies, app.budget, self._deadline)
+        request.on_authenticated.append(self._on_authenticated)
+        self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
+        try:
+            await self._send(send, await (app.respond_invalid(request, error) if error else app.respond(request)))
+        except asyncio.CancelledError:
+            if not self._is_closed:
+                raise
+            app.on_disconnect(request)
+        finally:
+            self._flush()
+            self._handler = self._output = None
+        if self._is_discarding:
+            self.close()
+        elif not self.is_closing():
+            self._framing.reset()
+            self._guard.idle_since[self] = time.monotonic()
+            if self._buffer:
+                self._forward()
+
+    def _on_authenticated(self, caller: VerifiedIdentity) -> None:
+        if not self._is_closed:
+            self._guard.by_tenant.assign(self, caller.tenant)
+
+    async def _send(self, send: Send, response: responses.Response) -> None:
+        headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
+        self._output = []
+        await send({"type": "http.response.start", "status": response.status, "headers": headers})
+        # Send in parts, so that an unread body is not copied into the write buffer.
+        body = memoryview(response.body)
+        while len(body) > WRITE_PART_BYTES:
+            await send({"type": "http.response.body", "body": body[:WRITE_PART_BYTES], "more_body": True})
+            self._flush()
+            body = body[WRITE_PART_BYTES:]
+        await send({"type": "http.response.body", "body": body})
+
+    def _reject(self, error: Refused) -> None:
+        if self._output is None:
+            if self._handler:
+                response = self._guard.app.refuse(self._handler[1], error)
+            else:
+                correlation_id = new_correlation_id()
+                self._guard.app.refusals.note(Refusal(error.reason, correlation_id), None, self.peer)
+                response = responses.from_refused(error, correlation_id)
+            line = f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}".encode()
+            self.write(b"\r\n".join([line, *map(b": ".join, _headers(response, is_last=True)), b"", response.body]))
+        self.close()
+
+    def _detach(self) -> None:
+        # Dropping uvicorn's protocol frees an unread body without waiting for the garbage collector.
+        http, self._http, self._buffer = self._http, asyncio.Protocol(), b""
+        http.connection_lost(None)
+        self._framing.reset()
+        if self._handler is not None:
+            (task, _), self._handler = self._handler, None
+            task.cancel()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _flush(self) -> None:
+        if self._output and not self.is_closing():
+            self.transport.write(b"".join(self._output))
+            self._output.clear()
+
+    # The transport interface, called by uvicorn.
+
+    def write(self, data: bytes) -> None:
+        """Write to the socket. The head and body of a response share one system call."""
+        if self._output is not None:
+            self._output.append(data)
+        elif not self.is_closing():
+            self.transport.write(data)
+
+    def close(self) -> None:
+        """Close the connection once the client has had time to read the response."""
+        if self.is_closing():
+            return
+        self._flush()
+        self._is_closed = True
+        self._cancel_timer()
+        self._timer = self._loop.call_later(UNREAD_S, self.transport.abort)
+        self._loop.call_soon(self._detach)
+        if self._is_discarding or self._buffer or self._deadline is not None:
+            # Closing a socket with unread input sends a reset, which can destroy the response.
+            self.transport.write_eof()
+            self.resume_reading()
+            self._loop.call_later(LINGER_S, self.transport.close)
+        else:
+            self.transport.close()
+
+    def is_closing(self) -> bool:
+        """Return whether writes are ignored."""
+        return self._is_closed or self.transport.is_closing()
+
+    def pause_reading(self) -> None:
+        """Stop reading from the socket."""
+        if not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Continue reading from the socket."""
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+
+def _headers(response: responses.Response, *, is_last: bool) -> list[responses.Header]:
+    # Devices compare their clock with Date. uvicorn's value would be as old as the request, even a long poll.
+    headers = [_date_header(int(time.time())), *response.headers]
+    if response.body or response.status != HTTPStatus.NO_CONTENT:
+        headers.append((b"content-length", b"%d" % len(response.body)))
+    return [*headers, (b"connection", b"close")] if is_last else headers
+
+
+@lru_cache(maxsize=1)
+def _date_header(now_s: int) -> responses.Header:
+    return b"date", formatdate(now_s, usegmt=True).encode()
