@@ -624,6 +624,38 @@ send(device, 2)"""
     run_program(home, code)
 
 
+def test_an_interrupt_at_any_point_leaves_no_lock_and_no_transaction(home: Path):
+    """Python raises it when a function starts or a call returns. The application still holds the traceback."""
+    code = """
+import inspect, itertools
+from concurrent.futures import ThreadPoolExecutor
+from postseal.device import store
+store.BUSY_TIMEOUT_S = 0
+device, other, thread = Device(home), Device(home), ThreadPoolExecutor(1)
+def write(device):
+    with device._home.lock("syncing", waits=False):
+        device._store.write("UPDATE streams SET highest = highest + 1", durable=False)
+def interrupt(frame, event, _):
+    is_start = event == "call" and not frame.f_code.co_flags & inspect.CO_GENERATOR
+    if (is_start or event == "c_return") and next(points) == chosen:
+        raise KeyboardInterrupt
+signal.alarm(120)
+for chosen in itertools.count():
+    points = itertools.count()
+    try:
+        sys.setprofile(interrupt)
+        write(device)
+        sys.setprofile(None)
+        break
+    except KeyboardInterrupt:
+        write(other)
+        thread.submit(write, device).result()
+        write(device)
+print(chosen)"""
+    assert int(run_program(home, code)) > 100
+    assert not list(home.glob("*damaged*"))
+
+
 def test_a_relative_home_survives_a_change_of_directory(home: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(home.parent)
     with Device(home.name) as device:

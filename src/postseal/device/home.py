@@ -6,10 +6,12 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Generator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+import weakref
+from collections.abc import Callable, Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial, wraps
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal, ParamSpec, TypeVar, cast
 
 import msgspec
 
@@ -40,8 +42,39 @@ DISK_ADVICE: Final = {
 }
 
 condition_log: Final = logging.getLogger("postseal.device.conditions")
-_thread_locks: Final = dict[Path, threading.Lock]()
-system.register_at_fork(after_in_child=_thread_locks.clear)
+_attempts: Final = dict[Path, list[object]]()  # This process's attempts to lock each file. Only the first opens it.
+system.register_at_fork(after_in_child=_attempts.clear)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractContextManager[T]]:
+    """Like `contextmanager`, but the generator also ends if a signal handler raises in `__enter__` or `__exit__`.
+
+    The result works only in a `with` statement, not in an ExitStack.
+    """
+    create = contextmanager(function)
+    return wraps(function)(lambda *args, **kwargs: cast("Any", _Block(create(*args, **kwargs))))
+
+
+class _Block:
+    """Makes the `with` statement the only owner of a generator, so that Python closes it when the statement ends.
+
+    A normal method would put `self` into the exception's traceback. The generator would then keep its locks for as long
+    as the application handles the exception.
+    """
+
+    def __init__(self, manager: AbstractContextManager[Any]) -> None:
+        self._manager = manager
+
+    def _bind(self, name: str) -> Callable[..., Any]:
+        method = partial(getattr(type(self._manager), name), weakref.proxy(self._manager))
+        vars(method)["owned"] = self._manager
+        return method
+
+    __enter__ = property(partial(_bind, name="__enter__"))
+    __exit__ = property(partial(_bind, name="__exit__"))
 
 
 def file_error(path: Path, action: str, error: OSError) -> HomeUnusable:
@@ -105,64 +138,73 @@ class Home:
             self.conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
         return has_crashed
 
-    @contextmanager
     def lock(
         self,
         activity: Literal["syncing", "receiving", "renewing"],
         stop: threading.Event | None = None,
         *,
         waits: bool = True,
-    ) -> Generator[bool]:
+    ) -> AbstractContextManager[bool]:
         """Hold the activity's lock, or yield False if `stop` is set first. Raises Unreachable and HomeUnusable."""
-        lock = FileLock(self.root / activity, records_holder=True)
-        with ExitStack() as stack:
-            try:
-                is_locked = stack.enter_context(lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop))
-            except TimeoutError:
-                if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
-                    problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
-                    raise Unreachable(problem, advice="If it hangs, stop it.", code="stuck") from None
-                raise Busy(f"another process of this device is still {activity}", advice="Try again later.") from None
-            except OSError as error:
-                raise file_error(self.root, "written", error) from None
-            yield is_locked
+
+        def explain(error: OSError) -> DeviceError:
+            if not isinstance(error, TimeoutError):
+                return file_error(self.root, "written", error)
+            if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
+                problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
+                return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
+            return Busy(f"another process of this device is still {activity}", advice="Try again later.")
+
+        lock = FileLock(self.root / activity, explain, records_holder=True)
+        return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
 
 
 class FileLock:
-    """A lock between processes and threads.
+    """A lock between processes and threads. `explain` may replace its errors.
 
     On POSIX it is a record lock because, unlike flock(2), a forked child does not inherit it. Record locks do not
-    exclude threads of the same process, so a thread takes an in-process lock first.
+    exclude threads of the same process, and closing any descriptor releases them. So only one thread opens the file.
     """
 
-    def __init__(self, file: Path, *, records_holder: bool = False) -> None:
-        self._file = file.resolve()
-        self._records_holder = records_holder
+    def __init__(
+        self, file: Path, explain: Callable[[OSError], Exception] = lambda error: error, *, records_holder: bool = False
+    ) -> None:
+        self._file, self._explain, self._records_holder = file.resolve(), explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
 
-    @contextmanager
+    @interruptible
     def hold(self, timeout_s: float, poll_s: float, stop: threading.Event | None = None) -> Generator[bool]:
         """Hold the lock, or yield False if `stop` is set first. Raises TimeoutError and OSError."""
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
         while not stop.is_set():
-            with ExitStack() as stack:
-                if self._try_acquire(stack):
-                    yield True
-                    return
+            attempts, attempt, descriptor = _attempts.setdefault(self._file, []), object(), None
+            # A signal handler can raise after any call. So the outer `finally` blocks each make one built-in call.
+            try:
+                attempts.append(attempt)
+                try:
+                    descriptor = open_private(self._file) if attempts[0] is attempt else None
+                    is_locked = descriptor is not None and self._try_lock(descriptor)
+                except OSError as error:
+                    raise self._explain(error) from None
+                if descriptor is not None and is_locked:
+                    try:
+                        yield True
+                        return
+                    finally:
+                        system.unlock(descriptor)
+            finally:
+                try:
+                    if descriptor is not None:
+                        os.close(descriptor)
+                finally:
+                    attempts.remove(attempt)
             if time.monotonic() > deadline_s:
-                raise TimeoutError
+                raise self._explain(TimeoutError())
             stop.wait(poll_s)
         yield False
 
-    def _try_acquire(self, stack: ExitStack) -> bool:
-        thread_lock = _thread_locks.setdefault(self._file, threading.Lock())
-        if not thread_lock.acquire(blocking=False):
-            return False
-        stack.callback(thread_lock.release)
-        descriptor = open_private(self._file)
-        stack.callback(os.close, descriptor)
-        if not system.try_lock(descriptor, stack):
-            # Read the file only here: closing it without the thread lock could release this process's record lock.
+    def _try_lock(self, descriptor: int) -> bool:
+        if not system.try_lock(descriptor):
             self.holder_pid = 0
             with suppress(ValueError):
                 self.holder_pid, self.held_since_s = map(int, os.read(descriptor, 100).split())

@@ -13,7 +13,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Any, Final, Literal, cast, get_args
@@ -22,6 +22,7 @@ from uuid import UUID
 import msgspec
 
 from postseal.correlation import new_correlation_id
+from postseal.device.home import interruptible
 from postseal.device.identity import NO_DEVICE, KeyStore
 from postseal.device.repair import PAGE
 from postseal.device.store import RESERVE_BYTES, Damaged, Store, retry_repaired
@@ -208,7 +209,7 @@ class Outbox:
             writer = _Writer(database, self._keys)
             return [writer.add(event, self._max_pending) for event in events]
 
-    @contextmanager
+    @interruptible
     def adding_result(self, result: Event) -> Generator[sqlite3.Connection]:
         """Store a command's result in one transaction with the block. `max_pending` does not apply."""
         self._make_room(_estimate_pages(result))

@@ -10,15 +10,15 @@ import sys
 import threading
 import zlib
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from functools import wraps
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
 import msgspec
 
 from postseal.device import repair, system
-from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error
+from postseal.device.home import DISK_ADVICE, NO_SPACE, FileLock, file_error, interruptible
 from postseal.errors import DeviceError, HomeUnusable, OutboxFull, Repaired
 from postseal.private_files import open_private, sync_folder
 
@@ -151,7 +151,7 @@ class Store:
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
-        self._file_lock = FileLock(file.with_name("writing"))
+        self._file_lock = FileLock(file.with_name("writing"), partial(_lock_error, file))
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._thread = threading.local()
@@ -183,7 +183,7 @@ class Store:
         else:
             self._lock.release()
 
-    @contextmanager
+    @interruptible
     def transaction(self, *, durable: bool = True) -> Generator[sqlite3.Connection]:
         """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes."""
         with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
@@ -207,7 +207,7 @@ class Store:
             finally:
                 connection.rollback()
 
-    @contextmanager
+    @interruptible
     def reading(self) -> Generator[sqlite3.Connection]:
         """Run a read transaction. This also works on a full or read-only disk."""
         with self._repair_on_damage(), self._connected() as connection:
@@ -218,7 +218,7 @@ class Store:
             finally:
                 connection.rollback()
 
-    @contextmanager
+    @interruptible
     def growing(self, reserve_bytes: int = RESERVE_BYTES) -> Generator[sqlite3.Connection]:
         """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
         with self.transaction() as database:
@@ -252,39 +252,22 @@ class Store:
         with suppress(Repaired):
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
-    @contextmanager
-    def _write_lock(self) -> Generator[None]:
+    def _write_lock(self) -> AbstractContextManager[bool]:
         """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
-        with ExitStack() as stack:
-            try:
-                poll_s = random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
-                stack.enter_context(self._file_lock.hold(BUSY_TIMEOUT_S, poll_s))
-            except TimeoutError:
-                raise _database_error(self._file, sqlite3.SQLITE_BUSY) from None
-            except OSError as error:
-                is_full = error.errno in NO_SPACE
-                raise _disk_full(self._file) if is_full else file_error(self._file, "written", error) from None
-            yield
+        return self._file_lock.hold(BUSY_TIMEOUT_S, random.uniform(0.0005, 0.004))  # noqa: S311 - jitter
 
-    @contextmanager
+    @interruptible
     def _connected(self) -> Generator[sqlite3.Connection]:
-        with self._lock, _translate_errors(self._file), ExitStack() as stack:
+        connection = None
+        with self._lock, _translate_errors(self._file):
             self._require_usable()
             if self._connection is not None and self._is_replaced():
                 self._disconnect()  # Writes to the old files would be lost.
             if self._has_lost_wal_index():
                 raise Damaged(self.inode)
             try:
-                try:
-                    connection = self._connection or self._connect()
-                except sqlite3.OperationalError as error:
-                    if _is_damage(error, self._connection):
-                        raise
-                    self._disconnect()
-                    if _code(error) & 0xFF not in WAL_INDEX_ERRORS:
-                        raise
-                    connection = stack.enter_context(closing(self._connect_without_wal_index()))
+                connection = self._connection or self._open()
                 yield connection
             except (sqlite3.DatabaseError, UnicodeDecodeError, Damaged) as error:
                 if isinstance(error, Damaged) or _is_damage(error, self._connection):
@@ -294,6 +277,24 @@ class Store:
                         raise Damaged(self.inode) from None
                     self._disconnect()  # Reading the header has released SQLite's lock.
                 raise
+            except BaseException as error:
+                if not isinstance(error, DeviceError):
+                    self._disconnect()  # The traceback of an interrupt may hold a cursor, which blocks later writes.
+                raise
+            finally:
+                if connection is not None and connection is not self._connection:
+                    connection.close()
+
+    def _open(self) -> sqlite3.Connection:
+        try:
+            return self._connect()
+        except sqlite3.OperationalError as error:
+            if _is_damage(error, self._connection):
+                raise
+            self._disconnect()
+            if _code(error) & 0xFF not in WAL_INDEX_ERRORS:
+                raise
+            return self._connect_without_wal_index()
 
     def _require_usable(self) -> None:
         if self._is_closed:
@@ -351,10 +352,10 @@ class Store:
 
     def _disconnect(self) -> None:
         if self._connection is not None and self._pid == os.getpid():
-            self._connection.close()
-            self._connection = None
+            connection, self._connection = self._connection, None
+            connection.close()
 
-    @contextmanager
+    @interruptible
     def _repair_on_damage(self) -> Generator[None]:
         self._require_usable()
         if getattr(self._thread, "is_inside", False):
@@ -475,6 +476,12 @@ def _translate_errors(file: Path) -> Generator[None]:
         if primary not in MESSAGES:
             raise  # A bug in postseal.
         raise _database_error(file, primary) from None
+
+
+def _lock_error(file: Path, error: OSError) -> DeviceError:
+    if isinstance(error, TimeoutError):
+        return _database_error(file, sqlite3.SQLITE_BUSY)
+    return _disk_full(file) if error.errno in NO_SPACE else file_error(file, "written", error)
 
 
 def _disk_full(file: Path) -> OutboxFull:

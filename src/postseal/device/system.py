@@ -4,12 +4,19 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from pathlib import Path
 
 if sys.platform == "win32":
     import _winapi
     import msvcrt
+
+    def _set_lock(descriptor: int, mode: int) -> None:
+        os.lseek(descriptor, LOCKED_BYTE, os.SEEK_SET)
+        try:
+            msvcrt.locking(descriptor, mode, 1)
+        finally:
+            os.lseek(descriptor, 0, os.SEEK_SET)
+
 else:
     import fcntl
 
@@ -29,25 +36,22 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
         os.register_at_fork(**hooks)
 
 
-def try_lock(descriptor: int, stack: ExitStack) -> bool:
-    """Lock a file until `stack` closes it, or return False if another process has the lock. Raises OSError."""
+def try_lock(descriptor: int) -> bool:
+    """Lock a file, or return False if another process has the lock. Raises OSError."""
     try:
         if sys.platform == "win32":
-
-            def set_lock(mode: int) -> None:
-                os.lseek(descriptor, LOCKED_BYTE, os.SEEK_SET)
-                try:
-                    msvcrt.locking(descriptor, mode, 1)
-                finally:
-                    os.lseek(descriptor, 0, os.SEEK_SET)
-
-            set_lock(msvcrt.LK_NBLCK)
-            stack.callback(set_lock, msvcrt.LK_UNLCK)  # Closing the file may release the lock only later.
+            _set_lock(descriptor, msvcrt.LK_NBLCK)
         else:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except (BlockingIOError, PermissionError):
         return False
     return True
+
+
+def unlock(descriptor: int) -> None:
+    """Call this before closing a locked file, because Windows may otherwise release the lock only later."""
+    if sys.platform == "win32":
+        _set_lock(descriptor, msvcrt.LK_UNLCK)
 
 
 def is_running(pid: int) -> bool:
