@@ -151,6 +151,23 @@ def test_hung_process_is_a_condition_but_a_busy_one_is_not(home: Path, device: D
     assert problems(device) == {}
 
 
+@pytest.mark.parametrize(("activity", "subject"), [("syncing", "sending"), ("receiving", "receiving")])
+def test_a_stopped_process_with_a_lock_is_shown_at_once(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch, activity: str, subject: str
+):
+    monkeypatch.setattr(home_module, "LOCK_TIMEOUT_S", 0.0)
+    command = program(home, f"with Device(home)._home.lock({activity!r}): os.kill(os.getpid(), signal.SIGSTOP)")
+    with subprocess.Popen(command) as other:
+        try:
+            os.waitpid(other.pid, os.WUNTRACED)
+            assert problems(device) == {subject: "stuck"}
+            with pytest.raises(Unreachable, match=f"kill -CONT {other.pid}"):
+                device.sync(retry_for_s=0) if activity == "syncing" else device.receive(print)
+            assert len(device.status().conditions) == 1
+        finally:
+            other.kill()
+
+
 def test_condition_is_logged_once_per_process_and_keeps_its_start_time(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ):

@@ -353,6 +353,7 @@ def _status(
             with FileLock(home.root / "receiving").hold(timeout_s=0, poll_s=0):
                 home.report_crash()
     rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
+    conditions += [each for each in home.find_suspended() if str(each) not in map(str, conditions)]
     if home.conditions.get("sending"):  # An outage needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
     if failure and failure.code not in {condition.code for condition in conditions}:

@@ -150,6 +150,8 @@ class Home:
         def explain(error: OSError) -> DeviceError:
             if not isinstance(error, TimeoutError):
                 return file_error(self.root, "written", error)
+            if system.is_suspended(lock.holder_pid):
+                return _suspended(lock.holder_pid, activity)
             if lock.holder_pid and time.monotonic() - lock.held_since_s > STUCK_S:
                 problem = f"process {lock.holder_pid} of this device has been {activity} for more than 5 minutes"
                 return Unreachable(problem, advice="If it hangs, stop it.", code="stuck")
@@ -157,6 +159,23 @@ class Home:
 
         lock = FileLock(self.root / activity, explain, records_holder=True)
         return lock.hold(LOCK_TIMEOUT_S if waits else 0, LOCK_POLL_S, stop)
+
+    def find_suspended(self) -> Generator["Condition"]:
+        """Describe the suspended processes that hold a lock. They cannot report that themselves."""
+        for activity, subject in (("syncing", "sending"), ("receiving", "receiving"), ("renewing", "renewal")):
+            lock = FileLock(self.root / activity)
+            with suppress(OSError):
+                (self.root / activity).stat()  # Creating the file would count as activity.
+                with lock.hold(timeout_s=0, poll_s=0):
+                    continue
+            if system.is_suspended(lock.holder_pid):
+                error = _suspended(lock.holder_pid, activity)
+                yield Condition(subject, error.code, f"{subject}: {error.problem}", error.advice)
+
+
+def _suspended(pid: int, activity: str) -> Unreachable:
+    problem = f"process {pid} of this device was suspended while {activity}"
+    return Unreachable(problem, advice=f"Resume it with `kill -CONT {pid}`, or end it.", code="stuck")
 
 
 class FileLock:

@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 if sys.platform == "win32":
@@ -67,6 +68,13 @@ def is_running(pid: int) -> bool:
     except OSError as error:
         return isinstance(error, PermissionError)
     return True
+
+
+def is_suspended(pid: int) -> bool:
+    """Whether a signal or a debugger is known to have stopped a process. This needs Linux's /proc."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith((b"T", b"t"))
+    return False
 
 
 def disk_bytes(folder: Path) -> tuple[int, int]:
