@@ -295,6 +295,22 @@ def test_replayed_claim_is_refused(puller: Puller) -> None:
     assert [puller.publisher.site.ask(settled).document["items"][0]["fenced"] for _ in range(2)] == [False, True]
 
 
+def test_repeated_claim_gets_only_the_running_leases_of_its_token(puller: Puller) -> None:
+    puller.enqueue()
+    token = str(uuid4())
+    recorded = puller.request(CLAIM, {"token": token})
+    first, second = (puller.publisher.site.ask(recorded).document for _ in range(2))
+    assert [item["token"] for item in first["items"]] == [token]
+    assert second["items"] == first["items"]
+    assert 0 < second["leaseS"] < first["leaseS"]
+    assert puller.ask(CLAIM, {"number": 1, "token": str(uuid4())}).reason == "claim_repeated"
+    neighbour = new_puller(puller.publisher, "device-02")
+    assert [neighbour.ask(CLAIM, {"number": 1, "token": token}).status for _ in range(2)] == [200, 409]
+    with as_owner(puller.publisher.site.access) as owner:
+        owner.execute("UPDATE queue SET due_at = now() WHERE token = %s", [token])
+    assert puller.publisher.site.ask(recorded).reason == "claim_repeated"
+
+
 def test_claim_costs_one_permit_regardless_of_size(puller: Puller) -> None:
     puller.enqueue()
     statuses = [puller.ask(CLAIM, {"limit": 1}).status for _ in range(101)]

@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import LiteralString
 from uuid import UUID
 
@@ -46,6 +47,21 @@ ON CONFLICT (tenant, device, keyid) DO UPDATE SET number = excluded.number WHERE
 """
 HIGHEST_NUMBER: LiteralString = """
 SELECT number FROM claim_numbers WHERE tenant = %(tenant)s AND device = %(device)s AND keyid = %(keyid)s
+"""
+# The columns are those of `Lease`, followed by the seconds that remain.
+FIND_LEASES: LiteralString = """
+SELECT q.tenant, q.stream, q.sequence, b.delivery, q.attempt, q.attempt_limit, q.schedule_attempt, d.project,
+       d.destination, b.keyid, b.payload, b.signature, false, q.token, q.due_at, NOT d.unordered, b.traceparent,
+       extract(epoch FROM q.due_at - statement_timestamp())::float8
+FROM queue q JOIN destinations d USING (tenant, stream)
+CROSS JOIN LATERAL (
+    SELECT b.delivery, b.keyid, b.payload, b.signature, b.traceparent FROM payloads b
+    WHERE b.tenant = q.tenant AND b.stream = q.stream AND b.sequence BETWEEN q.sequence AND q.sequence
+    ORDER BY b.sequence LIMIT 1
+) AS b
+WHERE q.tenant = %(tenant)s AND q.stream = ANY (%(streams)s) AND q.mode = 'pull' AND q.stage = 'leased'
+  AND q.due_at > statement_timestamp() AND q.token = %(token)s AND d.disabled_at IS NULL AND b.payload IS NOT NULL
+ORDER BY q.stream, q.sequence LIMIT %(limit)s
 """
 
 
@@ -162,7 +178,20 @@ class PullQueue:
                 self._destinations.put(key, destinations)
         return destinations
 
-    async def claim(self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0) -> list[Lease]:
+    async def find_leases(self, caller: VerifiedIdentity, token: UUID) -> list[tuple[Lease, float]]:
+        """Return the device's running leases with this token, and their remaining seconds. Nothing changes."""
+        streams = list((await self.find_destinations(caller)).streams.values())
+        parameters = {"tenant": caller.tenant, "streams": streams, "token": token, "limit": MAX_CLAIMED}
+
+        async def read(connection: Connection) -> list[tuple[Lease, float]]:
+            rows = await (await connection.execute(FIND_LEASES, parameters)).fetchall()
+            return [(Lease(*row[:-1]), row[-1]) for row in rows]
+
+        return await self._database.transact(read, tenant=caller.tenant)
+
+    async def claim(
+        self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0, token: UUID | None = None
+    ) -> list[Lease]:
         """Lease up to `limit` deliveries, waiting up to `wait_s` for the first. Raises RateLimited."""
         device = caller.device or ""
         quota = self._limiter.take(f"{caller.tenant}/{device}/sync-delivery")
@@ -170,10 +199,10 @@ class PullQueue:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
         if wait_s <= 0:
-            return await self._claim(caller, limit, deadline_s)
+            return await self._claim(caller, limit, deadline_s, token)
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{device}") as waiter:
             while True:
-                leases = await self._claim(caller, limit, deadline_s)
+                leases = await self._claim(caller, limit, deadline_s, token)
                 remaining_s = deadline_s - self._clock()
                 if leases or remaining_s <= 0 or not waiter.may_wait:
                     return leases
@@ -222,7 +251,7 @@ class PullQueue:
         self._reports.flush()
         self._waiters.end()
 
-    async def _claim(self, caller: VerifiedIdentity, limit: int, deadline_s: float) -> list[Lease]:
+    async def _claim(self, caller: VerifiedIdentity, limit: int, deadline_s: float, token: UUID | None) -> list[Lease]:
         """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
         deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
         streams = list((await self.find_destinations(caller)).streams.values())
@@ -230,23 +259,24 @@ class PullQueue:
             return []
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.
         while True:
-            claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit)
+            claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit, token)
             self._reports.add_exhausted(claimed.dead)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
                 return claimed.leases
 
-    async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int) -> Claimed:
+    async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int, token: UUID | None) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
         fresh = (limit + 1) // 2 if limit > 1 else _random.randint(0, 1)
+        claim = partial(queue.claim, mode="pull", lease_s=self._lease_s, token=token)
 
         async def lease(connection: Connection) -> Claimed:
             limits = [ClaimLimit(stream, fresh, limit - fresh) for stream in streams]
-            claimed = await queue.claim(connection, tenant, limits, mode="pull", lease_s=self._lease_s, total=limit)
+            claimed = await claim(connection, tenant, limits, total=limit)
             unused = limit - len(claimed.leases)
             if not unused or (limit > 1 and not claimed.leases and not claimed.ended):
                 return claimed
             limits = [ClaimLimit(stream, unused, unused) for stream in streams]
-            more = await queue.claim(connection, tenant, limits, mode="pull", lease_s=self._lease_s, total=unused)
+            more = await claim(connection, tenant, limits, total=unused)
             return Claimed([*claimed.leases, *more.leases], claimed.ended + more.ended, claimed.dead + more.dead)
 
         return await self._database.transact(lease, tenant=tenant)

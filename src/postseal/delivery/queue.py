@@ -255,13 +255,14 @@ async def claim(
     lease_s: float,
     total: int = MAX_CLAIMED,
     commit: bool = False,
+    token: UUID | None = None,
 ) -> Claimed:
     """Lease at most `total` due deliveries, in the order of `limits` and oldest first.
 
     Skips locked rows, and destinations that are disabled or paused. Runs in the caller's transaction, or with `commit`
     in its own. Raises Unavailable if that commit is uncertain; nothing may be sent then.
     """
-    token = uuid4()
+    token = token or uuid4()
     ranges = [
         (limit.stream, stage, count, from_ms)
         for limit in limits

@@ -14,7 +14,7 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 
@@ -207,6 +207,8 @@ class Receiver:
         started_s = time.monotonic()
         try:
             response = self._post_claim(wait_s)
+            if response.problem and response.problem.highest == self._claim_number:
+                return _Claim([], math.inf), response.received_s  # A proxy repeated the claim, which leased nothing.
             claim = response.read(_Claim)
         except RequestLost:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
@@ -230,7 +232,7 @@ class Receiver:
     def _post_claim(self, wait_s: int) -> Response:
         """Claim numbers must increase. If the local clock was set back, the service reports the highest number."""
         self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
-        document = {"limit": self._claim_size, "number": self._claim_number, "wait": wait_s}
+        document = {"limit": self._claim_size, "number": self._claim_number, "wait": wait_s, "token": str(uuid4())}
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:

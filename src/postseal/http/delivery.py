@@ -20,7 +20,7 @@ from postseal.delivery.commands import Command, ExpiresIn, ReplaceKey, SentComma
 from postseal.delivery.deliveries import AttemptLimit, Delivery, IdempotencyKey
 from postseal.delivery.enqueue import MAX_ENQUEUED, DeliveryRequest, DestinationFull, Enqueued, NotEnqueued
 from postseal.delivery.groups import GROUP_ITEMS, MAX_GROUPS
-from postseal.delivery.pull import PullSettlement, PullVerdict
+from postseal.delivery.pull import ClaimRepeated, PullSettlement, PullVerdict
 from postseal.delivery.queue import MAX_CLAIMED, Lease
 from postseal.errors import Reason, Refusal, Refused, Unavailable
 from postseal.http import responses
@@ -428,6 +428,9 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     number: Sequence
     limit: Annotated[int, Meta(ge=1, le=MAX_CLAIMED)] = MAX_CLAIMED
     wait: WaitSeconds = 0
+    token: Annotated[Uuid, Meta(description="A random token for the leases. A repeat gets them again.")] | UnsetType = (
+        UNSET
+    )
 
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
@@ -519,9 +522,16 @@ class PullEndpoints:
     async def claim(self, request: ApiRequest[Nothing, Claim]) -> ClaimedDeliveries:
         """Lease the device's due deliveries. Set `wait` to long-poll."""
         caller, claim = request.caller, request.body
-        await self._queue.record_claim_number(caller, request.signer, claim.number)
+        token = None if claim.token is UNSET else UUID(claim.token)
         destinations = await self._queue.find_destinations(caller)
-        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait)
+        try:
+            await self._queue.record_claim_number(caller, request.signer, claim.number)
+        except ClaimRepeated:  # A proxy may have dropped the first response.
+            if not token or not (found := await self._queue.find_leases(caller, token)):
+                raise
+            lease_s = min(remaining_s for _, remaining_s in found)
+            return ClaimedDeliveries([_describe_lease(lease) for lease, _ in found], lease_s, destinations.disabled)
+        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, token=token)
         if leases and claim.wait:
             try:
                 await request.authenticate()  # The credential or the key may have been revoked during the wait.
