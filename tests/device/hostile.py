@@ -92,20 +92,25 @@ def problem(reason: str, **members: object) -> bytes:
     return json.dumps({"type": f"/problems/{reason}", "reason": reason, **members}).encode()
 
 
+def forward(url: str, request: bytes) -> bytes:
+    """Return the response of the service at `url`."""
+    to = urlsplit(url)
+    with socket.create_connection((to.hostname or "", to.port or 0)) as onwards:
+        onwards.sendall(request.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
+        return b"".join(iter(lambda: onwards.recv(65536), b""))
+
+
 def between(url: str, intercept: Callable[[bytes], bytes | None]) -> Script:
     """Proxy the service at `url`, responding with the result of `intercept`.
 
     None forwards the request. An empty response closes the connection.
     """
-    to = urlsplit(url)
 
     def script(connection: socket.socket) -> None:
         while request := read_request(connection):
             response = intercept(request)
             if response is None:
-                with socket.create_connection((to.hostname or "", to.port or 0)) as onwards:
-                    onwards.sendall(request.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
-                    response = b"".join(iter(lambda: onwards.recv(65536), b""))
+                response = forward(url, request)
             connection.sendall(response)
             if not response or b"close" in response:
                 connection.shutdown(socket.SHUT_RDWR)

@@ -320,7 +320,7 @@ def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
 def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device):
     device.send("acme.unknown", {})
     device.sync()
-    with listening(between(plane.url, lambda request: answer("403 No") if b"/kinds " in request else None)) as port:
+    with listening(between(plane.url, lambda request: answer("403 No") if b"/kinds" in request else None)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
         device.sync()
     assert problems(device)["retrying unknown kinds"] == "not_the_service"

@@ -42,7 +42,7 @@ class Impostor:
     def script(self, connection: socket.socket) -> None:
         """Respond to each request."""
         while request := read_request(connection):
-            path = request.split(b" ")[1].decode()
+            path = request.split(b" ")[1].decode().partition("?")[0]
             self.asked[path] += 1
             connection.sendall(self._answer(path, request.partition(b"\r\n\r\n")[2]))
 

@@ -1,6 +1,7 @@
 """A request that keeps failing stops no other work, and the status shows it."""
 
 import errno
+import gzip
 import json
 import socket
 import threading
@@ -9,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, forward, listening
 from plane import PROJECT, Plane, send, set_url
 
 from fleet import issue
@@ -184,3 +185,63 @@ def test_an_outage_is_shown_once(plane: Plane, device: Device):
         with pytest.raises(Unreachable):
             device.sync(retry_for_s=0)
     assert codes(device) == ["not_the_service"]
+
+
+@contextmanager
+def proxy(plane: Plane, device: Device, respond: Callable[[bytes], bytes]) -> Generator[None]:
+    with listening(between(plane.url, respond)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        yield
+
+
+def compress(response: bytes, padding: int = 0) -> bytes:
+    head, content = response.partition(b"\r\n\r\n")[0], gzip.compress(body(response) + b" " * padding)
+    fields = [line for line in head.split(b"\r\n") if not line.startswith(b"content-length")]
+    return b"\r\n".join([*fields, b"Content-Encoding: gzip", b"Content-Length: %d" % len(content), b"", content])
+
+
+def test_a_proxy_that_compresses_responses_stops_nothing(plane: Plane, device: Device):
+    send(device, 1)
+    plane.deliver("sensor")
+    with proxy(plane, device, lambda request: compress(forward(plane.url, request))):
+        assert device.sync(retry_for_s=0).acknowledged == 1
+        assert device.receive(print).handled == 1
+
+
+def test_a_compressed_response_has_the_same_size_limit(plane: Plane, device: Device):
+    with (
+        proxy(plane, device, lambda request: compress(forward(plane.url, request), http.MAX_RESPONSE_BYTES)),
+        pytest.raises(Unreachable, match="not from the service"),
+    ):
+        device.sync(retry_for_s=0)
+
+
+@pytest.mark.parametrize("ignores_query", [False, True])
+def test_a_cached_stream_is_not_taken_for_lost_events(plane: Plane, device: Device, ignores_query: bool):
+    """The cache ignores `Cache-Control`."""
+    cache: dict[bytes, bytes] = {}
+
+    def respond(request: bytes) -> bytes:
+        method, target, _ = request.split(b" ", 2)
+        response = forward(plane.url, request)
+        key = target.partition(b"?")[0] if ignores_query else target
+        return cache.setdefault(key, response) if method == b"GET" else response
+
+    send(device, 1, 2)
+    with proxy(plane, device, respond):
+        device.sync()
+        device._store.write("DELETE FROM events")
+        device._syncer._reconciled_s.clear()
+        if ignores_query:
+            with pytest.raises(Unreachable, match="caching proxy"):
+                device.sync(retry_for_s=0)
+        else:
+            assert device.sync(retry_for_s=0).filled == 0
+
+
+def test_a_proxy_that_repeats_every_request_stops_no_commands(plane: Plane, device: Device):
+    plane.deliver("sensor", 2)
+    with proxy(plane, device, lambda request: forward(plane.url, request) and forward(plane.url, request)):
+        assert device.receive(print).handled == 2
+    assert plane.query("SELECT state, attempt FROM settlements WHERE tenant = %s") == [("delivered", 1)] * 2
+    assert codes(device) == []

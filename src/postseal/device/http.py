@@ -15,6 +15,7 @@ import ssl
 import sys
 import threading
 import time
+import zlib
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ from http import HTTPStatus
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
+from uuid import uuid4
 from weakref import WeakSet
 
 import msgspec
@@ -182,6 +184,18 @@ def _foreign_response(status: int) -> RequestLost:
     return RequestLost(f"the response is not from the service (status {status})", advice=advice, code="not_the_service")
 
 
+def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
+    """Some proxies compress although `http.client` sends `Accept-Encoding: identity`."""
+    if response.headers.get("content-encoding", "").lower() not in ("gzip", "x-gzip", "deflate"):
+        return raw
+    with suppress(zlib.error):
+        stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # Detects a gzip or a zlib header.
+        body = stream.decompress(raw, MAX_RESPONSE_BYTES)
+        if stream.eof:
+            return body
+    return raw  # It fails to parse, unless the proxy has only mislabelled it.
+
+
 class HttpClient:
     """Sends one request at a time. Requests raise Unreachable, or NotEnrolled if the credential is refused."""
 
@@ -274,6 +288,10 @@ class HttpClient:
         self, method: str, url: str, path: str, body: bytes | None, headers: dict[str, str], wait_s: float
     ) -> Response:
         self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
+        nonce = uuid4().hex
+        if method == "GET":  # Some caches ignore Cache-Control, and a few ignore the query too.
+            path += f"{'&' if '?' in path else '?'}nonce={nonce}"
+            headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
         try:
             connection = self._connect(url)
             with self._deadline(RESPONSE_TIMEOUT_S + wait_s):
@@ -286,7 +304,10 @@ class HttpClient:
                     raise http.client.IncompleteRead(b"")
             if response.will_close:
                 self._disconnect()
-            return self._parse(response.status, response.headers, raw, received_s)
+            if response.headers.get("postseal-nonce", nonce) != nonce:
+                advice = "Look for a caching proxy, and turn its cache off for the service."
+                raise RequestLost("the response repeats an earlier one", advice=advice, code="not_the_service")
+            return self._parse(response.status, response.headers, _decompress(response, raw), received_s)
         except BaseException as error:
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):

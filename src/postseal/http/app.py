@@ -123,6 +123,8 @@ class App:
             await wait_in_line(f"peer {peer_key(request.peer)}", "all anonymous")
         elif response.status >= HTTPStatus.BAD_REQUEST:
             await wait_in_line(request.caller.tenant)
+        if request.nonce:  # It lets the client recognise a cached response.
+            return Response(response.status, (*response.headers, (b"postseal-nonce", request.nonce)), response.body)
         return response
 
     async def respond_invalid(self, request: Request, error: InvalidRequest) -> Response:

@@ -13,6 +13,7 @@ from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 UNKNOWN_PEER = "unknown"
 SHARES = 8
+MAX_NONCE_BYTES = 64
 MIN_SHARE_BYTES = 2 * 1024 * 1024  # Twice the largest body.
 UNCOUNTED_BYTES = 16 * 1024
 """Anonymous bodies with at most this limit bypass the budget, so that a neighbour cannot block enrolment or sign-in."""
@@ -118,6 +119,7 @@ class Request:
         self._limits: dict[str, int] = {}
         self._reserved_bytes = self.declared_bytes = 0
         self.is_encoded = False
+        self.nonce = b""
         authorizations: list[bytes] = []
         types: list[bytes] = []
         forwarded: list[bytes] = []
@@ -132,6 +134,8 @@ class Request:
                 self.is_encoded = True
             elif name == b"x-forwarded-for":
                 forwarded.append(value)
+            elif name == b"postseal-nonce" and value.isalnum() and len(value) <= MAX_NONCE_BYTES:
+                self.nonce = value
         self.peer = proxies.peer(scope["client"][0] if scope["client"] else None, forwarded)
         self.credential = _bearer(authorizations[0]) if len(authorizations) == 1 else None
         self.media_type = types[0].strip().lower().decode("latin-1") if len(types) == 1 else None
