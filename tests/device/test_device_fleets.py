@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from plane import PROJECT, Opened, Plane, running_plane, send
 
+from fleet import as_owner
 from outgoing import new_destination
 from postseal.cli import own_device
 from postseal.database.access import Access
@@ -255,6 +256,35 @@ def test_recovery_is_refused(plane: Plane, device: Device, blocker: str):
     with pytest.raises(NotEnrolled):
         device.sync()
     assert recoveries(plane) == 1
+
+
+@pytest.fixture
+def restored(plane: Plane, home: Path) -> Iterator[None]:
+    """Record a restore after the enrolment. Other tests share the database, and must not see it."""
+    with as_owner(plane.access) as owner:
+        owner.execute("INSERT INTO timelines SELECT 1000, server FROM timelines ORDER BY timeline DESC LIMIT 1")
+    yield
+    with as_owner(plane.access) as owner:
+        owner.execute("DELETE FROM timelines WHERE timeline = 1000")
+
+
+@pytest.mark.usefixtures("restored")
+@pytest.mark.parametrize(
+    "blocker", ["recovered already", "retired", "key revoked", "all credentials revoked", "turned off"]
+)
+def test_a_restore_allows_one_recovery_and_undoes_no_revocation(plane: Plane, device: Device, blocker: str):
+    def lose_credentials() -> None:
+        device._store.write(
+            "UPDATE device SET credential = ?, credential_before = NULL", generate_credential().reveal()
+        )
+
+    lose_credentials()
+    BLOCKERS.get(blocker, lambda _: device.sync())(plane)
+    lose_credentials()
+    send(device, 1)
+    with pytest.raises(NotEnrolled):
+        device.sync()
+    assert recoveries(plane) == (blocker not in BLOCKERS)
 
 
 def test_a_device_past_the_recovery_limit_is_told_that_its_credential_expired(plane: Plane, device: Device):

@@ -70,6 +70,26 @@ def test_restored_service_recovers_lost_events_key_and_credential(
             assert [event.sequence for event in kept] == [1, 2, 2]
 
 
+def test_a_service_that_lost_two_renewals_accepts_the_key(
+    access: Access, running: Running, tmp_path: Path, opened: Opened
+):
+    """The only credential that the service knows is still valid, and the device no longer has it."""
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        plane.enrol(tmp_path / "home", "sensor")
+    device = opened(tmp_path / "home")
+    with copied(access) as older:
+        with running(access):
+            for _ in range(2):
+                renew(device)
+                device.sync()
+        with as_owner(older) as owner:
+            owner.execute("INSERT INTO timelines VALUES (2, 'restored')")  # as `postseal restore` does
+        with running(older):
+            send(device, 1)
+            assert device.sync().acknowledged == 1
+
+
 def test_running_device_detects_a_restored_service(access: Access, running: Running, tmp_path: Path, opened: Opened):
     """An acknowledgement shows that the cursor moved back. Heartbeats replace events that are too old."""
     with running(access) as fresh:

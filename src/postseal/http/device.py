@@ -262,7 +262,7 @@ class DeviceEndpoints:
         return RenewedCredential(milliseconds(expires_at))
 
     async def recover_credential(self, request: Request) -> Response:
-        """Register a device's next credential after its last one has expired. The request is idempotent."""
+        """Register a device's next credential after an expiry or a database restore. The request is idempotent."""
         body = await self._read_anonymous(request, CredentialRecovery)
         public_key = decode_base64url(body.public_key, "publicKey")
         keyid = ed25519.thumbprint(public_key)

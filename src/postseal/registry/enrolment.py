@@ -268,7 +268,8 @@ async def renew_credential(
 
 
 # Only the newest credential can be recovered, so each expiry allows one recovery. Only the newest key can ask: an
-# earlier key may be on a machine that an operator has replaced.
+# earlier key may be on a machine that an operator has replaced. A rollback of the database counts as an expiry, because
+# it may have lost the renewals that replaced the credential.
 FIND_RECOVERABLE: LiteralString = """
 WITH own AS (
     SELECT credential_id, account, projects, created_at, expires_at, revoked_at FROM credentials
@@ -276,7 +277,8 @@ WITH own AS (
 )
 SELECT c.credential_id, c.account, c.projects
 FROM (SELECT * FROM own ORDER BY created_at DESC LIMIT 1) AS c JOIN tenants t ON t.tenant = %(tenant)s
-WHERE c.expires_at <= clock_timestamp() AND clock_timestamp() < c.expires_at + make_interval(days => t.recovery_days)
+WHERE (c.expires_at <= clock_timestamp() OR c.created_at < (SELECT max(began_at) FROM timelines WHERE timeline > 1))
+  AND t.recovery_days > 0 AND clock_timestamp() < c.expires_at + make_interval(days => t.recovery_days)
   AND c.revoked_at IS NULL AND NOT EXISTS (SELECT FROM own WHERE revoked_at >= c.created_at)
   AND %(keyid)s = (SELECT keyid FROM keys WHERE tenant = %(tenant)s AND device = %(device)s
                    ORDER BY registered_at DESC LIMIT 1)
@@ -307,7 +309,7 @@ async def recover_credential(
     secret_hash: bytes,
     lifetime_s: int,
 ) -> datetime:
-    """Replace a device's expired credential if it proves possession of its key, and return the new expiry.
+    """Replace a device's expired or lost credential if it proves possession of its key, and return the new expiry.
 
     A replay gains nothing, because the secret stays on the device and `new_id` can be stored only once. Raises Refused
     `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
