@@ -11,6 +11,7 @@ Both keep the counters for the charts, so their cost is timed separately.
 import argparse
 import asyncio
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -78,7 +79,8 @@ def fill(access: Access, devices: int) -> None:
 def sign_in(connection: HTTPConnection, home: Path) -> str:
     """Return the cookie of a new session."""
     command = [Path(sys.executable).with_name("postseal"), "console", "login", "--data-dir", home]
-    token = subprocess.check_output(command, text=True).strip().partition("#")[2]
+    environment = os.environ | {"POSTSEAL_CONSOLE_PORT": str(connection.port)}
+    token = subprocess.check_output(command, text=True, env=environment).strip().partition("#")[2]
     headers = {"Origin": f"http://127.0.0.1:{connection.port}", "Content-Type": "application/x-www-form-urlencoded"}
     connection.request("POST", "/sign-in", f"secret={token}", headers)
     with connection.getresponse() as response:

@@ -6,6 +6,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
+from ran import Cli
 from running import DEADLINE_S, on, started
 
 from fleet import as_owner, enrol
@@ -41,6 +42,13 @@ def test_a_taken_console_port_does_not_stop_the_service(shared_access: Access):
             assert status_of(url, "/healthz") == 200
             service.terminate()
             assert "console_not_started" in "".join(err.rest())
+
+
+def test_login_needs_the_url_if_the_console_picks_its_port(on_database: Cli, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("POSTSEAL_CONSOLE_PORT", "0")
+    assert "POSTSEAL_CONSOLE_URL" in on_database("console", "login").why
+    monkeypatch.setenv("POSTSEAL_CONSOLE_URL", "http://127.0.0.1:4711")
+    assert on_database("console", "login").out.startswith("http://127.0.0.1:4711/sign-in#")
 
 
 @pytest.mark.soak

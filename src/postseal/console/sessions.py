@@ -15,7 +15,7 @@ from msgspec import Struct, structs
 from nacl.secret import SecretBox
 
 from postseal.database.pool import UNKNOWN_TENANT, Connection, Database
-from postseal.errors import Reason, Refused
+from postseal.errors import AdminError, Reason, Refused
 from postseal.registry.authentication import Authenticator, Role, VerifiedIdentity, require_role
 from postseal.registry.operation import (
     Id,
@@ -178,13 +178,16 @@ class Link(SecretResult):
 @operation("POST", command="console login [TENANT]", show="{link}")
 async def create_link(operator: Operator, request: NewLink) -> Link:
     """Print a sign-in link. It works once, within 15 minutes. Without a tenant, it opens all tenants."""
+    settings = operator.settings
+    if not (settings.console_url or settings.console_port):
+        advice = "set POSTSEAL_CONSOLE_URL for this command to the `url` of `console_started` in the service's log"
+        raise AdminError(Reason.REQUEST_INVALID, f"`console_port` is 0, so the console's port is unknown: {advice}")
     # A session that may write could reach payloads by creating a consumer's credential.
     read_only, payloads = request.read_only or request.no_payloads, not request.no_payloads
     grant = Grant(operator.tenant_filter, request.account or operator.account, not read_only, payloads)
     token = LINK_PREFIX + secrets.token_urlsafe(32)
     await _insert(operator.connection, token, grant, is_link=True)
     await operator.audit("console.login", account=grant.account, readOnly=read_only, payloads=payloads)
-    settings = operator.settings
     host = "[::1]" if ":" in settings.console_host else "127.0.0.1"
     return Link(f"{settings.console_url or f'http://{host}:{settings.console_port}'}/sign-in#{token}")
 
