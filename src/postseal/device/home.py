@@ -55,7 +55,12 @@ def interruptible(function: Callable[P, Generator[T]]) -> Callable[P, AbstractCo
     The result works only in a `with` statement, not in an ExitStack.
     """
     create = contextmanager(function)
-    return wraps(function)(lambda *args, **kwargs: cast("Any", _Block(create(*args, **kwargs))))
+
+    @wraps(function)
+    def start(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
+        return cast("AbstractContextManager[T]", _Block(create(*args, **kwargs)))
+
+    return start
 
 
 class _Block:
