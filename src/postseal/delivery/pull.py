@@ -190,19 +190,25 @@ class PullQueue:
         return await self._database.transact(read, tenant=caller.tenant)
 
     async def claim(
-        self, caller: VerifiedIdentity, *, limit: int = MAX_CLAIMED, wait_s: float = 0.0, token: UUID | None = None
+        self,
+        caller: VerifiedIdentity,
+        *,
+        limit: int = MAX_CLAIMED,
+        wait_s: float = 0.0,
+        skip: Sequence[str] = (),
+        token: UUID | None = None,
     ) -> list[Lease]:
-        """Lease up to `limit` deliveries, waiting up to `wait_s` for the first. Raises RateLimited."""
+        """Lease up to `limit` deliveries outside the projects in `skip`, waiting up to `wait_s`. Raises RateLimited."""
         device = caller.device or ""
         quota = self._limiter.take(f"{caller.tenant}/{device}/sync-delivery")
         if not quota.granted:
             raise RateLimited(Reason.SYNC_RATE_LIMITED, quota, new_correlation_id())
         deadline_s = self._clock() + min(wait_s, MAX_WAIT_S)
         if wait_s <= 0:
-            return await self._claim(caller, limit, deadline_s, token)
+            return await self._claim(caller, limit, skip, deadline_s, token)
         with self._waiters.register(caller.tenant, f"{caller.tenant}/{device}") as waiter:
             while True:
-                leases = await self._claim(caller, limit, deadline_s, token)
+                leases = await self._claim(caller, limit, skip, deadline_s, token)
                 remaining_s = deadline_s - self._clock()
                 if leases or remaining_s <= 0 or not waiter.may_wait:
                     return leases
@@ -251,10 +257,13 @@ class PullQueue:
         self._reports.flush()
         self._waiters.end()
 
-    async def _claim(self, caller: VerifiedIdentity, limit: int, deadline_s: float, token: UUID | None) -> list[Lease]:
+    async def _claim(
+        self, caller: VerifiedIdentity, limit: int, skip: Sequence[str], deadline_s: float, token: UUID | None
+    ) -> list[Lease]:
         """Lease due deliveries. Repeat while only expired or exhausted ones are found, since they hide live ones."""
         deadline_s = max(deadline_s, self._clock() + CLEANUP_S)
-        streams = list((await self.find_destinations(caller)).streams.values())
+        destinations = await self.find_destinations(caller)
+        streams = [stream for project, stream in destinations.streams.items() if project not in skip]
         if not streams:
             return []
         first = _random.randrange(len(streams))  # A random start keeps one project from starving the others.

@@ -428,9 +428,8 @@ class Claim(Struct, frozen=True, forbid_unknown_fields=True):
     number: Sequence
     limit: Annotated[int, Meta(ge=1, le=MAX_CLAIMED)] = MAX_CLAIMED
     wait: WaitSeconds = 0
-    token: Annotated[Uuid, Meta(description="A random token for the leases. A repeat gets them again.")] | UnsetType = (
-        UNSET
-    )
+    skip: Annotated[tuple[Id, ...], Meta(description="Projects from which nothing is claimed.")] = ()
+    token: Annotated[Uuid, Meta(description="A random lease token. A repeat gets the same leases.")] | UnsetType = UNSET
 
 
 class ClaimedDelivery(Struct, frozen=True, rename="camel"):
@@ -531,7 +530,7 @@ class PullEndpoints:
                 raise
             lease_s = min(remaining_s for _, remaining_s in found)
             return ClaimedDeliveries([_describe_lease(lease) for lease, _ in found], lease_s, destinations.disabled)
-        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, token=token)
+        leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
         if leases and claim.wait:
             try:
                 await request.authenticate()  # The credential or the key may have been revoked during the wait.
