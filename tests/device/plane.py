@@ -141,14 +141,14 @@ class Plane:
         """Raise a stream's replay floor to close its gaps."""
         self.operate(raise_floor, NewFloor(PROJECT, name, floor, "test", force))
 
-    def deliver(self, name: str, count: int = 1, **members: Any) -> list[Enqueued]:
+    def deliver(self, name: str, count: int = 1, project: str = PROJECT, **members: Any) -> list[Enqueued]:
         """Publish deliveries for a device."""
 
         async def run() -> list[Any]:
             async with Database(self.access.of(Part.DELIVERY), prepare=False) as database:
                 outbox = Outbox(database, PemFolder(self.signing), kinds=NO_KINDS, attempt_limit=8)
                 return await outbox.enqueue(
-                    self.tenant, PROJECT, [delivery_request(name, **members) for _ in range(count)], "operator-1"
+                    self.tenant, project, [delivery_request(name, **members) for _ in range(count)], "operator-1"
                 )
 
         return asyncio.run(run())

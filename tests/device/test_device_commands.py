@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -169,9 +170,9 @@ def test_result_of_a_command_that_stops_the_agent_is_sent(device: Device, comman
 
     def shut_down(_command: Command) -> None:
         stop.set()
-        background._flushing.wait(0.3)  # The sending thread must outlast the handler.
+        time.sleep(0.3)  # The sending thread must outlast the handler.
 
-    background: Any = device.connected(shut_down)
+    background = device.connected(shut_down)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("postseal.device.client.SHUTDOWN_GRACE_S", 40)
         with background:

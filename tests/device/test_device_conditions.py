@@ -214,8 +214,8 @@ def test_an_async_handler_loses_no_delivery(plane: Plane, device: Device, caplog
 
 def test_a_handler_that_hangs_is_a_condition(device: Device):
     """The condition ends when the handler returns."""
-    with device._home.lock("receiving"), device._receiver._handling(lease_s=0.01):
-        until(lambda: problems(device) == {"handling": "handler_hangs"})
+    with device._home.lock("receiving"), device._receiver._handling("apollo", lease_s=0.01):
+        until(lambda: problems(device) == {"handling in apollo": "handler_hangs"})
     assert problems(device) == {}
 
 
@@ -317,7 +317,8 @@ def test_a_refused_key_set_is_a_condition_until_a_new_enrolment(
     assert problems(device) == {}
 
 
-def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device):
+def test_blocked_list_of_kinds_is_a_condition(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.sync.KINDS_INTERVAL_S", 0.0)
     device.send("acme.unknown", {})
     device.sync()
     with listening(between(plane.url, lambda request: answer("403 No") if b"/kinds" in request else None)) as port:

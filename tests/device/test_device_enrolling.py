@@ -1,6 +1,5 @@
 """Enrolment survives lost responses, keeps pending events and never sends them to another tenant."""
 
-import time
 from pathlib import Path
 
 import pytest
@@ -181,7 +180,7 @@ def test_device_with_a_lost_home_resumes_its_stream_and_fills_gaps(plane: Plane,
         old._store.write(
             "UPDATE events SET state = 'rejected' WHERE sequence IN (2, 4)"
         )  # 2 and 4 are held up, the others arrive
-        old._syncer._reconciled_s["apollo"] = time.monotonic()
+        old._syncer._reconciled.add("apollo")
         old.sync()
     assert plane.cursor("sensor") == (1, 5)
     plane.enrol(tmp_path / "new", "sensor", adds_key=True)

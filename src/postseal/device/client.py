@@ -17,8 +17,8 @@ from weakref import WeakSet
 from postseal import tracing
 from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
-from postseal.device.home import Condition, FileLock, Home
-from postseal.device.http import NEW_CODE, Backoff, HttpClient
+from postseal.device.home import Condition, FileLock, Home, file_error
+from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
 from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
@@ -34,6 +34,7 @@ POLL_S: Final = 1.0  # How often a connected device looks for events from other 
 IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # After an error that only a person can fix.
 SHUTDOWN_GRACE_S: Final = 3.0
+UPKEEP_WAIT_S: Final = 45.0  # A request can time out within this, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
 
@@ -71,8 +72,8 @@ class Device:
         self._keys = keys = KeyStore(self._home)
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
-        # Receiving has its own connection, so that a long poll does not delay sending.
-        self._up, self._down = HttpClient(StoredSession(store, keys)), HttpClient(StoredSession(store, keys))
+        # Sending, receiving and upkeep have a connection each, so that none of them delays another.
+        self._up, self._down, side = (HttpClient(StoredSession(store, keys)) for _ in range(3))
         if nats := nats or os.environ.get("POSTSEAL_DEVICE_NATS"):
             from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
 
@@ -81,15 +82,16 @@ class Device:
             except DeviceError:
                 store.close()
                 raise
-        self._renewer = Renewer(self._home, store, keys, self._up)
+        renewer = partial(Renewer, self._home, store, keys)
+        self._renewer = renewer(side)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
-        self._reporter = Reporter(self._home, store, self.outbox, self._up)
-        self._syncer = Syncer(self._home, store, self.outbox, self._up, self._renewer)
-        renewer = Renewer(self._home, store, keys, self._down)
+        self._reporter = Reporter(self._home, store, self.outbox, side)
+        self._syncer = Syncer(self._home, store, self.outbox, self._up, renewer(self._up))
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
-        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer, self._results)
-        # A sync fetches built-in commands itself, because many applications never receive.
-        self._built_ins = Receiver(self._home, store, self.outbox, self._up, self._renewer, self._results)
+        self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer(self._down), self._results)
+        # The upkeep fetches built-in commands itself, because many applications never receive.
+        self._built_ins = Receiver(self._home, store, self.outbox, side, self._renewer, self._results)
+        self._upkeep = _Upkeep(side)
         with _devices_lock:
             _devices.add(self)
 
@@ -101,7 +103,7 @@ class Device:
 
     def close(self) -> None:
         """Close files and connections. Pending events stay in the outbox."""
-        for resource in (self._up, self._down, self._store):
+        for resource in (self._up, self._down, self._upkeep.http, self._store):
             resource.close()
 
     def send(
@@ -130,39 +132,55 @@ class Device:
         return sent
 
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
-        """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled."""
-        return self._sync(retry_for_s, threading.Event())
+        """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
-    def _sync(self, retry_for_s: float, stop: threading.Event) -> SyncReport:
-        """Send the events, report what is left, and retry rejected events if an operator has asked for that."""
+        If requests time out, no attempt starts later than `retry_for_s` or 65 s, whichever is more, after the last
+        progress. An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
+        """
+        stop = threading.Event()
+        result = self._sync(retry_for_s, stop, waits=True)
+        if self._upkeep.has_found_work:
+            with suppress(DeviceError):  # The next sync continues.
+                retried = self._sync(0.0, stop, waits=True)
+                result.acknowledged += retried.acknowledged
+                result.rejected += retried.rejected
+                result.lost += retried.lost
+                result.filled += retried.filled
+                result.pending, result.blocked = retried.pending, retried.blocked
+        return result
+
+    def _sync(self, retry_for_s: float, stop: threading.Event, *, waits: bool = False) -> SyncReport:
+        """Send the events, and start the upkeep. With `waits`, also wait for the upkeep."""
+        self._upkeep.has_found_work = False
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.store()
-        sync = partial(self._syncer.sync, stop=stop, between_rounds=partial(self._report, stop))
+        steps = [
+            self._renewer.renew_if_due,
+            partial(self._syncer.retry_known_kinds, self._upkeep.http, stop),
+            partial(self._report, stop),
+            partial(self._syncer.check_streams, self._upkeep.http, stop),
+        ]
         try:
             with tracing.span("sync", "CLIENT"):
-                result = sync(retry_for_s=retry_for_s)
+                between_rounds = partial(self._upkeep.start, steps, stop)
+                result = self._syncer.sync(retry_for_s=retry_for_s, stop=stop, between_rounds=between_rounds)
                 tracing.describe(acknowledged=result.acknowledged, rejected=result.rejected, pending=result.pending)
-        except DeviceError as error:
-            # A small report may get through where the events did not. During an outage it would only add a wait.
-            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
-            if is_reachable or self._syncer.batcher.is_partial:
-                self._reporter.send_if_due(stop)
+        except NotEnrolled:
             raise
-        if self._report(stop):
-            with suppress(DeviceError):  # The next sync continues.
-                retried = sync(retry_for_s=0.0)
-                result.acknowledged += retried.acknowledged
-                result.pending = retried.pending
-                self._reporter.send_if_due(stop)
+        except DeviceError as error:
+            # A small report may get through where the events did not. During an outage, only a renewal is worth trying.
+            is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
+            self._upkeep.start(
+                steps if is_reachable or self._syncer.batcher.is_partial else steps[:1], stop, waits=waits
+            )
+            raise
+        self._upkeep.start(steps, stop, waits=waits)
         return result
 
     def _report(self, stop: threading.Event) -> bool:
         """Send a report if one is due. Return whether its response led to a built-in command."""
-        with suppress(DeviceError):  # The next report asks again.
-            if self._reporter.send_if_due(stop):
-                return self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
-        return False
+        return self._reporter.send_if_due(stop) and self._built_ins.receive(None, wait_s=0, stop=stop).handled > 0
 
     def receive(self, handler: Handlers, *, wait_s: float = 0) -> ReceiveReport:
         """Handle the due commands, then try to sync their results. Wait up to `wait_s` (at most 30) for the first.
@@ -171,28 +189,56 @@ class Device:
         as JSON, goes to the sender. Reject refuses a command permanently, and any other exception causes a later retry.
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
-        report = self._receiver.receive(
-            handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=threading.Event()
-        )
+        stop = threading.Event()
+        renew = partial(self._upkeep.start, [self._renewer.renew_if_due], stop, waits=True)
+        try:
+            report = self._receiver.receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop)
+        except (Unreachable, OutboxFull, HomeUnusable):
+            renew()
+            raise
+        renew()
         if report.claimed > report.deferred:
             with suppress(DeviceError):  # The results stay in the outbox.
                 self.sync(retry_for_s=0.0)
         return report
 
     def connected(self, handler: Handlers | None = None) -> AbstractContextManager[object]:
-        """Send in a background thread during the block. With `handler`, also handle commands in a second thread.
+        """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
 
-        Leaving the block waits for the handler, and a few seconds for pending events. Forked children get no threads.
+        Leaving the block waits for the handlers, and a few seconds for pending events. Forked children get no threads.
+        Raises DeviceError if the process can start no thread or open no file.
         """
-        # Import now what the threads would import later. A child that is forked during an import deadlocks on it.
-        read_version()
-        for encoding in ("ascii", "idna"):
-            codecs.lookup(encoding)
-        background = _Background(self._wakeup)
-        background.add(partial(background.send, self._sync, self._syncer.batcher), self._up)
+        try:
+            # Import now what the threads would import later. A child that is forked during an import deadlocks on it.
+            read_version()
+            for encoding in ("ascii", "idna"):
+                codecs.lookup(encoding)
+        except OSError as error:
+            raise file_error(self._home.root, "read", error) from None
+        return _Connection(partial(self._connect, handler))
+
+    def _connect(self, handler: Handlers | None) -> Callable[[], None]:
+        """Start the threads, and return the function that ends them."""
+        background, receiver = _Background(self._wakeup), None
+
+        def disconnect() -> None:
+            background.draining.set()
+            while receiver and receiver.is_alive() and self._receiver.is_handling:
+                receiver.join(0.05)
+            _join(receiver, self._down)
+            background.flushing.set()
+            _wake(self._wakeup)
+            _join(sender, self._up, background.aborting.set)
+            _join(self._upkeep.thread, self._upkeep.http, background.aborting.set)
+
+        sender = background.start(partial(background.send, self._sync, self._syncer.batcher))
         if handler is not None:
-            background.add(partial(background.receive, self._receiver, handler), self._down)
-        return background
+            try:
+                receiver = background.start(partial(background.receive, self._receiver, handler))
+            except Unreachable:
+                disconnect()
+                raise
+        return disconnect
 
     def status(self) -> Status:
         """Return the state and all current problems, without using the network. Raises NotEnrolled."""
@@ -254,64 +300,100 @@ def _wake(wakeup: threading.Lock) -> None:
         wakeup.release()
 
 
+def _join(thread: threading.Thread | None, http: HttpClient, on_timeout: Callable[[], None] = lambda: None) -> None:
+    deadline_s = time.monotonic() + SHUTDOWN_GRACE_S
+    while thread and thread.is_alive():
+        if is_late := time.monotonic() > deadline_s:
+            on_timeout()
+            if http.is_connecting:
+                break  # Connecting cannot be aborted. The thread exits by itself afterwards.
+        http.abort(only_long_poll=not is_late)
+        thread.join(0.05)
+
+
+class _Connection:
+    """Starts new threads each time that it is entered."""
+
+    def __init__(self, connect: Callable[[], Callable[[], None]]) -> None:
+        self._connect, self._disconnects = connect, list[Callable[[], None]]()
+
+    def __enter__(self) -> None:
+        self._disconnects.append(self._connect())
+
+    def __exit__(self, *error: object) -> None:
+        self._disconnects.pop()()
+
+
+class _Upkeep:
+    """Runs optional requests in a thread and on a connection of their own. A step returns whether a sync is needed."""
+
+    def __init__(self, http: HttpClient) -> None:
+        self.http, self.has_found_work = http, False
+        self.thread: threading.Thread | None = None
+        self._wait_s = UPKEEP_WAIT_S
+
+    def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
+        """Run the steps unless earlier ones still run. A caller `waits` if its process may end afterwards."""
+        if waits:
+            self._wait()
+        if not (self.thread and self.thread.is_alive()):
+            with suppress(Unreachable):  # Sending needs threads too, and reports this.
+                self.thread = start_timer(0, self._run, steps, stop)
+        if waits:
+            self._wait()
+
+    def _wait(self) -> None:
+        started_s = time.monotonic()
+        if self.thread:
+            self.thread.join(self._wait_s)
+        if time.monotonic() - started_s > SLOW_UPKEEP_S:
+            self._wait_s = 0.0  # A process that calls again lives long enough, and its events must not wait again.
+
+    def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
+        for step in steps:
+            try:
+                if not stop.is_set() and step():
+                    self.has_found_work = True
+            except Exception as error:  # noqa: BLE001 - the other steps must run
+                _log_internal(error)
+
+
 class _Background:
     """Threads that each repeat one step. A step returns whether work remains that a shutdown should wait for."""
 
     def __init__(self, wakeup: threading.Lock) -> None:
         self._wakeup = wakeup
-        self._draining = threading.Event()  # Start no new work.
-        self._flushing = threading.Event()  # No handler is running, so no more results follow.
-        self._aborting = threading.Event()  # Abandon the work in flight.
-        self._threads: dict[threading.Thread, HttpClient] = {}
+        self.draining = threading.Event()  # Start no new work.
+        self.flushing = threading.Event()  # No handler is running, so no more results follow.
+        self.aborting = threading.Event()  # Abandon the work in flight.
 
-    def add(self, step: Callable[[], bool], http: HttpClient) -> None:
-        self._threads[threading.Thread(target=self._run, args=[step], name="postseal", daemon=True)] = http
-
-    def __enter__(self) -> None:
-        for thread in self._threads:
-            thread.start()
-
-    def __exit__(self, *error: object) -> None:
-        self._draining.set()
-        sender, *receivers = self._threads
-        for receiver in receivers:
-            self._join(receiver)
-        self._flushing.set()
-        _wake(self._wakeup)
-        self._join(sender, on_timeout=self._aborting.set)
-
-    def _join(self, thread: threading.Thread, on_timeout: Callable[[], None] = lambda: None) -> None:
-        http, deadline_s = self._threads[thread], time.monotonic() + SHUTDOWN_GRACE_S
-        while thread.is_alive():
-            if is_late := time.monotonic() > deadline_s:
-                on_timeout()
-                if http.is_connecting:
-                    break  # Connecting cannot be aborted. The thread exits by itself afterwards.
-            http.abort(only_long_poll=not is_late)
-            thread.join(0.05)
+    def start(self, step: Callable[[], bool]) -> threading.Thread:
+        thread = start_timer(0, self._run, step)
+        thread.name = "postseal"
+        return thread
 
     def _run(self, step: Callable[[], bool]) -> None:
         backoff, has_work = Backoff(), True
-        while not self._aborting.is_set() and (has_work or not self._draining.is_set()):
+        while not self.aborting.is_set() and (has_work or not self.draining.is_set()):
             try:
                 has_work = step()
                 backoff = Backoff()
             except BaseException as error:  # noqa: BLE001 - a dead thread would go unnoticed
-                if self._draining.is_set():
+                if self.draining.is_set():
                     return
                 has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.
-                self._draining.wait(_pause_after(error, backoff))
+                self.draining.wait(_pause_after(error, backoff))
 
     def send(self, sync: Callable[[float, threading.Event], object], batcher: Batcher) -> bool:
         try:
-            sync(0.0, self._aborting)
+            sync(0.0, self.aborting)
         except Unreachable:
             if not batcher.is_partial:
                 raise
         until_s = time.monotonic() + IDLE_SYNC_S
-        while not (self._flushing.is_set() or batcher.has_due() or time.monotonic() > until_s):
+        while not (self.flushing.is_set() or batcher.has_due() or time.monotonic() > until_s):
             self._wakeup.acquire(timeout=POLL_S)
-        return not self._flushing.is_set() or batcher.has_due()
+        return not self.flushing.is_set() or batcher.has_due()
 
     def receive(self, receiver: Receiver, handler: Handlers) -> bool:
         def handle(command: Command) -> object:
@@ -323,17 +405,22 @@ class _Background:
                 raise RuntimeError(f"the handler raised {type(error).__name__}") from error
 
         started_s = time.monotonic()
-        if not self._draining.is_set() and not receiver.receive(handle, wait_s=MAX_WAIT_S, stop=self._draining).claimed:
-            self._draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
+        receive = partial(receiver.receive, handle, wait_s=MAX_WAIT_S, stop=self.draining, in_threads=True)
+        if not self.draining.is_set() and not receive().claimed:
+            self.draining.wait(started_s + POLL_S - time.monotonic())  # A busy service ends long polls immediately.
         return False
 
 
 def _pause_after(error: BaseException, backoff: Backoff) -> float:
     if isinstance(error, Unreachable):
         return backoff.pause_s(error.retry_after_s)
+    _log_internal(error)
+    return ERROR_PAUSE_S
+
+
+def _log_internal(error: BaseException) -> None:
     if not isinstance(error, DeviceError):  # A DeviceError was already logged as a condition.
         logging.getLogger("postseal.device").error("internal error in postseal", exc_info=error)
-    return ERROR_PAUSE_S
 
 
 def _status_from_snapshot(home: Home, failure: DeviceError) -> Status:

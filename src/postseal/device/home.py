@@ -141,6 +141,9 @@ class Home:
         if has_crashed := self.handling.exists():
             advice = "The service sends it again. If this repeats, look for a crash in the application's log."
             self.conditions.report("handling", "handler_died", "a process ended while it handled a command", advice)
+            for condition in self.conditions.current():
+                if condition.code == "handler_hangs":
+                    self.conditions.clear(condition.subject)
         return has_crashed
 
     def lock(

@@ -321,8 +321,17 @@ class Renewer:
             self._home.conditions.clear("renewal of the key")
             return key.keyid
 
-    def reregister_key(self) -> bool:
-        """Register the current key with a restored service that knows only an earlier key. Return True on success."""
+    def replace_refused_key(self, reason: str | None) -> bool:
+        """Return whether a key that was refused for `reason` works now, or has a successor.
+
+        An interrupted rotation may have retired the key, and a restored service may know only an earlier one.
+        """
+        if reason in KEY_PROBLEMS and read_identity(self._store).rotating:
+            with self._home.lock("renewing"), suppress(HomeUnusable, NotEnrolled):
+                self._finish_rotation(read_identity(self._store))
+                return True
+        if reason != Reason.KEY_UNKNOWN:
+            return False
         with self._home.lock("renewing"), suppress(HomeUnusable):  # An earlier key may have been deleted.
             identity = read_identity(self._store)
             key, earlier = self._keys.find(identity.keyid), earlier_keyids(self._store)

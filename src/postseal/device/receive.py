@@ -3,6 +3,9 @@
 The handler sees a command again only if the process crashes before the result is on disk. Duplicates are detected by
 idempotency key and content, because a restored service can reuse a sequence, or sign a command again. One process
 receives at a time.
+
+A connected device handles each project's commands in a thread of their own. While that thread runs, claims skip the
+project, which keeps its commands in order and leaves their attempts unused.
 """
 
 import logging
@@ -12,7 +15,8 @@ import threading
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
 from typing import Any, Final
 from uuid import UUID, uuid4
 
@@ -21,12 +25,13 @@ import msgspec
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
-from postseal.device.http import NEW_CODE, HttpClient, Response, start_timer
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Event, Outbox, decode_payload
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
+    DeviceError,
     HomeUnusable,
     NotEnrolled,
     OutboxFull,
@@ -45,10 +50,13 @@ MAX_SETTLEMENTS: Final = 100
 MAX_CLAIMS: Final = 100  # Per call. An ordered destination hands out one command per claim.
 LEASE_MARGIN_S: Final = 5.0  # No handler starts this close to the end of the lease.
 MAX_WAIT_S: Final = 30
+BUSY_POLL_S: Final = 1.0  # The time between claims while a handler runs.
 RETRY_OVERDUE_S: Final = 7_200.0  # A failed command that stays away for this long has expired or was cancelled.
 DEDUPLICATION_WINDOW: Final = 100_000  # Events, about 15 MB. Only a restored service resends older ones.
 KEYSET_MAX_AGE_S: Final = 600.0  # Bounds how long a revoked signing key stays trusted.
 KEYSET_RETRY_S: Final = 5.0  # The maximum age when a delivery is signed by an unknown key.
+
+_Settlements = list[tuple[float, dict[str, object]]]  # Each has the end of its lease.
 
 _log = logging.getLogger("postseal.device")
 
@@ -111,6 +119,17 @@ def fetch_keyset(http: HttpClient, tenant: str, trusted: Mapping[str, bytes], ve
     return keyset.verify_update(response.body, tenant=tenant, trusted=trusted, version=version)
 
 
+@dataclass(slots=True)
+class _RunningHandlers:
+    """The state that a receiver shares with its threads while it holds the `receiving` lock."""
+
+    has_threads: bool = False
+    projects: set[str] = field(default_factory=set[str])  # Those that have a thread.
+    ended: SimpleQueue[tuple[str, _Settlements]] = field(default_factory=SimpleQueue[tuple[str, _Settlements]])
+    lock: threading.Lock = field(default_factory=threading.Lock)  # Guards `count` and the waiting results.
+    count: int = 0
+
+
 class Receiver:
     """Receives the commands of one device."""
 
@@ -126,30 +145,61 @@ class Receiver:
         self._claim_number = 0
         self._last_tokens: set[str] = set()
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
-        self._unconfirmed: list[tuple[float, dict[str, object]]] = []  # Settlements, with the end of their lease.
+        self._unconfirmed: _Settlements = []
+        self._handlers = _RunningHandlers()
 
-    def receive(self, handler: Handlers | None, *, wait_s: int, stop: threading.Event) -> ReceiveReport:
+    @property
+    def is_handling(self) -> bool:
+        """Whether a handler is running."""
+        return self._handlers.count > 0
+
+    def receive(
+        self, handler: Handlers | None, *, wait_s: int, stop: threading.Event, in_threads: bool = False
+    ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
         report = ReceiveReport()
         with self._conditions.watch("receiving", stop):
-            self._renewer.renew_if_due()
             self._refresh_keyset(KEYSET_MAX_AGE_S)
             # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
             with self._home.lock("receiving", stop, waits=handler is not None) as is_locked:
                 if is_locked:
-                    self._store.require_writable()  # Otherwise each event would be handled again and again.
-                    self._results.store()
-                    self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
-            if not stop.is_set():
-                self._renewer.renew_if_due()  # After a long absence, the device has only now learned the time.
+                    self._handlers = _RunningHandlers(in_threads)
+                    if self._home.report_crash():
+                        self._claim_size = 1  # A delivery that kills the process must not use up others' attempts.
+                    try:
+                        self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
+                    finally:
+                        self._follow_threads(handler, report, stop)
         return report
+
+    def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
+        """Settle and claim until all threads have ended. No error may release the lock while a handler runs."""
+        busy, pause_s, backoff = self._handlers.projects, BUSY_POLL_S, Backoff()
+        while busy:
+            with suppress(Empty):
+                project, settlements = self._handlers.ended.get(timeout=pause_s)
+                self._unconfirmed += settlements
+                busy.remove(project)
+            if not busy:
+                self._settle([])
+                return
+            try:
+                with self._conditions.watch("receiving", stop):
+                    if not stop.is_set() and any(stream.project not in busy for stream in self._outbox.streams()):
+                        self._refresh_keyset(KEYSET_MAX_AGE_S)
+                        self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
+                pause_s, backoff = BUSY_POLL_S, Backoff()
+            except Exception as error:  # noqa: BLE001 - it is reported as a condition
+                pause_s = BUSY_POLL_S + backoff.pause_s(error.retry_after_s if isinstance(error, Unreachable) else None)
 
     def _claim_and_handle(
         self, handler: Handlers | None, wait_s: int, report: ReceiveReport, stop: threading.Event
     ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
+        self._store.require_writable()  # Otherwise each event would be handled again and again.
+        self._store_results()
         for _ in range(MAX_CLAIMS):
-            if not self._results.has_room():
+            if not self._has_room():
                 problem = "too many results of commands wait outside the outbox"
                 raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
             claim, received_s = self._claim(0 if report.claimed else wait_s)
@@ -161,13 +211,21 @@ class Receiver:
             deferred_before = report.deferred
             self._handle_claim(claim, received_s, handler, report, stop)
             is_stuck = report.deferred - deferred_before == len(claim.items)
-            if stop.is_set() or is_stuck or not any(item.ordered for item in claim.items):
+            if stop.is_set() or is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
                 return
             self._refresh_keyset(KEYSET_MAX_AGE_S)
 
+    def _store_results(self, *new: Result) -> None:
+        with self._handlers.lock:
+            self._results.store(*new)
+
+    def _has_room(self) -> bool:
+        with self._handlers.lock:
+            return self._results.has_room()
+
     def _forget_ended_commands(self, lease_s: float) -> None:
         """Clear the conditions about commands that the service no longer offers."""
-        if self._home.idle_s("handling") > 2 * lease_s:
+        if not self._handlers.projects and self._home.idle_s("handling") > 2 * lease_s:
             self._end_handling()
         for condition in self._conditions.current():
             if condition.subject.startswith("commands of "):
@@ -179,6 +237,10 @@ class Receiver:
         identity = read_identity(self._store)
         try:
             latest = fetch_keyset(self._http, identity.tenant, identity.trusted, identity.keyset_version)
+        except RequestLost as error:  # The device would miss the revocation of a key.
+            problem = f"commands wait until the signing keys are refreshed: {error.problem}"
+            advice = f"{error.advice} A proxy must allow GET /v1/keys and GET /v1/keyset."
+            raise RequestLost(problem, advice=advice, code=error.code) from None
         except keyset.KeysetUntrusted:
             self._keys_replaced = True
             problem = "this device trusts none of the service's current signing keys, so it receives nothing"
@@ -199,8 +261,6 @@ class Receiver:
         self._keyset_fetched_s = time.monotonic()
 
     def _claim(self, wait_s: int) -> tuple[_Claim, float]:
-        if self._home.report_crash():
-            self._claim_size = 1  # A delivery that kills the process must not use up the attempts of others.
         if self._unconfirmed:
             with suppress(Unreachable):  # Settle first: the claim would count their expired leases as failures.
                 self._settle([])
@@ -233,6 +293,7 @@ class Receiver:
         """Claim numbers must increase. If the local clock was set back, the service reports the highest number."""
         self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
         document = {"limit": self._claim_size, "number": self._claim_number, "wait": wait_s, "token": str(uuid4())}
+        document |= {"skip": sorted(self._handlers.projects)}
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
@@ -244,7 +305,7 @@ class Receiver:
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
         response = self._http.post(path, document, wait_s=wait_s)
-        if response.reason == Reason.KEY_UNKNOWN and self._renewer.reregister_key():
+        if self._renewer.replace_refused_key(response.reason):
             response = self._http.post(path, document, wait_s=wait_s)
         if response.reason in KEY_PROBLEMS:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
@@ -254,27 +315,47 @@ class Receiver:
         self, claim: _Claim, received_s: float, handler: Handlers | None, report: ReceiveReport, stop: threading.Event
     ) -> None:
         last_start_s = received_s + max(claim.lease_s - LEASE_MARGIN_S, claim.lease_s / 2)
-        settlements, released = list[dict[str, object]](), 0
-        for delivery in claim.items:
-            if stop.is_set() or time.monotonic() > last_start_s or not self._results.has_room():
-                verdict = "release"
-                released += 1
-            else:
-                with self._handling(claim.lease_s), tracing.span("handle", "CONSUMER", [delivery.traceparent]):
-                    verdict = self._handle(delivery, handler, report)
-                    error = None if verdict in ("delivered", "release") else verdict
-                    tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
-            lease = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
-            settlements.append({**lease, "verdict": verdict})
-        report.deferred += released
-        started = len(claim.items) - released
-        self._claim_size = max(1, started) if released else min(self._claim_size + 1, MAX_CLAIM_SIZE)
-        with suppress(OutboxFull, HomeUnusable):
-            prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
-            retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
-        self._settle([(received_s + claim.lease_s, settlement) for settlement in settlements])
 
-    def _settle(self, settlements: list[tuple[float, dict[str, object]]]) -> None:
+        def handle_all(deliveries: list[_Delivery], settlements: _Settlements) -> None:
+            released = 0
+            for delivery in deliveries:
+                if stop.is_set() or time.monotonic() > last_start_s or not self._has_room():
+                    verdict = "release"
+                    released += 1
+                else:
+                    span = tracing.span("handle", "CONSUMER", [delivery.traceparent])
+                    with self._handling(delivery.project, claim.lease_s), span:
+                        verdict = self._handle(delivery, handler, report)
+                        error = None if verdict in ("delivered", "release") else verdict
+                        tracing.describe(delivery=str(delivery.delivery), verdict=verdict, error=error)
+                lease = {name: getattr(delivery, name) for name in ("project", "sequence", "attempt", "token")}
+                settlements.append((received_s + claim.lease_s, {**lease, "verdict": verdict}))
+            report.deferred += released
+            started = len(deliveries) - released
+            self._claim_size = max(1, started) if released else min(self._claim_size + 1, MAX_CLAIM_SIZE)
+            with suppress(OutboxFull, HomeUnusable):
+                prune = "DELETE FROM received WHERE id <= (SELECT max(id) FROM received) - ?"
+                retry_repaired(self._store.write)(prune, DEDUPLICATION_WINDOW, durable=False)
+
+        def handle_project(project: str) -> None:
+            settlements: _Settlements = []
+            try:
+                handle_all([delivery for delivery in claim.items if delivery.project == project], settlements)
+            except DeviceError as error:  # The service offers the remaining commands again.
+                text = f"commands of {project} wait: {error.problem}"
+                self._conditions.report(f"commands of {project}", error.code, text, error.advice)
+            finally:
+                self._handlers.ended.put((project, settlements))
+
+        if self._handlers.has_threads:
+            for project in {delivery.project for delivery in claim.items} - self._handlers.projects:
+                start_timer(0, handle_project, project)
+                self._handlers.projects.add(project)
+        else:
+            handle_all(claim.items, settlements := [])
+            self._settle(settlements)
+
+    def _settle(self, settlements: _Settlements) -> None:
         """Send these settlements and the unconfirmed ones. A lost request is repeated in smaller parts."""
         self._unconfirmed = [*self._unconfirmed, *settlements][-MAX_SETTLEMENTS:]
         count = len(self._unconfirmed)
@@ -291,19 +372,25 @@ class Receiver:
                 self._claim_size = min(self._claim_size, count)
 
     @contextmanager
-    def _handling(self, lease_s: float) -> Generator[None]:
+    def _handling(self, project: str, lease_s: float) -> Generator[None]:
         """Report a handler that outlasts the lease, and leave a file behind if the process dies in the block."""
-        problem = f"the handler in process {os.getpid()} has not returned within {lease_s:g} s, so nothing is received"
-        condition = ("handling", "handler_hangs", problem, "If it hangs, restart that process.")
-        timer = start_timer(lease_s, self._conditions.report, *condition)
-        with suppress(OSError):
+        handlers, subject = self._handlers, f"handling in {project}"
+        problem = f"commands wait for a handler of {project}: it has not returned within {lease_s:g} s"
+        advice = f"If it hangs, restart process {os.getpid()}."
+        timer = start_timer(lease_s, self._conditions.report, subject, "handler_hangs", problem, advice)
+        with handlers.lock, suppress(OSError):
+            handlers.count += 1
             self._home.handling.touch(0o600)
         try:
             yield
         finally:
             timer.cancel()
             timer.join()
-            self._end_handling()
+            self._conditions.clear(subject)
+            with handlers.lock:
+                handlers.count -= 1
+                if not handlers.count:
+                    self._end_handling()
 
     def _end_handling(self) -> None:
         self._conditions.clear("handling")
@@ -318,14 +405,14 @@ class Receiver:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
         select = "SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?"
-        rows = [
-            (each.event_identity, each.is_rejected) for each in self._results.waiting() if each.fingerprint == digest
-        ]
+        with self._handlers.lock:
+            waiting = self._results.waiting()
+        rows = [(each.event_identity, each.is_rejected) for each in waiting if each.fingerprint == digest]
         if rows := rows or retry_repaired(self._store.query)(select, digest):
             original, is_rejected = rows[0]
             if original != identity:
                 copy = self._copy_result(command, original, is_rejected=is_rejected)
-                self._results.store(Result(command.sequence, identity, digest, copy))
+                self._store_results(Result(command.sequence, identity, digest, copy))
             report.duplicates += 1
             return "reject" if is_rejected else "delivered"
         if command.kind == OUTBOX_RETRY:
@@ -342,7 +429,7 @@ class Receiver:
             self._report_failure(delivery, "handler_failed", problem, advice)
             report.deferred += 1
             return "retry"
-        self._results.store(result)
+        self._store_results(result)
         self._conditions.clear(f"commands of {delivery.project}")
         report.rejected += result.is_rejected
         report.handled += not result.is_rejected

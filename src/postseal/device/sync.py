@@ -1,9 +1,9 @@
 """Sending the outbox to the service, in order and in batches.
 
-1. Renew the credential if it is due, and finish an interrupted key rotation.
-2. Reconcile each stream with the service. If the service was restored, resend the events that it lost. If it is ahead
-   of the device, block the stream: the device was cloned or restored.
-3. Send batches round-robin across the projects, and apply the verdict for each event.
+1. Reconcile each stream with the service, once. If the service was restored, resend the events that it lost. If it is
+   ahead of the device, block the stream: the device was cloned or restored. No event leaves before this check, because
+   verdicts do not reveal a copy whose sequences fall into a gap, or below the replay floor.
+2. Send batches round-robin across the projects, and apply the verdict for each event.
 
 A round of these steps ends after ROUND_S, even if events remain. Otherwise a backlog or a steady flow of events would
 hold up the other projects, the renewal and the reports.
@@ -12,6 +12,7 @@ One process syncs at a time. It may crash at any point: events without a recorde
 """
 
 import math
+import random
 import threading
 import time
 from collections import Counter
@@ -31,7 +32,6 @@ from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
     DeviceError,
     HomeUnusable,
-    KeyUnusable,
     OutboxFull,
     Reason,
     Refused,
@@ -50,9 +50,11 @@ FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
 MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
 MIN_LOSSES: Final = 5  # Fewer losses of the same event may be chance.
+SMALLEST_BATCH_BYTES: Final = 512
+TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 RECONCILE_INTERVAL_S: Final = 600.0
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
-KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the events for its whole timeout.
+KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the other upkeep for its whole timeout.
 MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
 MAX_DETAIL_CHARS: Final = 200
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
@@ -163,6 +165,21 @@ class _Pause:
         self.until_s = time.monotonic() + self.backoff.pause_s(self.error.retry_after_s)
 
 
+@dataclass(slots=True)
+class _Patience:
+    """How long one sync continues without progress."""
+
+    retry_for_s: float
+    progress_s: float  # The start of the sync, or the last verdict that settled an event.
+
+    def may_retry(self, pause_s: float = 0.0) -> bool:
+        return time.monotonic() + pause_s < self.progress_s + self.retry_for_s
+
+    def is_over(self) -> bool:
+        """Whether it is also too late for smaller batches and other projects."""
+        return not self.may_retry() and time.monotonic() > self.progress_s + TIMEOUTS_S
+
+
 def _active(pause: _Pause | None) -> bool:
     return pause is not None and pause.until_s > time.monotonic()
 
@@ -232,9 +249,11 @@ class Batcher:
             del self.losses[event.number]
         self._pause_suspects()
 
-    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, error: RequestLost) -> None:
+    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float, error: RequestLost) -> None:
         """Shrink the batch size. Raises `error` if the lost request was a probe."""
         self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
+        if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
+            self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
         self.last_loss = error
         if len(events) > 1:
             return
@@ -255,14 +274,26 @@ class Batcher:
         self.is_partial = self.has_delivered or failed_now <= failed_before
         if self.is_partial:
             self._pause_suspects()
-        for project, error in failed.items():
-            if not self.is_partial:
-                raise error
-            pause = self._projects.setdefault(project, _Pause(project, error, Backoff()))
-            pause.error = Unreachable(f"{project}: {error.problem}", error.retry_after_s, error.advice, code=error.code)
-            pause.restart()
-        if pauses := [*self._suspects.values(), *self._projects.values(), *self._events.values()]:
-            raise pauses[0].error
+            for project, error in failed.items():
+                pause = self._projects.setdefault(project, _Pause(project, error, Backoff()))
+                pause.error = error
+                pause.restart()
+        if failed or self._suspects or self._projects or self._events:
+            raise self.combine(failed)
+
+    def combine(self, failed: dict[str, Unreachable]) -> Unreachable:
+        """Return one error for all failed and paused projects. Projects with the same problem share its text."""
+        pauses = [*self._suspects.values(), *self._projects.values(), *self._events.values()]
+        errors = {pause.project: pause.error for pause in reversed(pauses)} | failed
+        first, projects = errors[min(errors)], dict[str, list[str]]()
+        if len(self._outbox.streams()) == 1:
+            return first
+        for project in sorted(errors):
+            projects.setdefault(errors[project].problem, []).append(project)
+        problem = "; ".join(f"{', '.join(names)}: {text}" for text, names in projects.items())
+        advice = " ".join(sorted({error.advice for error in errors.values()}))
+        retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
+        return Unreachable(problem, retry_after_s, advice, code=first.code)
 
     def paused_events(self, project: str) -> list[PendingEvent]:
         """Return the paused events at the head of a stream."""
@@ -279,20 +310,21 @@ class Syncer:
 
     def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
         self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
-        self._reconciled_s: dict[str, float] = {}
+        self._reconciled: set[str] = set()
         self._reconciled_inode = store.inode
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
-        self._kinds_due_s = 0.0
-        self._failures = Counter[str]()  # A round ends after two failed projects, so the next starts with others.
+        self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
+        self._failures = Counter[str]()  # A round may end early, so the next starts with the other projects.
         self.batcher = Batcher(outbox)
 
     def sync(self, *, retry_for_s: float, stop: threading.Event, between_rounds: Callable[[], object]) -> SyncReport:
         """Send the pending events unless `stop` is set. Give up after `retry_for_s` without progress."""
         report, newest, deadline_s = SyncReport(), 0, time.monotonic() + retry_for_s
+        patience = _Patience(retry_for_s, time.monotonic())
         while True:
             unfinished, failure = list[str](), None
             try:
-                self._sync_locked(report, unfinished, retry_for_s, stop)
+                self._sync_locked(report, unfinished, patience, stop)
             except Unreachable as error:
                 failure = error
             if unfinished:
@@ -306,16 +338,16 @@ class Syncer:
             between_rounds()
 
     def _sync_locked(
-        self, report: SyncReport, unfinished: list[str], retry_for_s: float, stop: threading.Event
+        self, report: SyncReport, unfinished: list[str], patience: _Patience, stop: threading.Event
     ) -> None:
         self.batcher.is_partial = False  # The sync may fail before its first round.
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
-                    self._send_with_retries(report, unfinished, retry_for_s, stop)
+                    self._send_with_retries(report, unfinished, patience, stop)
         except (OutboxFull, HomeUnusable):
             with suppress(DeviceError):  # The disk is the problem to report.
-                self._send_unrecorded(stop)
+                self._send_unrecorded(stop, patience)
             raise
         except Unreachable:
             self._report_streams(report)  # One project's failure must not hide that another is blocked.
@@ -340,99 +372,137 @@ class Syncer:
         """Unblock every stream and continue after the service's highest sequence."""
         with self._home.lock("syncing"):
             for stream in self._outbox.streams():
-                if (remote := self._fetch_stream(stream.project)) is not None:
+                if (remote := self._fetch_stream(stream.project, self._http)) is not None:
                     self._outbox.resume_at(stream.project, remote.highest + 1)
                     self._home.conditions.clear(f"project {stream.project}")
 
     def _send_with_retries(
-        self, report: SyncReport, unfinished: list[str], retry_for_s: float, stop: threading.Event
+        self, report: SyncReport, unfinished: list[str], patience: _Patience, stop: threading.Event
     ) -> None:
-        backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
+        backoff = Backoff()
         while not stop.is_set():
             settled = report.settled
             try:
-                self.send_round(report, unfinished, stop, ROUND_S)
+                self.send_round(report, unfinished, stop, ROUND_S, patience)
                 break
             except Unreachable as error:
                 if report.settled > settled:
-                    backoff, deadline_s = Backoff(), time.monotonic() + retry_for_s
+                    backoff = Backoff()
                 pause_s = backoff.pause_s(error.retry_after_s)
-                if unfinished or time.monotonic() + pause_s > deadline_s:
+                if unfinished or not patience.may_retry(pause_s):
                     raise
                 stop.wait(pause_s)
 
     @retry_repaired
     def send_round(
-        self, report: SyncReport, unfinished: list[str], stop: threading.Event, limit_s: float = math.inf
+        self,
+        report: SyncReport,
+        unfinished: list[str],
+        stop: threading.Event,
+        limit_s: float = math.inf,
+        patience: _Patience | None = None,
     ) -> None:
         """Send what can be sent without waiting. The caller holds the `syncing` lock.
 
         The projects that are still sending after `limit_s` are added to `unfinished`.
         """
-        self._renewer.renew_if_due()
-        if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
-            self._reconciled_inode = self._store.inode
-            self._reconciled_s.clear()
-        self._retry_known_kinds(stop)
-        self.batcher.begin_round()
-        unchecked = {each.project: each for each in self._outbox.streams() if each.project not in self.batcher.skipped}
-        active, failed, stalled = sorted(unchecked, key=self._failures.__getitem__), dict[str, Unreachable](), 0
+        unchecked, patience = self._begin_round(), patience or _Patience(math.inf, 0.0)
+        active, failed, losses, stalled = list(unchecked), dict[str, Unreachable](), dict[str, Unreachable](), 0
         deadline_s = time.monotonic() + limit_s
         deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
         while active and stalled <= MAX_STALLED_PASSES and not stop.is_set():
             steps: dict[str, _Step] = {}
             for project in active:
+                if losses and patience.is_over():
+                    failed = losses | failed
+                    break
                 try:
                     if project not in unchecked or self._reconcile(unchecked.pop(project), report):
                         steps[project] = self._send_batch(project, report)
                 except Unreachable as error:
                     failed[project] = error
-                    self._failures[project] += 1
                     if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, RequestLost)):
+                        self._failures[project] += 1
                         raise  # The failure is not specific to one project.
-                loss = self.batcher.last_loss if steps.get(project) is _Step.SHRINK else failed.get(project)
-                if loss and time.monotonic() >= deadline_s and not stop.is_set():  # Timeouts can add up to minutes.
-                    self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
+                if steps.get(project) is _Step.PROGRESS:
+                    patience.progress_s = time.monotonic()
+                    losses.pop(project, None)
+                elif loss := self.batcher.last_loss if steps.get(project) is _Step.SHRINK else failed.get(project):
+                    losses[project] = loss
+                    self._failures[project] += 1
+                    if time.monotonic() >= deadline_s and not stop.is_set():  # The round may take much longer.
+                        loss = self.batcher.combine(losses)
+                        self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
             active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
             failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
             stalled = 0 if _Step.PROGRESS in steps.values() else stalled + (_Step.RETRY in steps.values())
             if _Step.PROGRESS in steps.values() and time.monotonic() >= deadline_s:
                 unfinished += active
                 active = []
-        self._renewer.renew_if_due()  # After a long absence, the device has only now learned the service's time.
         # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
         now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
         for stream in self._outbox.streams():
             self._outbox.prune(stream.project, now_ms)
         self.batcher.end_round(failed if stop.is_set() else failed | dict.fromkeys(active, deferred))
 
-    def _retry_known_kinds(self, stop: threading.Event) -> None:
-        """Queue the events whose kind the service has learned. Asking first saves a filler for each failed retry."""
+    def _begin_round(self) -> dict[str, Stream]:
+        """Return the streams to send, by project. Those that have failed least come first."""
+        streams = self._outbox.streams()  # This reopens a repaired database.
+        if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
+            self._reconciled_inode = self._store.inode
+            self._reconciled.clear()
+        self.batcher.begin_round()
+        streams = [stream for stream in streams if stream.project not in self.batcher.skipped]
+        if self._home.conditions.get("sending"):
+            random.shuffle(streams)  # A new process does not know which projects made the previous one give up.
+        return {each.project: each for each in sorted(streams, key=lambda each: self._failures[each.project])}
+
+    @retry_repaired
+    def retry_known_kinds(self, http: HttpClient, stop: threading.Event) -> bool:
+        """Queue the events whose kind the service has learned, and return whether there were any.
+
+        Asking first saves a filler for each failed retry.
+        """
         conditions, subject = self._home.conditions, "retrying unknown kinds"
         if time.monotonic() < self._kinds_due_s:
-            return
+            return False
         if not (awaited := self._outbox.unknown_kinds()):
             conditions.clear(subject)
-            return
+            return False
         self._kinds_due_s = time.monotonic() + KINDS_RETRY_S
-        # After a failure, the other events must still be sent.
-        with suppress(Unreachable, OutboxFull, KeyUnusable), conditions.watch(subject, stop):
-            for kind in sorted(awaited & self._http.get("/v1/device/kinds").read(_Kinds).kinds):
+        with conditions.watch(subject, stop):
+            for kind in sorted(known := awaited & http.get("/v1/device/kinds").read(_Kinds).kinds):
                 self._outbox.retry_kind(kind)
-            self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
+        self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
+        return bool(known)
+
+    def check_streams(self, http: HttpClient, stop: threading.Event) -> bool:
+        """Return whether a stream must be reconciled again. An idle device gets no verdicts that reveal a restore."""
+        if time.monotonic() - self._checked_s < RECONCILE_INTERVAL_S:
+            return False
+        self._checked_s, has_changed = time.monotonic(), False
+        with self._home.conditions.watch("checking streams", stop):
+            for stream in self._outbox.streams():
+                remote = self._fetch_stream(stream.project, http)
+                if remote is None or not remote.contiguous_through == remote.highest == stream.next - 1:
+                    self._reconciled.discard(stream.project)
+                    has_changed = True
+        return has_changed
 
     def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
-        """Compare the stream with the service's, unless that was done recently. Return whether it may send."""
-        project, last_s = stream.project, self._reconciled_s.get(stream.project)
-        if stream.blocked is None and last_s is not None and time.monotonic() - last_s < RECONCILE_INTERVAL_S:
+        """Compare the stream with the service's, unless that was done before. Return whether it may send."""
+        project = stream.project
+        if stream.blocked is None and project in self._reconciled:
             return True
         try:
-            remote = self._fetch_stream(project)
-        except RequestLost:
-            if last_s is None or stream.blocked or not stream.pending:
-                raise
-            self._reconciled_s[project] = time.monotonic()  # A routine check can wait: verdicts also reveal a restore.
-            return True
+            remote = self._fetch_stream(project, self._http)
+        except RequestLost as error:
+            problem = f"events wait until the stream check succeeds, because it detects restores: {error.problem}"
+            path = f"/v1/projects/*/streams/{read_identity(self._store).device}"
+            raise RequestLost(
+                problem, None, f"{error.advice} A proxy must allow GET {path}.", code=error.code
+            ) from None
+        self._home.conditions.clear("checking streams")
         if remote is None:
             self._outbox.block(project, Reason.ROUTE_MISMATCH)
             return False
@@ -448,11 +518,11 @@ class Syncer:
             condition_log.warning("%s: %s", project, EVENTS_LOST % filled)
         with suppress(OutboxFull):
             self._outbox.update_cursors(project, remote.contiguous_through, remote.highest, unblock=False)
-        self._reconciled_s[project] = time.monotonic()
+        self._reconciled.add(project)
         return True
 
-    def _fetch_stream(self, project: str) -> _RemoteStream | None:
-        response = self._http.get(f"/v1/projects/{project}/streams/{read_identity(self._store).device}")
+    def _fetch_stream(self, project: str, http: HttpClient) -> _RemoteStream | None:
+        response = http.get(f"/v1/projects/{project}/streams/{read_identity(self._store).device}")
         is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
         return None if is_missing else response.read(_RemoteStream)
 
@@ -472,18 +542,18 @@ class Syncer:
         actions = self._outbox.settle(list(zip(events, refusals, strict=True)), now_ms)
         _count(actions, report)
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
-            del self._reconciled_s[project]  # The service has lost events. Find out which.
+            self._reconciled.discard(project)  # The service has lost events. Find out which.
             return _Step.DEFER
         if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._give_up(self.batcher.paused_events(project), report):
             return _Step.RETRY
         if RefusalAction.BLOCK in actions:
             reason = reasons[actions.index(RefusalAction.BLOCK)]
-            if reason is Reason.KEY_UNKNOWN and self._renewer.reregister_key():
+            if self._renewer.replace_refused_key(reason):
                 return _Step.RETRY
             self._outbox.block(project, reason)
             return _Step.DONE
         if RefusalAction.WAIT in actions:
-            del self._reconciled_s[project]  # An earlier event may be missing.
+            self._reconciled.discard(project)  # An earlier event may be missing.
             return _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
@@ -494,7 +564,7 @@ class Syncer:
             response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
             verdicts = response.read_lines(_Verdict, len(events))
         except RequestLost as error:
-            self.batcher.on_lost(events, len(body) + 1, error)
+            self.batcher.on_lost(events, len(body) + 1, time.monotonic() - started_s, error)
             return None
         for event, verdict in zip(events, verdicts, strict=True):
             if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
@@ -503,11 +573,11 @@ class Syncer:
         self.batcher.on_delivered(events, len(body) + 1, time.monotonic() - started_s)
         return verdicts, response.now_ms or 0
 
-    def _send_unrecorded(self, stop: threading.Event) -> None:
+    def _send_unrecorded(self, stop: threading.Event, patience: _Patience) -> None:
         """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
         for stream in self._outbox.streams():
             self.batcher.begin_round()
-            while not (stream.blocked or stop.is_set()):
+            while not (stream.blocked or stop.is_set() or patience.is_over()):
                 if not (events := self.batcher.next(stream.project, self._unrecorded.get(stream.project, 0))):
                     break
                 if result := self._post(events):
@@ -515,13 +585,14 @@ class Syncer:
                     if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
                         break
                     self._unrecorded[stream.project] = events[-1].sequence
+                    patience.progress_s = time.monotonic()
 
     def _is_stuck(self, lost: Sequence[PendingEvent]) -> bool:
         """Whether a single event has long held back later ones, although the service can be reached."""
         event, *others = lost
         if others or self.batcher.losses[event.number] < MIN_LOSSES or self._outbox.holds_back_s(event) < MAX_GAP_S:
             return False
-        remote = self._fetch_stream(event.project)
+        remote = self._fetch_stream(event.project, self._http)
         return remote is not None and any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
 
     def _give_up(self, events: Sequence[PendingEvent], report: SyncReport) -> bool:

@@ -1,0 +1,253 @@
+"""Neither a stuck project nor optional work holds up the rest, and the status names every cause."""
+
+import resource
+import shutil
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from hostile import answer, between, listening
+from plane import Opened, Plane, run_program, send, set_url
+
+from postseal.delivery.destinations import DestinationChange, change_destination
+from postseal.device import Command, Device, Unreachable, client, receive, sync
+from postseal.wire.envelope import unwrap
+from until import until
+
+PROJECTS = ("apollo", "hermes", "mars", "venus", "zeus")
+FORBIDDEN = answer("403 Forbidden", b"<html>")
+
+
+@pytest.fixture
+def plane(service: Plane) -> Plane:
+    return service.with_tenant(*PROJECTS)
+
+
+@pytest.fixture
+def home(plane: Plane, tmp_path: Path) -> Path:
+    plane.enrol(tmp_path / "home", "sensor", *PROJECTS)
+    return tmp_path / "home"
+
+
+def projects_in(request: bytes) -> set[str]:
+    lines = request.partition(b"\r\n\r\n")[2].split() if b"/envelopes" in request else []
+    return {project for line in lines for project in PROJECTS if f'"{project}"'.encode() in unwrap(line).payload}
+
+
+@pytest.mark.parametrize("is_unordered", [False, True])
+def test_a_hanging_handler_holds_up_only_its_project(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, is_unordered: bool
+):
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    plane.operate(change_destination, DestinationChange("apollo", "sensor", unordered=is_unordered))
+    may_return, started = threading.Event(), list[tuple[str, int]]()
+
+    def handle(command: Command) -> None:
+        started.append((command.project, command.sequence))
+        if command.project == "apollo":
+            may_return.wait(60)
+
+    plane.deliver("sensor")
+    with device.connected(handle):
+        try:
+            until(lambda: started != [])
+            plane.deliver("sensor")
+            plane.make_due()  # The lease of the running command ends.
+            plane.deliver("sensor", 2, project="zeus")
+            until(lambda: plane.states("sensor").count("delivered") == 2)
+            assert started == [("apollo", 1), ("zeus", 1), ("zeus", 2)]
+            assert plane.query("SELECT attempt FROM queue WHERE tenant = %s ORDER BY sequence") == [(1,), (0,)]
+            assert (device._home.handling.exists(), device.status().conditions) == (True, [])
+        finally:
+            may_return.set()
+        until(lambda: plane.states("sensor") == ["delivered"] * 4)
+    assert started[3:] == [("apollo", 2)]
+
+
+def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    may_return = threading.Event()
+
+    def handle(_command: Command) -> None:
+        set_url(device, "http://127.0.0.1:1")
+        may_return.wait(60)
+
+    plane.deliver("sensor")
+    with device.connected(handle):
+        try:
+            until(lambda: device._home.conditions.get("receiving") is not None)
+            with pytest.raises(Unreachable), device._home.lock("receiving", waits=False):
+                pass
+            set_url(device, plane.url)
+        finally:
+            may_return.set()
+        until(lambda: plane.states("sensor") == ["delivered"])
+
+
+@pytest.mark.parametrize("path", ["report", "credential", "keys", "kinds"])
+def test_hanging_upkeep_delays_neither_events_nor_commands(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, path: str
+):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    monkeypatch.setattr(client, "MAX_WAIT_S", 0)
+    monkeypatch.setattr(sync, "KINDS_INTERVAL_S", 0.0)
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0.0)
+    device.send("acme.unknown", {}, project="zeus")
+    device.sync()
+    device._store.write("UPDATE device SET credential_renews_ms = 0, rotating = ?", device._keys.generate().keyid)
+    hangs, may_end, handled = threading.Event(), threading.Event(), list[Command]()
+
+    def hang(request: bytes) -> None:
+        if f"/v1/device/{path} ".encode() in request:
+            hangs.set()
+            may_end.wait(600)
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            with device.connected(handled.append):
+                assert hangs.wait(60)
+                send(device, 1, project="hermes")
+                until(lambda: plane.cursor("sensor", "hermes") == (1, 1) and handled != [])
+        finally:
+            may_end.set()
+
+
+def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.device.http.RESPONSE_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(client, "SLOW_UPKEEP_S", 0.01)
+    device._upkeep._wait_s, may_end = 0.05, threading.Event()
+
+    def hang(request: bytes) -> None:
+        if b"/report " in request:
+            may_end.wait(600)
+
+    with listening(between(plane.url, hang)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        try:
+            for number in (1, 2):
+                send(device, number, project="apollo")
+                assert (device.sync().acknowledged, device._upkeep._wait_s) == (1, 0)
+        finally:
+            may_end.set()
+
+
+def test_the_routine_check_of_an_idle_stream_finds_a_clone(
+    home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    clone = opened(shutil.copytree(home, home.with_name("clone")))
+    device.sync()
+    send(clone, 1, project="zeus")
+    clone.sync()
+    assert device.sync().blocked == {}
+    monkeypatch.setattr(sync, "RECONCILE_INTERVAL_S", 0.0)
+    assert device.sync().blocked == {"zeus": "sequence_conflict"}
+
+
+@pytest.mark.parametrize("sends", [False, True])
+def test_a_key_that_an_interrupted_rotation_retired_is_replaced_at_once(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, sends: bool
+):
+    old, new = device.status().identity.keyid, device.rotate_key()
+    device._store.write("UPDATE device SET keyid = ?, rotating = ?", old, new)
+    plane.revoke_key(old)
+    monkeypatch.setattr(device._renewer, "renew_if_due", lambda: None)
+    if sends:
+        send(device, 1, project="apollo")
+        assert device.sync().acknowledged == 1
+    else:
+        plane.deliver("sensor")
+        assert device.receive(print).handled == 1
+
+
+def test_a_blocked_stream_check_stops_the_events_and_is_named(plane: Plane, device: Device):
+    """A restored or cloned device would otherwise write into the gaps of its stream."""
+    send(device, 1, project="apollo")
+    with listening(between(plane.url, lambda request: FORBIDDEN if b"/streams/" in request else None)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        with pytest.raises(Unreachable):
+            device.sync(retry_for_s=0)
+    [condition] = device.status().conditions
+    assert "events wait until the stream check succeeds" in condition.text
+    assert "GET /v1/projects/*/streams/sensor" in condition.advice
+    assert plane.retained("sensor") == {}
+
+
+@pytest.mark.parametrize("stuck", [PROJECTS[:4], PROJECTS[:1]], ids=["four projects", "one project"])
+def test_timeouts_do_not_add_up_and_starve_no_project(
+    plane: Plane, home: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
+):
+    """A timer starts each sync in a new process."""
+    device, timeouts = opened(home), list[bytes]()
+    for project in stuck:
+        send(device, *range(1, 21), project=project)
+    send(device, 1, project="zeus")
+    monkeypatch.setattr(sync, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(sync, "time", SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns))
+
+    def time_out(request: bytes) -> bytes | None:
+        return timeouts.append(request) or b"" if projects_in(request) & {*stuck} else None
+
+    with listening(between(plane.url, time_out)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(100):
+            timeouts.clear()
+            with Device(home) as fresh, pytest.raises(Unreachable, match=stuck[0] if len(stuck) == 1 else None):
+                fresh.sync(retry_for_s=0)
+            if is_sent := bool(plane.retained("sensor", "zeus")):
+                break
+            assert len(timeouts) == 3
+    assert is_sent
+    assert len(timeouts) <= (3 if len(stuck) == 1 else 5)  # An acknowledgement restarts the time.
+
+
+def test_the_status_names_every_stuck_project(plane: Plane, device: Device):
+    refusals = {"apollo": FORBIDDEN, "hermes": FORBIDDEN, "mars": answer("413 X", b"<html>")}
+    for project in (*refusals, "zeus"):
+        send(device, 1, project=project)
+
+    def refuse(request: bytes) -> bytes | None:
+        return next(map(refusals.get, projects_in(request)), None)
+
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        for _ in range(2):
+            with suppress(Unreachable):
+                device.sync(retry_for_s=0)
+            [condition] = device.status().conditions
+            assert [project for project in PROJECTS if project in condition.text] == list(refusals)
+            assert "login page" in condition.advice
+            assert "limit for request bodies" in condition.advice
+
+
+def test_a_connection_can_be_entered_again(plane: Plane, device: Device):
+    connection = device.connected()
+    with connection, connection:
+        send(device, 1, project="apollo")
+    with connection:
+        send(device, 2, project="apollo")
+        until(lambda: plane.cursor("sensor") == (2, 2))
+    assert not [thread for thread in threading.enumerate() if thread.name == "postseal"]
+
+
+WITHOUT_DESCRIPTORS = f"""
+import resource
+from postseal.device import DeviceError
+device = Device(home)
+resource.setrlimit({resource.RLIMIT_NOFILE}, (3, 3))
+try:
+    device.connected().__enter__()
+except DeviceError as error:
+    print(error.advice)
+"""
+
+
+def test_connecting_without_descriptors_names_the_limit(home: Path):
+    assert "ulimit -n" in run_program(home, WITHOUT_DESCRIPTORS)
