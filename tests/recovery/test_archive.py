@@ -32,6 +32,7 @@ from postseal.recovery.move import Move
 from postseal.recovery.verify import verify
 from postseal.service.compose import running_service
 from postseal.settings import Settings
+from until import until
 
 pytestmark = pytest.mark.anyio
 
@@ -203,6 +204,38 @@ async def test_sessions_that_open_a_tenant_at_once_take_turns(access: Access, mo
         return company
 
     assert await asyncio.gather(*(visit() for _ in range(6))) == [1] * 6
+
+
+@pytest.mark.parametrize("statement", ["BEGIN; LOCK streams", "SELECT 1"])
+async def test_a_frozen_command_loses_its_locks(access: Access, statement: str) -> None:
+    """Outside a transaction it still holds the tenant's lock, which the abort of a move needs."""
+    async with open_cell(access, "acme") as cell:
+        shorten = "SELECT set_config(name, (setting::int / 100)::text, false) FROM pg_settings WHERE name ^@ 'idle_'"
+        pid = cell.connection.info.backend_pid
+        await cell.connection.execute(f"{shorten} AND unit = 'ms' AND context = 'user'; {statement}".encode())
+        with as_owner(access) as owner:  # Blocks the event loop.
+            until(lambda: not owner.execute("SELECT FROM pg_locks WHERE pid = %s", [pid]).rowcount)
+        await cell.connection.close()
+
+
+async def test_slow_storage_does_not_look_like_a_frozen_command(
+    history: History, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The session keeps sending statements, which restart the server's timeouts and satisfy the reaper."""
+    query = """
+    SELECT state_change FROM pg_stat_activity
+    WHERE datname = current_database() AND backend_xid IS NOT NULL AND application_name = 'postseal'
+    """
+
+    def wait_for_heartbeat(_folder: Path) -> None:
+        with as_owner(history.access) as owner:
+            [first] = owner.execute(query)
+            until(lambda: owner.execute(query).fetchone() != first)
+
+    monkeypatch.setattr(cells, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(archive, "sync_folder", wait_for_heartbeat)
+    history.execute(SWEEP)
+    assert (await history.archive()).identities == EVENTS - 1
 
 
 async def test_the_unfinished_part_of_a_killed_run_is_removed(history: History) -> None:

@@ -112,7 +112,11 @@ async def cells(copy: Access, access: Access, signing: Path) -> Cells:
     return Cells(copy, access, Settings(signing_keys_dir=str(signing), deployment_key_file=str(signing / "key")))
 
 
-async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(cells: Cells) -> None:
+async def test_a_tenant_moves_there_and_back_and_continues_its_numbers(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move, "COPY_CHUNK_BYTES", 1000)
+    monkeypatch.setattr("postseal.recovery.cells.HEARTBEAT_S", 0.001)
     neighbour = rows_of(cells.source, "umbra")
     execute(cells.target, "INSERT INTO timelines VALUES (7, 'restored')")
     for sequence, way in enumerate((cells, cells.reverse()), 11):

@@ -18,6 +18,7 @@ from psycopg import sql
 
 from postseal.database.embedded import home_of
 from postseal.database.pool import Connection, Database
+from postseal.database.transaction import IDLE_IN_TRANSACTION_TIMEOUT
 from postseal.delivery.push.secrets import DeploymentKey, Scheme, for_receiver, load_deployment_key, make_secret
 from postseal.errors import AdminError, Reason, StartupError, Unavailable
 from postseal.registry.operation import Document, Operator, Result, SecretResult, View, doc
@@ -46,6 +47,7 @@ async def read_fingerprint(connection: Connection) -> bytes | None:
 def migrate_fingerprint(owner: psycopg.Connection, prefix: str, *, replacement: bytes | None) -> bytes | None:
     """Read the fingerprint as the schema's owner, after replacing it if a replacement is given."""
     with owner.transaction():
+        owner.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_IN_TRANSACTION_TIMEOUT}'")
         owner.execute(sql.SQL("SET LOCAL ROLE {}").format(sql.Identifier(f"{prefix}_owner")))
         if replacement is not None:
             owner.execute("DELETE FROM postseal.deployment_key")

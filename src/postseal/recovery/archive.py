@@ -9,6 +9,7 @@ audit event of its acceptance, so the database's invariants hold without the fil
 `ingest/store.py` looks them up.
 """
 
+import asyncio
 import csv
 import gzip
 import os
@@ -373,16 +374,18 @@ async def _remove_to_files(cell: Cell, storage: Storage, chosen: dict[str, Any])
     """Delete the chosen rows and write them to a new, durable part. Returns its name and manifest."""
     [[now, server]] = await cell.query("SELECT now(), current_setting('server_version')")
     part, rows = f"{now:%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}", dict[str, int]()
-    with storage.create(cell.tenant, part) as unfinished:
+    with ExitStack() as storing:
+        unfinished = storing.enter_context(storage.create(cell.tenant, part))
         for table, delete in REMOVE.items():
             cursor, statement = cell.connection.cursor(), f"COPY ({delete} RETURNING *) TO STDOUT (HEADER)"
-            with ExitStack() as files, backup.write_rows(unfinished, table, files) as write:
+            with backup.write_rows(unfinished, table, storing) as write:
                 async with cursor.copy(statement, chosen | {"tenant": cell.tenant}) as copy:
                     async for row in copy:
                         write(row)
             rows[table] = cursor.rowcount
         manifest = backup.build_manifest(unfinished, migrations()[-1].version, server, now, rows, sequences={})
-        backup.write_manifest(unfinished, manifest)
+        storing.callback(backup.write_manifest, unfinished, manifest)
+        await asyncio.to_thread(storing.pop_all().close)  # Syncing and uploading must not stop the heartbeats.
     return part, manifest
 
 

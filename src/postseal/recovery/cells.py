@@ -8,31 +8,31 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, LiteralString
 
+import psycopg
 from psycopg import sql
-from psycopg.conninfo import make_conninfo
+from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postseal.database.access import Access, connect_at_startup
 from postseal.database.migrate import check_durability, require_current_schema
 from postseal.database.pool import connect
-from postseal.database.transaction import BEGIN, CommitWitness, Connection
+from postseal.database.transaction import BEGIN, IDLE_IN_TRANSACTION_TIMEOUT, CommitWitness, Connection
 from postseal.errors import AdminError, Reason
 
 CELL_BITS = 40
 LOCK_WAIT_MS = 15_000
+HEARTBEAT_S = 2.0
 
-# Both ends of a copy must print values in the same way. A session may wait long for the other cell or for a disk, and
-# must end soon after its client is killed.
+# The work may take long, but the session and its locks must end soon after the client freezes or is killed.
 SESSION_SETTINGS: LiteralString = """
 SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
     ('search_path', 'postseal'), ('row_security', 'off'), ('jit', 'off'), ('work_mem', '64MB'),
-    ('TimeZone', 'UTC'), ('DateStyle', 'ISO'), ('IntervalStyle', 'postgres'), ('bytea_output', 'hex'),
-    ('client_encoding', 'UTF8'), ('lock_timeout', %s), ('statement_timeout', '0'), ('transaction_timeout', '0'),
-    ('idle_in_transaction_session_timeout', '0'), ('idle_session_timeout', '0'),
+    ('lock_timeout', %(lock)s), ('statement_timeout', '0'), ('transaction_timeout', '0'),
+    ('idle_in_transaction_session_timeout', %(idle)s), ('idle_session_timeout', %(idle)s),
     ('client_connection_check_interval', '1s')
 ) AS wanted (name, value) USING (name)
 """
@@ -53,7 +53,9 @@ class Cell:
 
     async def query(self, statement: LiteralString | sql.Composed, **parameters: Any) -> list[TupleRow]:
         """Run a statement and return its rows, if it has any."""
-        cursor = await self.connection.execute(statement, {"tenant": self.tenant, **parameters})
+        # This cursor sends one message. No timeout runs between the several messages of an ordinary statement.
+        cursor = psycopg.AsyncClientCursor(self.connection)
+        await cursor.execute(statement, {"tenant": self.tenant, **parameters})
         return await cursor.fetchall() if cursor.description else []
 
     @asynccontextmanager
@@ -67,20 +69,34 @@ class Cell:
 
 @asynccontextmanager
 async def open_cell(access: Access, tenant: str) -> AsyncGenerator[Cell]:
-    """Connect as the owner and lock the tenant for this session. Raises StartupError and AdminError."""
+    """Connect as the owner and lock the tenant for this session. Raises StartupError and AdminError.
+
+    The server ends the session if the event loop is blocked for IDLE_IN_TRANSACTION_TIMEOUT.
+    """
     with connect_at_startup(access.owner) as checked:
         require_current_schema(checked)
         check_durability(checked)
-    # Under the usual name, the reaper would take a waiting session for a frozen one.
-    conninfo = make_conninfo(access.owner, application_name="postseal maintenance")
-    async with await connect(conninfo, prepare=False) as connection:
+    async with await connect(access.owner, prepare=False) as connection:
         if await (await connection.execute("SELECT pg_backend_pid()")).fetchone() != (connection.info.backend_pid,):
             raise conflict("A connection pooler cannot hold this command's lock. Connect to PostgreSQL directly.")
-        await connection.execute(SESSION_SETTINGS, [str(LOCK_WAIT_MS)])
+        await connection.execute(SESSION_SETTINGS, {"lock": str(LOCK_WAIT_MS), "idle": IDLE_IN_TRANSACTION_TIMEOUT})
         await _lock_tenant(connection, tenant, f"{access.prefix}_owner")
         await connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"{access.prefix}_owner")))
         [[last_id]] = await (await connection.execute("SELECT last_value FROM stream_ids")).fetchall()
-        yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
+        heartbeat = asyncio.create_task(_send_heartbeats(connection))
+        try:
+            yield Cell(connection, access.prefix, last_id >> CELL_BITS, tenant)
+        finally:
+            heartbeat.cancel()
+
+
+async def _send_heartbeats(connection: Connection) -> None:
+    """Keep a session from timing out while its client waits for the other cell or for storage."""
+    with suppress(psycopg.Error):  # The next statement reports a lost connection.
+        while True:
+            await asyncio.sleep(HEARTBEAT_S)
+            if connection.info.transaction_status is not TransactionStatus.ACTIVE:
+                await connection.execute("")
 
 
 # Any login can take any advisory lock. So each session takes a lock of its own in the tenant's group, and then looks

@@ -34,7 +34,7 @@ from postseal.settings import Settings
 
 DRAIN_S = 30.0
 DRAIN_POLL_S = 0.02
-COPY_CHUNK_BYTES = 128 * 1024
+COPY_CHUNK_BYTES = 1024 * 1024
 KEPT_TABLES = ("tenants", "projects", "devices", "credentials", "invitations", "fleet_codes", "enqueue_logins")
 """These rows stay in the old cell, so that it tells the tenant's callers to retry instead of refusing them."""
 
@@ -357,17 +357,20 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
     name = sql.Identifier(table)
     read = sql.SQL("COPY (SELECT * FROM {} WHERE tenant = {}) TO STDOUT (HEADER)").format(name, source.tenant)
     write = sql.SQL("COPY {} FROM STDIN (HEADER MATCH)").format(name)
-    async with source.connection.cursor().copy(read) as rows, target.connection.cursor().copy(write) as copy:
-        chunk = bytearray()
+
+    async def load(chunk: bytearray) -> None:
+        async with target.connection.cursor().copy(write) as copy:
+            await copy.write(header + chunk)
+
+    # Each chunk has its own COPY, because a COPY that waits for the source looks like that of a frozen client.
+    async with source.connection.cursor().copy(read) as rows:
+        header, chunk = bytes(await rows.read()), bytearray()
         async for row in rows:
             chunk += row
             if len(chunk) >= COPY_CHUNK_BYTES:
-                await copy.write(bytes(chunk))
+                await load(chunk)
                 chunk.clear()
-                # Otherwise libpq would buffer everything that a slower target has not read yet.
-                while target.connection.pgconn.flush():  # noqa: ASYNC110 - libpq has no event for this
-                    await asyncio.sleep(0.001)
-        await copy.write(bytes(chunk))
+    await load(chunk)
 
 
 async def _delete_rows(cell: Cell, keep: tuple[str, ...]) -> None:
