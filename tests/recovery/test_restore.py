@@ -1,5 +1,6 @@
 """A restore is atomic, and refuses damaged archives."""
 
+import asyncio
 import gzip
 import hashlib
 import os
@@ -32,6 +33,7 @@ from postseal.recovery.backup import (
     restore,
     write_manifest,
 )
+from postseal.recovery.verify import verify
 
 LATEST = migrations()[-1].version
 
@@ -224,7 +226,7 @@ def test_damaged_or_incompatible_archive_is_refused(taken: Path, access: Access,
 
 @pytest.fixture
 def inconsistent(access: Access, archive: Path) -> Path:
-    """An archive with a cursor ahead of its event identities, and whose next audit id is already used."""
+    """An archive with a cursor ahead of its event identities, and whose next ids are already used."""
     enrol(access)
     with as_owner(access) as owner:
         owner.execute("UPDATE streams SET highest = 5")
@@ -233,18 +235,37 @@ def inconsistent(access: Access, archive: Path) -> Path:
             " SELECT 'os:tester', 'test', gen_random_uuid() FROM generate_series(1, 3)"
         )
         owner.execute("SELECT setval('platform_audit_events_id_seq', 1)")
+        owner.execute("ALTER SEQUENCE stream_ids RESTART")
     back_up(access, archive)
     return archive
 
 
 def test_an_archive_with_violations_needs_allow_violations(access: Access, inconsistent: Path, target: Access):
-    with pytest.raises(ArchiveError, match=r"has 2 violations, the first: [a-z_]+: .*--allow-violations"):
+    with pytest.raises(ArchiveError, match=r"has 3 violations, the first: [a-z_]+: .*--allow-violations"):
         restore(target, inconsistent, "os:tester")
     assert is_unused(target)
     restored = restore(target, inconsistent, "os:tester", allow_violations=True)
-    assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 1}
+    assert restored.report.counts == {"highest_wrong": 1, "numbers_behind": 2}
     assert contents(target)["streams"] == contents(access)["streams"]
-    assert [event["violations"] for event in events(target, "database.restore")] == [2]
+    assert [event["violations"] for event in events(target, "database.restore")] == [3]
+    assert asyncio.run(verify(target.owner)).counts == {"highest_wrong": 1}
+
+
+def test_sequences_come_only_from_the_archive_that_is_restored(taken: Path, archive: Path, target: Access):
+    """A refused archive left its values behind, and a sequence that an archive omits kept them."""
+    query = "SELECT last_value FROM pg_sequences WHERE sequencename = 'broadcasts_number_seq'"
+    shutil.copytree(taken, archive)
+    changed(sequences={"broadcasts_number_seq": 77, "\0": 1})(archive)
+    with pytest.raises(ArchiveError, match="numbers_behind"):
+        restore(target, archive, "os:tester")
+    changed(sequences=read_manifest(taken).sequences | {"broadcasts_number_seq": 2**63 - 3})(archive)
+    with pytest.raises(ArchiveError, match="cannot be read"):
+        restore(target, archive, "os:tester")
+    with as_owner(target) as owner:
+        assert owner.execute(query).fetchone() == (None,)
+        owner.execute("SELECT nextval('broadcasts_number_seq')")
+        restore(target, taken, "os:tester")
+        assert owner.execute(query).fetchone() == (None,)
 
 
 def test_owner_need_not_be_a_superuser(cluster: Access, empty: Access, archive: Path):

@@ -40,6 +40,7 @@ from postseal.delivery.failover import begin_timeline
 from postseal.errors import ArchiveError
 from postseal.private_files import sync_folder, write_private
 from postseal.process import exit_if_signalled, run_until_signal
+from postseal.recovery.invariants import ADVANCE_SEQUENCES
 from postseal.recovery.verify import SCAN_SETTINGS, Report, run_checks
 from postseal.registry.operation import record_event
 
@@ -54,6 +55,7 @@ LOCK_WAIT_MS = 60_000
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 NOT_EMPTY = "The database {} is not empty. Restore into a new one."
 YEAR_2100_MS = 4_102_444_800_000
+MAX_SEQUENCE_VALUE = 2**53  # above the stream ids of the last cell, and far from overflow
 
 
 class StoredFile(Struct, frozen=True, rename="camel"):
@@ -72,7 +74,7 @@ class Manifest(Struct, frozen=True, kw_only=True, rename="camel"):
     server_version: str
     taken_at_ms: Annotated[int, Meta(ge=0, le=YEAR_2100_MS)]
     rows: dict[str, int]  # row count by table
-    sequences: dict[str, int]  # last value by PostgreSQL sequence
+    sequences: dict[str, Annotated[int, Meta(ge=1, le=MAX_SEQUENCE_VALUE)]]  # last value by PostgreSQL sequence
     files: dict[str, StoredFile]
 
     @property
@@ -284,15 +286,7 @@ SELECT DISTINCT login FROM postseal.enqueue_logins
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = login) ORDER BY login
 """
 
-SET_SEQUENCES: LiteralString = """
-SELECT setval(oid, value) FROM unnest(%s::text[], %s::bigint[]) AS s (relname, value) JOIN pg_class USING (relname)
-WHERE relnamespace = 'postseal'::regnamespace AND relkind = 'S'
-"""
-
-ADVANCE_AUDIT_ID: LiteralString = """
-SELECT setval('platform_audit_events_id_seq', greatest(nextval('platform_audit_events_id_seq'), max(id)))
-FROM platform_audit_events
-"""
+SEQUENCE_NAMES: LiteralString = "SELECT sequencename FROM pg_sequences WHERE schemaname = 'postseal'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -390,8 +384,8 @@ async def _load(access: Access, archive: Path, manifest: Manifest, account: str,
                         f"The archive has {report.counts.total()} violations, the first: {report.violations[0]}. "
                         "To restore it anyway, add --allow-violations."
                     )
-                # The id sequence may be behind, which would make the audit event below fail.
-                await connection.execute(ADVANCE_AUDIT_ID)
+                [[advance]] = await (await connection.execute(ADVANCE_SEQUENCES)).fetchall()
+                await connection.execute(advance)
             await begin_timeline(connection)
             detail = {
                 "takenAtMs": manifest.taken_at_ms,
@@ -423,7 +417,11 @@ async def _replace_tables(connection: Connection, archive: Path, manifest: Manif
     for name in await sort_tables(connection, names):
         await _load_table(connection, name, archive, manifest)
 
-    await connection.execute(SET_SEQUENCES, [list(manifest.sequences), list(manifest.sequences.values())])
+    async for (name,) in await connection.execute(SEQUENCE_NAMES):
+        # A rollback undoes `setval` only if the same transaction has restarted the sequence.
+        await connection.execute(sql.SQL("ALTER SEQUENCE {} RESTART").format(sql.Identifier(name)))
+        if name in manifest.sequences:
+            await connection.execute("SELECT setval(%s, %s)", [name, manifest.sequences[name]])
     await connection.execute(sql.SQL("ANALYZE {}").format(tables))
 
 

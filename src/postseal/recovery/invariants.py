@@ -55,7 +55,7 @@ CHECKS: dict[str, LiteralString] = {}
 #   from the range of another cell came with a tenant, and do not count.
 # * Each row's tenant exists.
 # Tables with row security are left out, because a read-only login cannot scan them.
-CATALOGUE_CHECKS: LiteralString = """
+_COLUMNS: LiteralString = """
 WITH columns AS (
     SELECT c.relname, a.attname, a.attnotnull,
            CASE WHEN a.attidentity <> '' THEN pg_get_serial_sequence(c.oid::regclass::text, a.attname)
@@ -64,19 +64,27 @@ WITH columns AS (
     LEFT JOIN pg_attrdef d ON d.adrelid = c.oid AND d.adnum = a.attnum
     WHERE c.relnamespace = 'postseal'::regnamespace AND c.relkind = 'r' AND NOT c.relrowsecurity
 )
-SELECT 'id sequences', string_agg(format($$
-    SELECT 'numbers_behind', NULL, NULL, NULL, NULL, NULL,
-           concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
+"""
+_SEQUENCES_BEHIND: LiteralString = """string_agg(format($$
+    SELECT {result}
     FROM %1$s, (SELECT max(%2$I) AS used FROM %3$I WHERE %4$s) AS t WHERE last_value + is_called::int <= used
 $$, generator, attname, relname, CASE generator
     WHEN 'stream_ids'::regclass THEN 'stream >> 40 = (SELECT last_value >> 40 FROM stream_ids)' ELSE 'true'
 END), 'UNION ALL') FROM columns WHERE generator IS NOT NULL
+"""
+_NUMBERS_BEHIND: LiteralString = """'numbers_behind', NULL, NULL, NULL, NULL, NULL,
+    concat('the next value of ', %1$L, ' is ', last_value + is_called::int, ', but ', used, ' is in use')
+"""
+ADVANCE_SEQUENCES: LiteralString = f"{_COLUMNS} SELECT {_SEQUENCES_BEHIND.replace('{result}', 'setval(%1$L, used)')}"
+"""Returns the statement that repairs every `numbers_behind`."""
+CATALOGUE_CHECKS: LiteralString = f"""{_COLUMNS}
+SELECT 'id sequences', {_SEQUENCES_BEHIND.replace("{result}", _NUMBERS_BEHIND)}
 UNION ALL
 SELECT 'tenants', string_agg(format($$
     SELECT 'reference_broken', tenant, NULL, NULL, NULL, NULL, concat(%1$L, ' refers to an unknown tenant')
     FROM (SELECT tenant FROM %1$I EXCEPT SELECT tenant FROM tenants) AS t
 $$, relname), 'UNION ALL') FROM columns WHERE attname = 'tenant' AND attnotnull
-"""
+"""  # noqa: S608 - constants
 
 # Inbound and outbound streams share one range of ids.
 _ALL_STREAMS: LiteralString = """
