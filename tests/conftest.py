@@ -16,6 +16,7 @@ from psycopg import sql
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
+from applications import new_application
 from databases import copied, empty_database, in_database
 from fleet import kept_connections
 from made_home import ROLES, ROOT_VARIABLE, only_one, put_made_home
@@ -167,6 +168,13 @@ def lasting_access(cluster: Access) -> Iterator[Access]:
     """A database that all tests of one worker share, each with names of its own."""
     with copied(in_database(cluster, TEMPLATE)) as clone:
         yield clone
+
+
+@pytest.fixture
+def application_login(access: Access) -> Iterator[str]:
+    """The connection string of an application's login."""
+    with new_application(access) as application:
+        yield application.conninfo
 
 
 @pytest.fixture

@@ -43,13 +43,13 @@ async def test_listening_is_disabled_behind_a_transaction_pooler(access: Access)
         await asyncio.wait_for(listen(database, pytest.fail), DEADLINE_S)
 
 
-async def test_an_applications_login_cannot_hear_hints(access: Access) -> None:
+async def test_an_applications_login_cannot_hear_hints(access: Access, application_login: str) -> None:
     """It can neither derive the channel nor read it from the listener's statement."""
     heard = asyncio.Queue[str]()
     async with Database(access.of(Part.INGEST), prepare=True, size=1) as database:
         listening = asyncio.create_task(listen(database, heard.put_nowait))
         await heard.get()
-        with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
+        with psycopg.connect(application_login, autocommit=True) as application:
             assert not application.execute("SELECT FROM pg_stat_activity WHERE query ^@ 'LISTEN'").rowcount
             guess = channel_of(application.info.password)
             application.execute(f"LISTEN {guess}".encode())

@@ -20,6 +20,7 @@ import pytest
 from faults import Load
 from psycopg.conninfo import make_conninfo
 
+from applications import new_application
 from fleet import as_owner, enrol
 from own_server import own_server
 from postseal.database import migrate as module
@@ -35,6 +36,7 @@ from postseal.database.migrate import (
 )
 from postseal.database.pool import Part
 from postseal.errors import StartupError
+from postseal.recovery.verify import verify
 from postseal.service.compose import running_service
 from postseal.settings import Settings
 from until import until, waits_for_lock
@@ -315,9 +317,11 @@ def test_a_frozen_migration_releases_its_locks(access: Access, monkeypatch: pyte
         access.migrate()
 
 
-def test_an_applications_advisory_lock_does_not_block_migrations(access: Access, monkeypatch: pytest.MonkeyPatch):
+def test_an_applications_advisory_lock_does_not_block_migrations(
+    access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(module, "ADVISORY_LOCK_TIMEOUT_S", 0.2)
-    with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
+    with psycopg.connect(application_login, autocommit=True) as application:
         application.execute("SELECT pg_advisory_lock(%s)", [module.ADVISORY_LOCK])
         assert access.migrate() == []
 
@@ -328,12 +332,11 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
         assert owner.execute("SHOW reserved_connections").fetchone() == ("100",)
         usage = "SELECT pg_has_role(%s, 'pg_use_reserved_connections', 'USAGE')"
         assert owner.execute(usage, [f"{empty.prefix}_{Part.INGEST}"]).fetchone() == (True,)
-        assert owner.execute(usage, [f"{empty.prefix}_{Part.ENQUEUE}"]).fetchone() == (False,)
-    limits = {Part.ENQUEUE: "1GB", Part.ADMIN: "-1"}
-    for part, limit in limits.items():
-        with psycopg.connect(empty.of(part)) as login:
-            assert login.execute("SHOW temp_file_limit").fetchone() == (limit,)
-    with psycopg.connect(empty.of(Part.ENQUEUE), autocommit=True) as application:
+        assert owner.execute(usage, [f"{empty.prefix}_enqueue"]).fetchone() == (False,)
+    with psycopg.connect(empty.of(Part.ADMIN)) as admin:
+        assert admin.execute("SHOW temp_file_limit").fetchone() == ("-1",)
+    with new_application(empty) as login, psycopg.connect(login.conninfo, autocommit=True) as application:
+        assert application.execute("SHOW temp_file_limit").fetchone() == ("1GB",)
         for statement in (
             "CREATE TEMP TABLE t ()",
             "SELECT lo_create(0)",
@@ -344,8 +347,26 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
         ):
             with pytest.raises(psycopg.errors.InsufficientPrivilege):
                 application.execute(statement.encode())
-    with pytest.raises(psycopg.OperationalError, match="permission denied for database"):
-        psycopg.connect(make_conninfo(empty.of(Part.ENQUEUE), dbname="postgres"))
+        with pytest.raises(psycopg.OperationalError, match="permission denied for database"):
+            psycopg.connect(make_conninfo(login.conninfo, dbname="postgres"))
+
+
+def test_an_application_cannot_log_in_as_its_group_or_change_its_neighbours(empty: Access):
+    """As the group, it escaped its own connection limit and NOLOGIN."""
+    empty.migrate()
+    group = f"{empty.prefix}_enqueue"
+    with new_application(empty) as hostile, new_application(empty) as neighbour, as_owner(empty) as owner:
+        with hostile.connect() as connection:
+            for change in ("PASSWORD 'mine'", "SET work_mem = '77kB'"):
+                connection.execute(f"SET ROLE {group}; ALTER ROLE {group} {change}".encode())
+        with neighbour.connect() as connection:
+            assert connection.execute("SHOW work_mem").fetchone() != ("77kB",)
+        for _ in ("created", "corrected"):
+            with pytest.raises(psycopg.OperationalError, match="not permitted to log in"):
+                psycopg.connect(empty.owner, user=group, password="mine")
+            owner.execute(f"ALTER ROLE {group} LOGIN".encode())
+            assert group in str(asyncio.run(verify(empty.owner)).violations)
+            empty.migrate()
 
 
 def test_no_password_is_sent_to_the_server(empty: Access, tmp_path: Path):

@@ -121,14 +121,14 @@ def test_the_server_ends_idle_snapshots_by_itself(access: Access):
     ids=["rule", "savepoints"],
 )
 def test_an_application_that_abuses_locks_is_terminated(
-    access: Access, monkeypatch: pytest.MonkeyPatch, why: str, statement: bytes, event: str
+    access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch, why: str, statement: bytes, event: str
 ):
     """Its other session, which locks a table of its own, is left alone, and so is a migration."""
     monkeypatch.setattr(module, "MAX_LOCKS_PER_LOGIN", 100)
     reaper = embedded_reaper(access)
     with (
-        closing(psycopg.connect(access.of(Part.ENQUEUE))) as abusive,
-        psycopg.connect(access.of(Part.ENQUEUE)) as other,
+        closing(psycopg.connect(application_login)) as abusive,
+        psycopg.connect(application_login) as other,
         psycopg.connect(access.owner) as migration,
         as_owner(access) as owner,
         capture_logs() as logs,
@@ -143,10 +143,10 @@ def test_an_application_that_abuses_locks_is_terminated(
         until(lambda: wait_event(access, abusive) is None)
 
 
-def test_a_serializable_transaction_of_an_application_is_left_alone(access: Access):
+def test_a_serializable_transaction_of_an_application_is_left_alone(access: Access, application_login: str):
     """Its predicate locks block nobody, but they counted as table locks."""
     reaper = embedded_reaper(access)
-    with psycopg.connect(access.of(Part.ENQUEUE)) as application, as_owner(access) as owner, capture_logs() as logs:
+    with psycopg.connect(application_login) as application, as_owner(access) as owner, capture_logs() as logs:
         owner.execute("GRANT SELECT ON tenants TO PUBLIC")
         application.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
         application.execute("SELECT FROM postseal.tenants")

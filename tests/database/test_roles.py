@@ -196,8 +196,16 @@ EVERY_PART_CANNOT = [
 
 @pytest.mark.parametrize("part", list(Part))
 def test_forbidden_statements_fail_with_insufficient_privilege(shared_access: Access, part: Part):
-    statements = CANNOT.get(part, NOTHING_ELSE) + EVERY_PART_CANNOT
+    statements = CANNOT[part] + EVERY_PART_CANNOT
     with as_part(shared_access, part) as connection:
         for statement in statements:
             with pytest.raises(DENIED):  # a failure shows the statement in its locals
+                connection.execute(statement.encode())
+
+
+def test_an_application_can_do_nothing_else(application_login: str):
+    """DROP OWNED would remove the policy that all applications share."""
+    with psycopg.connect(application_login, autocommit=True, options="-c search_path=postseal") as connection:
+        for statement in (*NOTHING_ELSE, *EVERY_PART_CANNOT, "DROP OWNED BY postseal_enqueue"):
+            with pytest.raises(DENIED):
                 connection.execute(statement.encode())

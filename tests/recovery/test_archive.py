@@ -24,7 +24,6 @@ from werkzeug.serving import make_server
 
 from fleet import Device, as_owner, enrol, payload_of, signed, stored
 from postseal.database.access import Access
-from postseal.database.pool import Part
 from postseal.errors import Receipt, StorageError
 from postseal.recovery import archive, cells
 from postseal.recovery.cells import number_cell, open_cell
@@ -177,11 +176,11 @@ async def test_a_locked_tenant_does_not_end_the_run(
 
 
 async def test_an_applications_advisory_lock_does_not_block_a_tenants_maintenance(
-    access: Access, monkeypatch: pytest.MonkeyPatch
+    access: Access, application_login: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On an external database, any login may take advisory locks."""
     monkeypatch.setattr(cells, "LOCK_WAIT_MS", 10)
-    with psycopg.connect(access.of(Part.ENQUEUE), autocommit=True) as application:
+    with psycopg.connect(application_login, autocommit=True) as application:
         with as_owner(access) as owner:
             owner.execute("RESET ROLE; GRANT EXECUTE ON FUNCTION pg_advisory_lock(integer, integer) TO PUBLIC")
         application.execute("SELECT pg_advisory_lock(hashtext('acme'), 1)")

@@ -174,7 +174,7 @@ class Reaper:
 
     def __init__(self, access: Access, log: FilteringBoundLogger) -> None:
         self._access = access
-        self._roles = {f"{access.prefix}_{part}": part for part in Part if part is not Part.ENQUEUE}
+        self._roles = {f"{access.prefix}_{part}": part for part in Part}
         self._log = log
         self._transactions: set[tuple[str, str]] | None = None
         self._waiting_since_s: dict[str, float] = {}

@@ -96,7 +96,7 @@ def migrate(
         if todo and embedded:
             connection.execute(LIMIT_APPLICATIONS)
             _execute(connection, "ALTER DATABASE {} SET temp_file_limit = '1GB'", connection.info.dbname)
-            for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part if part is not Part.ENQUEUE)):
+            for name in (connection.info.user, *(f"{prefix}_{part}" for part in Part)):
                 _execute(connection, "ALTER ROLE {} SET temp_file_limit = -1", name)
         for migration in todo:
             _apply(connection, migration, prefix)
@@ -167,7 +167,8 @@ def _create_roles(
     connection: psycopg.Connection, prefix: str, passfile: Path, *, new_passwords: bool, embedded: bool
 ) -> None:
     logins = {f"{prefix}_{part}" for part in Part}
-    existing = {name for (name,) in connection.execute("SELECT rolname FROM pg_roles")}
+    can_log_in = dict(connection.execute("SELECT rolname, rolcanlogin FROM pg_roles").fetchall())
+    existing = can_log_in.keys()
     passwords = read_passwords(passfile)
     unknown = logins - passwords.keys()
     if unknown & existing and not (new_passwords or embedded):
@@ -180,11 +181,15 @@ def _create_roles(
     passwords |= generated
     can_reserve = embedded and connection.info.server_version >= RESERVED_CONNECTIONS_VERSION
     with connection.transaction():
-        if f"{prefix}_owner" not in existing:
-            _execute(connection, "CREATE ROLE {} NOLOGIN NOINHERIT", f"{prefix}_owner")
+        # Any member of a role can set its password and its defaults. Both matter only if the role can log in.
+        for name in (f"{prefix}_owner", f"{prefix}_enqueue"):
+            if name not in existing:
+                _execute(connection, "CREATE ROLE {} NOLOGIN NOINHERIT", name)
+            elif can_log_in[name]:
+                _execute(connection, "ALTER ROLE {} NOLOGIN", name)
         for name in sorted(logins - existing):
             _execute(connection, "CREATE ROLE {} LOGIN NOINHERIT", name)
-            if can_reserve and name != f"{prefix}_{Part.ENQUEUE}":  # applications inherit from `enqueue`
+            if can_reserve:
                 _execute(connection, "GRANT pg_use_reserved_connections TO {} WITH INHERIT TRUE", name)
         for name in sorted(generated.keys() | (logins - existing)):
             # Hash the password here, because the server may log the statement.
@@ -276,8 +281,9 @@ WHERE n.nspname = 'postseal' AND c.relkind IN ('r', 'p', 'v', 'm', 'S') AND c.re
 # Roles that can exceed their grants, such as superusers and members of other roles.
 SPECIAL: LiteralString = """
 SELECT r.rolname FROM pg_roles r
-WHERE r.rolname = ANY (%(roles)s::text[])
+WHERE r.rolname = ANY (%(groups)s::text[] || %(logins)s::text[])
   AND (r.rolsuper OR r.rolcreaterole OR r.rolcreatedb OR r.rolinherit OR r.rolreplication OR r.rolbypassrls
+       OR r.rolcanlogin AND r.rolname = ANY (%(groups)s::text[])
        OR EXISTS (SELECT FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid
                   WHERE m.member = r.oid AND g.rolname <> 'pg_use_reserved_connections'))
 ORDER BY r.rolname
@@ -295,7 +301,8 @@ async def compare_grants(connection: Connection) -> list[str]:
     granted = await connection.execute(GRANTED)
     actual = {f"{target}: {role} {privilege}" async for target, role, privilege in granted if role != owner}
     expected = listed_grants(prefix)
-    special = await connection.execute(SPECIAL, {"roles": [owner, *(f"{prefix}_{part}" for part in Part)]})
+    roles = {"groups": [owner, f"{prefix}_enqueue"], "logins": [f"{prefix}_{part}" for part in Part]}
+    special = await connection.execute(SPECIAL, roles)
     return [
         *(f"unexpected grant: {grant}" for grant in sorted(actual - expected)),
         *(f"{MISSING_GRANT}{grant}" for grant in sorted(expected - actual)),

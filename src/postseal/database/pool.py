@@ -130,7 +130,6 @@ class Part(StrEnum):
     ADMIN = "admin"
     SWEEP = "sweep"
     DELIVERY = "delivery"
-    ENQUEUE = "enqueue"
 
 
 def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = None) -> str:

@@ -58,11 +58,9 @@ class Application:
 def new_application(access: Access) -> Iterator[Application]:
     """Create a temporary login that belongs to the role for intents."""
     application = Application(access, f"application-{uuid4()}", secrets.token_urlsafe(16))
-    role = sql.Identifier(application.login)
+    role, group = sql.Identifier(application.login), sql.Identifier(f"{access.prefix}_enqueue")
     with as_owner(access) as owner:
-        owner.execute(
-            sql.SQL("CREATE ROLE {} LOGIN PASSWORD {} IN ROLE postseal_enqueue").format(role, application.password)
-        )
+        owner.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD {} IN ROLE {}").format(role, application.password, group))
     try:
         yield application
     finally:
