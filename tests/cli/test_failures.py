@@ -159,3 +159,18 @@ def test_usage_error_exits_with_2_before_connecting(cli: Cli, line: str) -> None
     ran = cli(*line.split(), "--database-url", "postgresql://127.0.0.1:1/none")
     assert (ran.code, ran.out) == (2, "")
     assert "--help" in ran.err
+
+
+@pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
+def test_a_database_in_another_encoding_is_refused(
+    on_database: Cli, access: Access, monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
+    with as_owner(access) as owner:
+        name = f"{owner.info.dbname}_other"
+        owner.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding!r} LOCALE 'C'".encode())
+        try:
+            monkeypatch.setenv("POSTSEAL_DATABASE_URL", make_conninfo(access.owner, dbname=name))
+            assert f"encoding {encoding}, but postseal needs UTF8" in on_database("migrate").why
+            assert_startup_fails(on_database, monkeypatch, "needs UTF8")
+        finally:
+            owner.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())

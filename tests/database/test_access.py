@@ -10,11 +10,14 @@ import structlog
 from holders import own_folder
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from fleet import as_owner
 from made_home import put_made_home
-from postseal.database.access import Access, open_access
+from postseal.database.access import Access, connect_at_startup, open_access
 from postseal.database.embedded import home_of
+from postseal.database.pool import Part, connect
 from postseal.delivery.destination_secrets import deployment_key_file
 from postseal.errors import StartupError
+from postseal.recovery.verify import verify
 from postseal.registry.signing_keys import folder_of
 from postseal.settings import PATHS, Settings, load_settings
 
@@ -93,3 +96,37 @@ def test_tilde_is_expanded_in_every_path_setting(name: str):
     assert getattr(load_settings({variable: "there/~"}), name) == "there/~"
     with pytest.raises(StartupError, match=rf"\Asetting {name} is not valid: [^\n]*\Z"):
         load_settings({variable: "~no-such-user/there"})
+
+
+UNUSUAL = {
+    "DateStyle": "SQL, DMY",
+    "IntervalStyle": "iso_8601",
+    "TimeZone": "Asia/Kolkata",
+    "client_encoding": "LATIN1",
+    "bytea_output": "escape",
+    "extra_float_digits": "-3",
+    "quote_all_identifiers": "on",
+    "standard_conforming_strings": "off",
+    "array_nulls": "off",
+    "transform_null_equals": "on",
+    "row_security": "off",
+    "client_min_messages": "error",
+    "default_transaction_isolation": "serializable",
+    "default_transaction_deferrable": "on",
+}
+
+
+@pytest.mark.anyio
+async def test_unusual_defaults_do_not_reach_a_session(access: Access, monkeypatch: pytest.MonkeyPatch):
+    query = "SELECT name FROM unnest(%s::text[], %s::text[]) AS s (name, value) WHERE current_setting(name) = value"
+    values = [list(UNUSUAL), list(UNUSUAL.values())]
+    with as_owner(access) as owner:
+        for name, value in UNUSUAL.items():
+            owner.execute(f"ALTER DATABASE {owner.info.dbname} SET {name} = '{value}'".encode())
+    for variable, name in (("PGDATESTYLE", "DateStyle"), ("PGTZ", "TimeZone"), ("PGCLIENTENCODING", "client_encoding")):
+        monkeypatch.setenv(variable, UNUSUAL[name])
+    with connect_at_startup(access.owner) as blocking:
+        assert blocking.execute(query, values).fetchall() == []
+    async with await connect(access.of(Part.INGEST), prepare=False) as connection:
+        assert await (await connection.execute(query, values)).fetchall() == []
+    assert (await verify(access.owner)).violations == []

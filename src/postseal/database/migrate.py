@@ -73,8 +73,17 @@ def pending(connection: psycopg.Connection) -> list[Migration]:
 
 def require_current_schema(connection: psycopg.Connection) -> None:
     """Raise StartupError unless the schema has this release's version."""
+    _require_utf8(connection)
     if pending(connection):
         raise StartupError("the database's schema is older than this release: run `postseal migrate`")
+
+
+def _require_utf8(connection: psycopg.Connection) -> None:
+    if (encoding := connection.info.parameter_status("server_encoding")) != "UTF8":
+        raise StartupError(
+            f"The database has the encoding {encoding}, but postseal needs UTF8. "
+            "Use a new one: CREATE DATABASE name ENCODING 'UTF8' TEMPLATE template0"
+        )
 
 
 def migrate(
@@ -86,6 +95,7 @@ def migrate(
     Raises StartupError if a role exists without a password in that file, because another deployment may use the role.
     With `new_passwords`, or on an `embedded` server, the password is replaced instead.
     """
+    _require_utf8(connection)
     # A frozen process must not keep the advisory lock or a table lock.
     for timeout in ("idle_session_timeout", "idle_in_transaction_session_timeout"):
         connection.execute("SELECT set_config(%s, %s, false)", [timeout, IDLE_IN_TRANSACTION_TIMEOUT])

@@ -144,7 +144,7 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
         parameters |= {"user": user, "password": ""}
     if passfile is not None:
         parameters["passfile"] = passfile
-    return make_conninfo("", **{"application_name": "postseal", **KEEPALIVE, **parameters})
+    return make_conninfo("", **{"application_name": "postseal", **KEEPALIVE, **parameters, "client_encoding": "UTF8"})
 
 
 def describe_error(error: psycopg.Error) -> str:

@@ -44,8 +44,9 @@ INTERRUPT_STEPS = 50
 BEGIN: LiteralString = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE"
 # The settings are local to the transaction, so they also work behind PgBouncer in transaction mode. Each transaction
 # forces `synchronous_commit`, because a session keeps the value that it had when it connected, even after a correction.
+# A higher `client_min_messages` would hide the warning of an unconfirmed commit.
 SET_BOUNDS: LiteralString = f"""
-SELECT set_config('search_path', 'postseal', true),
+SELECT set_config('search_path', 'postseal', true), set_config('client_min_messages', 'warning', true),
        set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
        set_config('statement_timeout', '{STATEMENT_TIMEOUT}', true),
        set_config('idle_in_transaction_session_timeout', '{IDLE_IN_TRANSACTION_TIMEOUT}', true),
@@ -269,14 +270,24 @@ RETRY_HOST_S = 0.5
 # Lets PostgreSQL detect a vanished client and release its locks. tcp_user_timeout applies while the server sends, and
 # the keepalives while it waits. A client that freezes while the server sends is detected within 13 s, because the
 # interval between probes doubles. These settings have no effect on a Unix socket.
-# The last setting ends the statement of a caller that has left. Otherwise such statements would pile up outside the
+# The connection check ends the statement of a caller that has left. Otherwise such statements would pile up outside the
 # pool's limit. A server on Windows refuses that setting.
+# The remaining settings change the meaning of SQL or the format of values. The server, the database, the role or a PG*
+# variable may have set them differently.
 SET_UP: LiteralString = """
 SELECT pg_backend_pid(),
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
        set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
-       CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END
+       CASE WHEN version() ~ 'linux|darwin|bsd' THEN set_config('client_connection_check_interval', '100', false) END,
+       set_config('DateStyle', 'ISO', false), set_config('IntervalStyle', 'postgres', false),
+       set_config('TimeZone', 'UTC', false), set_config('bytea_output', 'hex', false),
+       set_config('extra_float_digits', '1', false), set_config('quote_all_identifiers', 'off', false),
+       set_config('standard_conforming_strings', 'on', false), set_config('array_nulls', 'on', false),
+       set_config('transform_null_equals', 'off', false), set_config('row_security', 'on', false),
+       set_config('client_min_messages', 'warning', false),
+       set_config('default_transaction_isolation', 'read committed', false),
+       set_config('default_transaction_deferrable', 'off', false)
 """
 
 
