@@ -2,6 +2,7 @@
 
 import re
 import socket
+import subprocess
 from pathlib import Path
 from typing import LiteralString
 
@@ -9,7 +10,7 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 from ran import Cli
-from running import on
+from running import POSTSEAL, on
 
 from fleet import as_owner
 from postseal.database.access import Access
@@ -34,6 +35,12 @@ def assert_startup_fails(cli: Cli, monkeypatch: pytest.MonkeyPatch, message: str
         ("DATABASE_URL", f"postgresql://u:{CANARY}@127.0.0.1:1/d", "cannot reach the database: .*refused"),
         ("DATABASE_URL", "{owner} dbname=nope", 'cannot reach the database: .*"nope" does not exist'),
         ("DATABASE_URL", f"postgresql://u:{CANARY}@[host/d", "the database URL cannot be read; write postgresql://"),
+        ("DATABASE_URL", f"postgresql://u:p@{CANARY}@127.0.0.1:1/d", "in a password as %40"),
+        ("DATABASE_URL", f"postgresql://localhost:1/{CANARY}@127.0.0.1/d", "in a password as %40"),
+        ("DATABASE_URL", f"postgresql://127.0.0.1:{CANARY}/d", "check the port"),
+        ("DATABASE_URL", f"postgresql://u:a#b?c:{CANARY}@127.0.0.1:1/d?application_name=a@b", "refused"),
+        ("DATABASE_URL", "postgresql://db..example/d", "host name has an empty or invalid part"),
+        ("DATABASE_URL", "postgresql://u:%ff@127.0.0.1:1/d", "the database URL cannot be read"),
         ("ROLES_FILE", "wrong.pgpass", "password authentication failed for user .postseal_admin."),
         ("ROLES_FILE", "none.pgpass", "none.pgpass has no passwords of the service's roles: run `postseal migrate`"),
         ("WINDOW", CANARY, "setting window is not valid: expected a whole number"),
@@ -174,3 +181,18 @@ def test_a_database_in_another_encoding_is_refused(
             assert_startup_fails(on_database, monkeypatch, "needs UTF8")
         finally:
             owner.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
+
+
+@pytest.mark.parametrize(
+    "command",
+    [("tenant", "list", "--config"), ("verify", "--signatures"), ("device", "status")],
+    ids=["ours", "typer", "argparse"],
+)
+def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
+    secret = "c4nary" * 4
+    kinds = (f"ps_{'0' * 32}_", "pse_", "psf_", "whsec_", "password=")
+    misplaced = " ".join([*(kind + secret for kind in kinds), f"postgresql://u:p@/{secret}@h/d"])
+    misplaced += f" -----BEGIN PRIVATE KEY-----\n{secret}\n-----END PRIVATE KEY-----"
+    ran = subprocess.run([POSTSEAL, *command, misplaced], capture_output=True, text=True, check=False)
+    assert ran.stderr.count("***") == len(kinds) + 2
+    assert "c4nary" not in ran.stderr

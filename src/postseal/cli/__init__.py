@@ -3,9 +3,11 @@
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 restored with violations, 130 interrupted, 143 terminated.
 """
 
+import re
 import sys
 from importlib import import_module
 from itertools import takewhile
+from typing import Any, TextIO
 
 ON_DEVICE = {
     "init": "Enrol this machine with a one-time code or a fleet code.",
@@ -18,9 +20,29 @@ ON_DEVICE = {
 }
 """The `postseal device` commands that run on the device itself."""
 
+# Credentials, codes, webhook secrets, private keys and passwords. The one group that matches stays visible.
+SENSITIVE = (
+    r"\b(ps_[0-9a-f]{32}_|ps[ef]_|whsec_)[\w+/=-]{20,}|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
+    r'|(password=)[^\s"\\]+|(:/+[^\s:/]*:)\S{1,256}(?=@)'
+)
+
+
+class _HidingSecrets:
+    """Wraps stderr. Errors of every origin quote arguments and settings, where a secret can land by mistake."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        return self._stream.write(re.sub(SENSITIVE, r"\1\2\3\4***", text))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
 
 def main() -> None:
     """Run `postseal`, importing only the requested command."""
+    sys.stderr = sys.stderr and _HidingSecrets(sys.stderr)  # pythonw has no stderr.
     words = sys.argv[1:]
     match words:
         case ["--version"]:

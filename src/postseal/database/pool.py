@@ -1,6 +1,8 @@
 """Connection pools, one database role each, for everything except group commits."""
 
 import asyncio
+import os
+import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -136,9 +138,21 @@ def conninfo_for(base: str, *, user: str | None = None, passfile: str | None = N
     """Add our default timeouts to a connection string, and optionally change the user. Raises StartupError."""
     try:
         parameters = {name: str(value) for name, value in conninfo_to_dict(base).items() if value is not None}
-    except psycopg.Error:
+    except (psycopg.Error, UnicodeError):
         # libpq's message repeats the string, and with it the password.
         raise StartupError("the database URL cannot be read; write postgresql://user@host/name") from None
+    # After an unescaped @ or /, libpq takes parts of the password for the host, port or name, which errors quote.
+    is_split = re.match(r"postgres(ql)?://[^@/]*[@/][^?]*@", base)
+    if is_split or not re.fullmatch(r"[\d, ]*", parameters.get("port", "")):
+        raise StartupError(
+            "the database URL cannot be read; check the port, and write @ and / in a password as %40, %2F"
+        )
+    try:
+        for host in parameters.get("host", os.environ.get("PGHOST", "")).split(","):
+            if not host.startswith(("/", "@")):
+                host.encode("idna")
+    except UnicodeError:
+        raise StartupError("the database's host name has an empty or invalid part; correct the database URL") from None
     if user is not None:
         # Without an empty password, libpq would prefer PGPASSWORD to the passfile.
         parameters |= {"user": user, "password": ""}
