@@ -196,3 +196,22 @@ def test_a_misplaced_secret_is_not_echoed(command: tuple[str, ...]) -> None:
     ran = subprocess.run([POSTSEAL, *command, misplaced], capture_output=True, text=True, check=False)
     assert ran.stderr.count("***") == len(kinds) + 2
     assert "c4nary" not in ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("action", "message"),
+    [
+        ("RAISE insufficient_privilege", "refused: insufficient_privilege. Use the login that owns the database"),
+        ("RAISE lock_not_available", "refused: lock_not_available. Another session holds the lock"),
+        ("RAISE disk_full", "refused: disk_full. See PostgreSQL's log"),
+        ("PERFORM pg_terminate_backend(pg_backend_pid())", "lost the connection to the database: .+ try again"),
+    ],
+    ids=["privilege", "lock", "disk", "connection"],
+)
+def test_a_database_error_has_its_cause_and_a_remedy(
+    on_database: Cli, access: Access, action: LiteralString, message: str
+) -> None:
+    with as_owner(access) as owner:
+        owner.execute(f"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {action}; END'")
+        owner.execute("CREATE TRIGGER fail BEFORE INSERT ON tenants EXECUTE FUNCTION fail()")
+    assert re.search(message, on_database("tenant", "create", "acme").why)

@@ -13,6 +13,11 @@ from uuid import UUID
 from postseal.errors import PostsealError, TenantFenced, Unavailable
 
 MAX_LINE_CHARACTERS = 2_000  # messages may quote user input
+OUTCOME_UNKNOWN = "The outcome is unknown: check the state, then try again"
+REMEDIES = {  # by SQLSTATE
+    "42501": "Use the login that owns the database and has CREATEROLE. `postseal verify` lists missing grants",
+    "55P03": "Another session holds the lock. Try again, or look for the session in pg_locks",
+}
 
 Record = Mapping[str, Any]
 """Fields with camelCase names. The name of a timestamp ends in `Ms`."""
@@ -112,7 +117,8 @@ def one_line_errors() -> Generator[None]:
     except TenantFenced as error:
         fail(f"{error}: see `postseal tenant list`")
     except Unavailable as error:
-        fail(f"{error}. The outcome is unknown: check the state, then try again")
+        # A command prints no log, so it names the cause itself.
+        fail(_explain_database_error(error.__context__) or f"{error}. {OUTCOME_UNKNOWN}")
     except PostsealError as error:
         fail(str(error))
     except OSError as error:
@@ -120,11 +126,25 @@ def one_line_errors() -> Generator[None]:
             raise
         fail(f"{error.filename or 'input or output'}: {error.strerror or type(error).__name__}")
     except Exception as error:
-        diagnostic = getattr(error, "diag", None)
-        if diagnostic is None:
-            raise
-        # A psycopg error. Print only the primary message, because the details quote rows and parameters.
-        fail(f"the database refused: {diagnostic.message_primary or type(error).__name__}")
+        if explanation := _explain_database_error(error):
+            fail(explanation)
+        raise
+
+
+def _explain_database_error(error: BaseException | None) -> str | None:
+    """Return the problem and the remedy of a psycopg error, or None for any other error."""
+    if (diagnostic := getattr(error, "diag", None)) is None:
+        return None
+    # Only the primary message, because the details quote rows and parameters.
+    problem = (diagnostic.message_primary or str(error)).partition("\n")[0].rstrip(".")
+    is_lost = type(error).__name__ in ("OperationalError", "NotBegun") or diagnostic.severity_nonlocalized == "FATAL"
+    if is_lost:
+        return (
+            f"lost the connection to the database: {problem}. The server may have stopped, or this command stalled "
+            f"for 10 s. {OUTCOME_UNKNOWN}"
+        )
+    remedy = REMEDIES.get(diagnostic.sqlstate, f"See PostgreSQL's log. {OUTCOME_UNKNOWN}")
+    return f"the database refused: {problem}. {remedy}"
 
 
 def say(line: str) -> None:
