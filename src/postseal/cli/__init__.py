@@ -23,7 +23,7 @@ ON_DEVICE = {
 # Credentials, codes, webhook secrets, private keys and passwords. The one group that matches stays visible.
 SENSITIVE = (
     r"\b(ps_[0-9a-f]{32}_|ps[ef]_|whsec_)[\w+/=-]{20,}|(BEGIN PRIVATE KEY-----)(?:[\w\s+/=]|\\n)+"
-    r'|(password=)[^\s"\\]+|(:/+[^\s:/]*:)\S{1,256}(?=@)'
+    r'|(password=)[^\s"\\]+|(:/+[^\s:/]*:)[^\s"]{1,256}(?=@)'
 )
 
 
