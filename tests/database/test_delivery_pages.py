@@ -14,11 +14,11 @@ from postseal.database.transaction import Connection
 from postseal.delivery.deliveries import (
     PAGE,
     PAGE_BY_KEY,
+    PAGE_OF_LEASED,
     PAGE_OF_QUEUE,
     DeliveriesQuery,
     DeliveryItem,
     DeliveryList,
-    _page_statement,
     find_page,
 )
 from postseal.registry.operation import milliseconds
@@ -179,7 +179,7 @@ def test_a_page_reads_a_bounded_number_of_rows(access: Access):
     for statement, key, state, most in (
         (PAGE, "NULL", "NULL", 100),
         (PAGE_OF_QUEUE, "NULL", "'pending'", 100),
-        (_page_statement(DeliveriesQuery(state="delivering")), "NULL", "'delivering'", 10),
+        (PAGE_OF_LEASED, "NULL", "'delivering'", 10),
         (PAGE_BY_KEY, "'key:15000'", "NULL", 1),
         (PAGE, "NULL", "'dead'", 10000),
     ):

@@ -12,9 +12,9 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from applications import Application, new_application, new_intent
 from structlog.testing import CapturingLogger
 
+from applications import Application, new_application, new_intent
 from fleet import as_owner
 from outgoing import Destination, audited, decision, insert_intent, new_destination, require_whole, signing_key
 from postseal.database.access import Access

@@ -381,7 +381,7 @@ async def test_internal_error_fails_only_the_affected_envelopes(
         lost, kept = await asyncio.gather(
             send(service, device, [second]), send(service, other, [other.envelope(sequence)])
         )
-        require_unavailable(lost)
+        assert words(lost) == [Reason.UNAVAILABLE if sequence == 1 else Reason.KEY_UNKNOWN]
         assert words(kept) == [Outcome.ACCEPTED]
 
 
