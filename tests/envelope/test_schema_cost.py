@@ -61,3 +61,11 @@ def test_permitted_schemas_refuse_hostile_data_quickly():
         kind = compile_kind(check_tenant_schema(json.dumps(schema).encode()), schema)
         assert (kind.fault({"kind": kind.name, "x": value}) or "").startswith("$.data.x")
         assert time.thread_time() - started_s < 2
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("part", ["[^a]", "[^^]", "[a-]", "(?:a)", "a{1,2}", r"\[", "[&~-]"])
+def test_the_check_of_a_patterns_syntax_does_not_backtrack(part: str):
+    """`[^a]` could be read in two ways, so each class doubled the time. Forty classes stopped the process."""
+    with pytest.raises(SchemaError, match="dialects"):
+        check_tenant_schema(json.dumps(schema_with(matching(part * 2000 + r"\b"))).encode())

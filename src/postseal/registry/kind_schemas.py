@@ -45,13 +45,14 @@ _VIOLATIONS = {
 }
 _SCALARS = {"string": str, "integer": int, "boolean": bool}
 # The syntax that means the same in ECMAScript, which JSON Schema specifies, and in other dialects.
+# Python's engine backtracks, so no text may match in two ways.
 _PORTABLE_PATTERN = re.compile(
     r"""(?:
         (?![\\^$.|?*+()\[\]{}])[ -~]                           # a literal character
       | \\[dDwWsS/\\^$.|?*+()\[\]{}]                           # a class or an escaped character
       | [\^$.|)] | \((?:\?:|(?!\?))                            # groups, but no look-around, names or flags
       | (?:[*+?]|\{[0-9]{1,4}(?:,[0-9]{0,4})?\})(?![*+?{])     # a single quantifier
-      | \[\^? (?: (?![\\\[\]&~-])[ -~] | \\[dDwWsS/\\^$.|?*+()\[\]{}-] | -(?!-) | &(?!&) | ~(?!~) )+ \]
+      | \[(?:\^|(?!\^)) (?: (?![\\\[\]&~-])[ -~] | \\[dDwWsS/\\^$.|?*+()\[\]{}-] | -(?!-) | &(?!&) | ~(?!~) )+ \]
     )*\Z""",
     re.VERBOSE,
 )
