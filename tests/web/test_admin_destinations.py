@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -19,7 +20,9 @@ from wire import Answer
 from fleet import as_owner, enrol
 from postseal.database.access import Access
 from postseal.delivery.destinations import MAX_TESTS_PER_TENANT
+from postseal.delivery.push.http import HttpSender
 from postseal.delivery.push.secrets import SignatureInvalid, Verifier
+from postseal.rules.delivery import AttemptResult, Code
 
 DESTINATIONS = "/v1/admin/projects/apollo/destinations"
 DEAD_LETTERS = "/v1/admin/projects/apollo/dead-letters"
@@ -428,6 +431,17 @@ def test_destination_test_refuses_disallowed_addresses(publisher: Publisher, ope
     create(publisher, operator, url="http://169.254.169.254/latest/meta-data/")
     answer = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator)
     assert answer.document == {"delivered": False, "code": "address_refused"}
+
+
+def test_destination_test_does_not_blame_the_receiver_for_the_proxy(
+    publisher: Publisher, operator: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = AttemptResult(Code.CONNECT_FAILED, ours=True, advice="The proxy refuses to connect to 10.0.0.1.")
+    monkeypatch.setattr(HttpSender, "send", AsyncMock(return_value=result))
+    create(publisher, operator, url="https://a.example/")
+    advice = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator).document["advice"]
+    assert "proxy" in advice
+    assert "10.0.0.1" not in advice
 
 
 def test_old_and_new_secrets_both_sign_during_the_overlap(publisher: Publisher, operator: str) -> None:

@@ -563,11 +563,12 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
     return NewSecrets(secrets)
 
 
+_CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
 _running_tests: list[str] = []  # The tenant of each test.
 
 
 class TestResult(Result, omit_defaults=True):
-    """`code` says why the test failed. `status` and `advice` are only shown with direct access to the database."""
+    """`code` says why the test failed. `status` and detailed `advice` need direct access to the database."""
 
     delivered: bool
     code: str | None
@@ -608,7 +609,8 @@ async def send_test(operator: Operator, request: DestinationName) -> TestResult:
     finally:
         _running_tests.remove(operator.tenant)
     if result.delivered or not operator.is_local:  # The sender's advice can describe the server's network.
-        return TestResult(result.delivered, result.code)
+        is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.TLS_FAILED, Code.STATUS_4XX)
+        return TestResult(result.delivered, result.code, advice=_CHECK_THE_SERVER if is_our_fault else None)
     advice = result.advice or (ADVICE[Code.RATE_LIMITED] if result.throttled else None)
     return TestResult(result.delivered, result.code, result.status, advice)
 
