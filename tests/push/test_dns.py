@@ -4,6 +4,7 @@ import asyncio
 import errno
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from ipaddress import ip_network
@@ -140,6 +141,26 @@ async def test_hanging_lookups_cost_no_attempt_and_log_once(
     assert [call.kwargs["tenant"] for call in log.mock_calls if call.args == ("look_ups_delayed",)] == ["acme"]
 
 
+async def test_late_lookup_serves_the_next_attempts(resolver: Resolver, release: threading.Event):
+    """With its first name server down, the system resolver answered just after every attempt had given up."""
+    resolver._timeout_s = 0.01
+    with pytest.raises(socket.gaierror):
+        await resolver.resolve("acme", "slow")
+    release.set()
+    await until_async(lambda: not resolver._running)
+    release.clear()
+    assert await resolver.resolve("acme", "slow") == PUBLIC
+    assert resolver._running  # The addresses are being refreshed.
+
+
+@pytest.mark.parametrize("by_proxy", [False, True])
+async def test_slow_lookup_does_not_use_up_the_receivers_time(by_proxy: bool, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(addresses, "_getaddrinfo", lambda _: time.sleep(0.8) or ["127.0.0.1"])
+    async with receiving(NO_CONTENT) as receiver:
+        options = {"proxy": receiver.url if by_proxy else None, "timeout_s": 0.7, "connect_timeout_s": 0.7}
+        assert await push(f"http://a.example:{receiver.port}/", **options) == DELIVERED
+
+
 async def test_hanging_name_uses_one_thread(resolver: Resolver, release: threading.Event):
     for _ in range(100):
         await start_hanging(resolver, 1)
@@ -181,5 +202,7 @@ async def test_known_slow_names_leave_threads_free(
     release.set()
     await until_async(lambda: not resolver._running)
     release.clear()
+    for n in range(MAX_THREADS_PER_TENANT):  # As after failed lookups.
+        resolver._recent.discard(("acme", f"slow-{n}"))
     await start_hanging(resolver, MAX_THREADS_PER_TENANT)
     assert await resolver.resolve("acme", "new") == PUBLIC

@@ -25,7 +25,7 @@ from certificates import Authority, make_authority
 from postseal.delivery.push import connections
 from postseal.delivery.push.http import classify_error
 from postseal.errors import StartupError
-from postseal.rules.delivery import AttemptResult, Code
+from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decide
 
 pytestmark = pytest.mark.anyio
 
@@ -150,6 +150,38 @@ async def test_each_attempt_gives_the_proxy_the_next_address(dns: dict[str, Any]
     assert [each.line for each in proxy.requests] == [f"POST http://127.0.0.{n}/ HTTP/1.1" for n in (1, 2, 1)]
 
 
+@pytest.mark.parametrize(
+    ("scheme", "failure", "first_code"),
+    [
+        ("https", response(503), None),
+        ("https", hang, None),
+        ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), None),
+        ("http", response(502, "Proxy-Status: egress; error=connection_refused"), None),
+        # The receiver may have these requests, so the same attempt does not repeat them.
+        ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), Code.CONNECT_FAILED),
+        ("http", response(502), Code.STATUS_5XX),
+    ],
+)
+async def test_proxy_gets_the_second_address_while_the_first_is_down(
+    authority: Authority, dns: dict[str, Any], scheme: str, failure: Script, first_code: Code | None
+):
+    dns["a.example"] = ["127.0.0.2", "127.0.0.1"]
+    async with (
+        receiving(NO_CONTENT, tls=authority.serving("DNS:a.example")) as receiver,
+        receiving(failure, tunnel(receiver.port) if scheme == "https" else NO_CONTENT) as proxy,
+        local_sender(proxy=proxy.url, ca_file=authority.file, connect_timeout_s=1 if failure is hang else 30) as sender,
+    ):
+        assert [(await sender.send(to(f"{scheme}://a.example/"))).code for _ in range(3)] == [first_code, None, None]
+    assert ["127.0.0.2" in each.line for each in proxy.requests].count(True) == 1
+
+
+async def test_an_attempt_gives_the_proxy_a_limited_number_of_addresses(dns: dict[str, Any]):
+    dns["a.example"] = [f"127.0.0.{n}" for n in range(1, 100)]
+    async with receiving(response(503)) as proxy:
+        result = await push("https://a.example/", proxy=proxy.url)
+    assert (result.code, result.ours, len(proxy.requests)) == (Code.CONNECT_FAILED, False, 16)
+
+
 async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9/")
@@ -163,6 +195,14 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("https", response(403), "egress_proxy_resolves"),
         ("https", close_after(), "does not respond"),
         ("https", response(503), ""),
+        ("https", response(503, "Retry-After: 120"), "Check the proxy"),
+        ("https", response(503, "X-Squid-Error: ERR_DNS_FAIL 0"), "cannot resolve"),
+        ("https", response(502, "Proxy-Status: egress; error=proxy_internal_error"), "Check the proxy"),
+        ("https", response(502, "Proxy-Status: egress; error=connection_refused"), ""),
+        ("http", close_after(), "does not respond"),
+        ("http", response(504, "Proxy-Status: egress; error=dns_timeout"), "cannot resolve"),
+        ("http", response(500, "X-Squid-Error: ERR_SOCKET_FAILURE 24"), "Check the proxy"),
+        ("http", response(502, "X-Squid-Error: ERR_ZERO_SIZE_OBJECT 0"), ""),
         ("http", response(407), "password in egress_proxy"),
         ("http", response(403, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "egress_proxy_resolves"),
         ("http", response(429, "X-Squid-Error: ERR_ACCESS_DENIED 0"), "rate limit"),
@@ -171,12 +211,27 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch):
         ("http", response(503, "X-Squid-Error: ERR_CONNECT_FAIL 111"), ""),
     ],
 )
-async def test_only_a_refusal_by_the_proxy_is_our_fault(scheme: str, script: Script, advice: str):
+async def test_only_a_fault_of_the_proxy_is_our_fault(scheme: str, script: Script, advice: str):
     async with receiving(script) as proxy:
         result = await push(f"{scheme}://a.example/", proxy=proxy.url)
     assert result.ours == bool(advice)
     assert advice in str(result.advice)
     assert not (await attempt(script)).ours
+    # A receiver can forge these responses, so the refund must end.
+    decision = decide(result, attempt=1, attempt_limit=1, backoff=Backoff(), random=0, failing_long=True)
+    assert decision.verdict is Verdict.DEAD
+
+
+async def test_closed_connection_costs_no_attempt_only_if_the_proxy_fails_too():
+    for then, ours in ((response(400), False), (close_after(), True)):
+        async with receiving(close_after(), then) as proxy:
+            assert (await push("http://a.example/", proxy=proxy.url)).ours == ours
+
+
+async def test_proxy_that_fails_on_a_reused_connection_costs_no_attempt():
+    async with receiving(NO_CONTENT, close_after(), response(407)) as proxy, local_sender(proxy=proxy.url) as sender:
+        assert await sender.send(to("http://a.example/")) == DELIVERED
+        assert (await sender.send(to("http://a.example/"))).ours
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:9/", "https://127.0.0.1:9/"])

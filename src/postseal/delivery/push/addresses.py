@@ -155,6 +155,7 @@ class Resolver:
 
     `getaddrinfo` cannot be cancelled, so a hanging lookup keeps its thread. Each tenant therefore has a thread limit,
     and names that were slow last time get half of it. Without a free thread, a name's recent addresses are used.
+    A slow name also gets its recent addresses, while its lookup refreshes them in the background.
     A lookup waits `queue_timeout_s` for a thread, then `timeout_s` for the result.
     """
 
@@ -214,6 +215,8 @@ class Resolver:
             started_s = time.monotonic()
             self._running[query] = asyncio.get_running_loop().run_in_executor(self._threads, _getaddrinfo, query[1])
             self._running[query].add_done_callback(lambda _: self._on_done(query, started_s))
+        if recent and self._is_slow.peek(query):
+            return recent
         async with asyncio.timeout(self._timeout_s):
             return await asyncio.shield(self._running[query])  # Other attempts may wait for the same lookup.
 

@@ -6,6 +6,7 @@ connection on unsolicited data. Such data could otherwise be read as the acknowl
 
 import asyncio
 import base64
+import re
 import socket
 import ssl
 import time
@@ -30,8 +31,17 @@ IDLE_TIMEOUT_S = 15.0
 MAX_AGE_S = 60.0  # Busy connections are replaced too, so that DNS changes take effect.
 HAPPY_EYEBALLS_DELAY_S = 0.25  # RFC 8305
 PROXY_CHECK_TIMEOUT_S = 2.0
-PROXY_REFUSALS = {401, 403, 407, 429}  # Other statuses can mean that the receiver is unreachable.
 PROXY_SILENT = "The proxy does not respond. Check the proxy and the setting egress_proxy."
+
+# Other statuses can mean that the receiver is unreachable.
+_FIX_BY_REFUSAL = dict.fromkeys((401, 407), "Check the user and password in egress_proxy.") | {
+    403: "If it allows names only, set egress_proxy_resolves.",
+    429: "Raise its rate limit.",
+}
+# The errors of X-Squid-Error and of Proxy-Status (RFC 9209).
+_DNS_ERROR = re.compile("ERR_DNS_FAIL|dns_")
+_OWN_ERROR = re.compile("ERR_(SOCKET|GATEWAY)_FAILURE|ERR_SHUTTING_DOWN|proxy_|connection_limit|.*_ip_prohibited")
+_CONNECT_ERROR = re.compile("ERR_(CONNECT_FAIL|CANNOT_FORWARD)|connection_(refused|timeout)|destination_")
 
 
 class ResponseTooLarge(OSError):
@@ -43,7 +53,19 @@ class NoResponse(OSError):
 
 
 class ProxyFailed(OSError):
-    """The egress proxy is unreachable or refuses the request. The message says what to do."""
+    """The egress proxy is unreachable, fails or refuses the request. The message says what to do."""
+
+
+class ProxyCannotResolve(ProxyFailed):
+    """The proxy's DNS lookup failed."""
+
+
+class ReceiverSilent(OSError):
+    """The proxy got no response from the receiver. The message says what to do."""
+
+
+class ReceiverUnreachable(ReceiverSilent):
+    """The proxy could not connect, so the receiver has not seen the request."""
 
 
 class Response(NamedTuple):
@@ -253,9 +275,9 @@ class Pool:
                     await self._open_tunnel(connection)
         return connection
 
-    async def is_proxy_hanging(self) -> bool:
-        """Whether the proxy also times out on a request that involves no receiver."""
-        if self.proxy is None:
+    async def is_proxy_silent(self, failure: Exception) -> bool:
+        """Whether the proxy also times out or closes the connection for a request that involves no receiver."""
+        if self.proxy is None or not isinstance(failure, TimeoutError | NoResponse):
             return False
         request = f"OPTIONS * HTTP/1.1\r\nHost: {self.proxy.authority()}\r\nMax-Forwards: 0\r\n\r\n"
         try:
@@ -264,7 +286,8 @@ class Pool:
                 await connection.request(request.encode())
                 connection.close()
         except OSError as error:
-            return isinstance(error, TimeoutError | ProxyFailed)
+            # A working proxy may close on this request, which does not explain a timeout.
+            return isinstance(error, (TimeoutError, ProxyFailed, type(failure)))
         return False
 
     def drain(self, connection: Connection) -> None:
@@ -317,12 +340,12 @@ class Pool:
         target = connection.origin.authority(default_port=True)
         request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{self.proxy_header}\r\n"
         try:
-            status, _ = await connection.request(request.encode())
+            response = await connection.request(request.encode())
         except OSError:
             raise ProxyFailed(PROXY_SILENT) from None
-        if status in PROXY_REFUSALS:
-            raise ProxyFailed(describe_proxy_refusal(target, status))
-        if status != HTTPStatus.OK or connection.transport.is_closing():
+        if response.status != HTTPStatus.OK:
+            check_proxy_response(response, target, is_connect=True)
+        if connection.transport.is_closing():
             raise ConnectionRefusedError
         tunnel = await asyncio.get_running_loop().start_tls(
             connection.transport, connection, self._tls, server_hostname=connection.origin.host
@@ -332,11 +355,26 @@ class Pool:
         connection.transport = tunnel
 
 
-def describe_proxy_refusal(target: str, status: int) -> str:
-    """Explain a status in PROXY_REFUSALS and name the fix."""
-    fixes = {403: "If it allows names only, set egress_proxy_resolves.", 429: "Raise its rate limit."}
-    fix = fixes.get(status, "Check the user and password in egress_proxy.")
-    return f"The proxy refuses to connect to {target} (status {status}). {fix}"
+def check_proxy_response(response: Response, target: str, *, is_connect: bool) -> None:
+    """Raise ProxyFailed or ReceiverSilent for a proxy's error response, unless it may be the receiver's.
+
+    An http:// receiver can forge these responses. It gains no more than with status 429: refunds end after three days.
+    """
+    status, headers = response
+    marker = re.search(r";\s*error=(\w*)", headers.get("proxy-status", ""))
+    error = headers.get("x-squid-error", marker[1] if marker else "")
+    if not (is_connect or error or status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
+        return
+    if fix := _FIX_BY_REFUSAL.get(status):
+        raise ProxyFailed(f"The proxy refuses to connect to {target} (status {status}). {fix}")
+    if not is_connect and (status < HTTPStatus.INTERNAL_SERVER_ERROR or "retry-after" in headers):
+        return
+    if _DNS_ERROR.match(error):
+        raise ProxyCannotResolve(f"The proxy cannot resolve {target}. Check the URL and the proxy's name servers.")
+    if _OWN_ERROR.match(error) or (status == HTTPStatus.SERVICE_UNAVAILABLE and "retry-after" in headers):
+        raise ProxyFailed(f"The proxy is failing or overloaded (status {status}). Check the proxy's log.")
+    failure = ReceiverUnreachable if is_connect or _CONNECT_ERROR.match(error) else ReceiverSilent
+    raise failure(f"The proxy gets no response from {target} (status {status}). Check the URL and the receiver.")
 
 
 def _parse_proxy(url: str) -> tuple[Origin, str]:

@@ -10,7 +10,8 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from http import HTTPStatus
@@ -27,7 +28,7 @@ from structlog.typing import FilteringBoundLogger
 from postseal import tracing
 from postseal.delivery.push import addresses, connections
 from postseal.delivery.push.addresses import AddressRefused, Network, Resolver, ResolverBusy
-from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, Response, ResponseTooLarge
+from postseal.delivery.push.connections import NoResponse, Origin, Pool, ProxyFailed, ResponseTooLarge
 from postseal.delivery.push.secrets import TOLERANCE_S, Secret, sign
 from postseal.errors import StartupError
 from postseal.limits import Cache, wait_in_line
@@ -38,6 +39,7 @@ from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
 
 MAX_RETRY_AFTER_S = 604_800.0
 MAX_CLOCK_SKEW_S = 60.0
+MAX_PROXY_ADDRESSES = 16  # per attempt
 
 _HEADERS = f"Accept: */*\r\nAccept-Encoding: identity\r\nUser-Agent: postseal/{version('postseal')}\r\n"
 _NO_ROUTE = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
@@ -86,10 +88,21 @@ class Sender(Protocol):
         ...
 
 
+class _Attempt(Struct):
+    """The target and progress of an attempt. `is_sent` means that the request may have been written."""
+
+    request: PushRequest
+    origin: Origin
+    host: str
+    path: str
+    is_connected: bool = False
+    is_sent: bool = False
+
+
 class HttpSender:
     """Pushes deliveries. Use it as an async context manager. Raises StartupError for a bad `proxy` or `ca_file`.
 
-    `timeout_s` limits an attempt up to the response head. `connect_timeout_s` limits DNS and connecting, separately.
+    `timeout_s` limits an attempt up to the response head, not counting DNS. `connect_timeout_s` limits connecting.
     A proxy is given a vetted address. With `proxy_resolves` it gets the name and must refuse internal addresses itself.
     """
 
@@ -111,9 +124,9 @@ class HttpSender:
         self._timeout_s, self._now = timeout_s, now
         self._pool = Pool(_tls_context(ca_file), proxy, connections, connect_timeout_s)
         self._has_warned = Cache[str, bool](entries=1_000, ttl_s=3600, clock=time.monotonic)
-        # The wait for a DNS thread must end before the attempt does, or it would count as the receiver's timeout.
-        queue_timeout_s = min(connect_timeout_s, timeout_s / 2)
-        self._resolver = Resolver(allowed, denied, queue_timeout_s=queue_timeout_s, timeout_s=connect_timeout_s)
+        self._failures = Cache[Origin, int](entries=10_000, ttl_s=600, clock=time.monotonic)
+        # The system resolver has up to three name servers, and waits 5 s for each before it asks the next.
+        self._resolver = Resolver(allowed, denied, queue_timeout_s=connect_timeout_s, timeout_s=3 * connect_timeout_s)
 
     async def __aenter__(self) -> Self:
         return self
@@ -131,45 +144,65 @@ class HttpSender:
             origin, host, path = _parse_url(request.url, self._allow_http)
         except ValueError as error:
             return _blocked(Code.ADDRESS_REFUSED, str(error))
-        proxy = self._pool.proxy
-        connected = sent = False
+        attempt = _Attempt(request, origin, host, path)
         try:
             async with asyncio.timeout(self._timeout_s) as limit:
-                if proxy and (not self._proxy_resolves or addresses.is_address(origin.host)):
-                    origin = origin._replace(address=(await self._resolve(request, origin))[0])
-                if connection := self._pool.take_idle(origin):
-                    connected = sent = True
+                *others, last = await self._list_origins(attempt, limit)
+                for attempt.origin in others:
                     try:
-                        return await self._post(connection, request, host, path)
-                    except NoResponse:  # Closing an idle connection is not a failure. Retry once on a new one.
-                        connected = False
-                if origin.tls or (proxy and proxy.tls):
-                    await _wait_to_connect(request.tenant, limit)
-                if proxy:
-                    connection = await self._pool.connect_by_proxy(origin, proxy)
-                else:
-                    connection = await self._pool.connect(origin, await self._resolve(request, origin))
-                connected = sent = True
-                return await self._post(connection, request, host, path)
+                        return await self._exchange(attempt, limit)
+                    except (connections.ReceiverUnreachable, TimeoutError):
+                        self._count_failure(attempt.origin)
+                attempt.origin = last
+                return await self._exchange(attempt, limit)
         except Exception as error:  # noqa: BLE001 - every failure becomes a code
-            if isinstance(error, TimeoutError) and await self._pool.is_proxy_hanging():
+            if await self._pool.is_proxy_silent(error):
                 return _blocked(Code.CONNECT_FAILED, connections.PROXY_SILENT)
-            if isinstance(error, socket.gaierror) and proxy:
+            if isinstance(error, socket.gaierror) and self._pool.proxy:
                 advice = "This machine cannot resolve the name. If the proxy can, set egress_proxy_resolves."
                 return _blocked(Code.DNS_FAILED, advice)
-            result = classify_error(error, request.tenant, connected=connected, sent=sent)
+            self._count_failure(attempt.origin)
+            result = classify_error(error, request.tenant, connected=attempt.is_connected, sent=attempt.is_sent)
             error.__traceback__ = None  # A reference cycle through this frame would keep the request's body.
             return result
 
-    async def _resolve(self, request: PushRequest, origin: Origin) -> list[str]:
+    async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
+        """List the origins to try in turn. A proxy gets one address at a time, the one with fewest failures first."""
+        origin = attempt.origin
+        if not self._pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
+            return [origin]
+        origins = [origin._replace(address=address) for address in await self._resolve(attempt, limit)]
+        return sorted(origins, key=lambda each: self._failures.peek(each) or 0)[:MAX_PROXY_ADDRESSES]
+
+    def _count_failure(self, origin: Origin) -> None:
+        if origin.address:
+            self._failures.put(origin, (self._failures.peek(origin) or 0) + 1)
+
+    async def _resolve(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[str]:
         """Return the vetted addresses, rotated so that each attempt starts with a different one."""
-        vetted = await self._resolver.resolve(request.tenant, origin.host)
-        first = (request.attempt - 1) % len(vetted)
+        with _paused(limit):
+            vetted = await self._resolver.resolve(attempt.request.tenant, attempt.origin.host)
+        first = (attempt.request.attempt - 1) % len(vetted)
         return vetted[first:] + vetted[:first]
 
-    async def _post(
-        self, connection: connections.Connection, request: PushRequest, host: str, path: str
-    ) -> AttemptResult:
+    async def _exchange(self, attempt: _Attempt, limit: asyncio.Timeout) -> AttemptResult:
+        origin, proxy = attempt.origin, self._pool.proxy
+        if connection := self._pool.take_idle(origin):
+            with suppress(NoResponse):  # Closing an idle connection is not a failure. Retry once on a new one.
+                return await self._post(connection, attempt)
+        attempt.is_connected = False
+        if origin.tls or (proxy and proxy.tls):
+            with _paused(limit):  # Spreads a tenant's TLS handshakes over the passes of the event loop.
+                await wait_in_line(attempt.request.tenant)
+        if proxy:
+            connection = await self._pool.connect_by_proxy(origin, proxy)
+        else:
+            connection = await self._pool.connect(origin, await self._resolve(attempt, limit))
+        return await self._post(connection, attempt)
+
+    async def _post(self, connection: connections.Connection, attempt: _Attempt) -> AttemptResult:
+        request, host, path = attempt.request, attempt.host, attempt.path
+        attempt.is_connected = attempt.is_sent = True
         signature = sign(request.secrets, request.delivery, request.body, self._now())
         fields = {"Content-Type": request.media_type} | signature
         if traceparent := tracing.current_traceparent():
@@ -181,9 +214,13 @@ class HttpSender:
             headers += self._pool.proxy_header
         head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Content-Length: {len(request.body)}\r\n\r\n"
         response = await connection.request(head.encode() + request.body)
-        if is_relayed and (result := _classify_proxy_response(response, host)):
-            return result
+        if is_relayed:
+            connections.check_proxy_response(response, host, is_connect=False)
         result = classify_response(response.status, response.headers, self._now())
+        if result.code is Code.STATUS_5XX:  # Many proxies do not mark their own responses.
+            self._count_failure(attempt.origin)
+        else:
+            self._failures.discard(attempt.origin)
         if result.advice and not self._has_warned.peek(request.tenant):  # Receivers must not flood the log.
             self._has_warned.put(request.tenant, value=True)
             receiver = f"{request.tenant}/{request.project}/{request.destination}"
@@ -191,12 +228,13 @@ class HttpSender:
         return result
 
 
-async def _wait_to_connect(tenant: str, limit: asyncio.Timeout) -> None:
-    """Spread a tenant's TLS handshakes over the passes of the event loop. The wait does not count against `limit`."""
+@contextmanager
+def _paused(limit: asyncio.Timeout) -> Generator[None]:
+    """Keep a wait on our side from using up the receiver's time."""
     now = asyncio.get_running_loop().time
     remaining_s = (limit.when() or 0.0) - now()
     limit.reschedule(None)
-    await wait_in_line(tenant)
+    yield
     limit.reschedule(now() + remaining_s)
 
 
@@ -262,30 +300,21 @@ def _parse_date(date: str) -> float | None:
         return None
 
 
-def _classify_proxy_response(response: Response, host: str) -> AttemptResult | None:
-    """Classify a response that the proxy generated. Return None if it may come from the receiver."""
-    status, headers = response
-    is_marked = "x-squid-error" in headers or re.search(r";\s*error=", headers.get("proxy-status", ""))
-    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED or (is_marked and status in connections.PROXY_REFUSALS):
-        return _blocked(Code.CONNECT_FAILED, connections.describe_proxy_refusal(host, status))
-    if is_marked and status >= HTTPStatus.INTERNAL_SERVER_ERROR and "retry-after" not in headers:
-        advice = f"The proxy gets no response from {host} (status {status}). Check the URL and the receiver."
-        return AttemptResult(Code.CONNECT_FAILED, advice=advice)
-    return None
-
-
 def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool) -> AttemptResult:
     """Turn an exception into the result of an attempt.
 
     `connected` means that the error occurred on an open connection, `sent` that the request may have been written.
-    A local fault costs no attempt (`ours`) unless the request was sent.
+    A fault of the proxy costs no attempt (`ours`). Neither does a local fault, unless the request was sent.
     """
     failed = Code.ANSWER_INVALID if connected else Code.CONNECT_FAILED
     match error:
         case AddressRefused():
             return _blocked(Code.ADDRESS_REFUSED, str(error), ours=not sent)
         case ProxyFailed():
-            return _blocked(Code.CONNECT_FAILED, str(error), ours=not sent)
+            is_dns = isinstance(error, connections.ProxyCannotResolve)
+            return _blocked(Code.DNS_FAILED if is_dns else Code.CONNECT_FAILED, str(error))
+        case connections.ReceiverSilent():
+            return AttemptResult(Code.CONNECT_FAILED, advice=str(error))
         case ResolverBusy():
             _log_resolver_busy_once(tenant, time.monotonic() // 3600)
             return AttemptResult(Code.SENDER_FAILED, ours=not sent)
