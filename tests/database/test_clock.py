@@ -107,6 +107,15 @@ def test_a_locked_destination_is_skipped_until_the_next_check(shared_access: Acc
     assert orders.rows("paused_until", "destination_health", "stream") == [(None,)]
 
 
+def test_a_success_in_the_future_does_not_excuse_throttling(shared_access: Access) -> None:
+    empty(shared_access)
+    orders = new_recipient(shared_access)
+    orders.publish()
+    orders.as_owner("UPDATE destination_health SET last_success_at = now() + interval '1 day'")
+    orders.settle(settled(orders.lease(), Verdict.RELEASE, Code.RATE_LIMITED))
+    assert orders.rows("failing_since IS NOT NULL", "destination_health", "stream") == [(True,)]
+
+
 def test_clock_skew_is_logged_once_with_its_size(shared_access: Access, monkeypatch: pytest.MonkeyPatch) -> None:
     empty(shared_access)
     new_recipient(shared_access).publish()

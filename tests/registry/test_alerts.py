@@ -166,6 +166,35 @@ async def test_an_incident_is_announced_once_and_once_more_at_its_end(watched: W
     assert await watched.evaluate(age) == ["resolved", "firing"]
 
 
+async def test_an_incident_fires_and_ends_although_the_clock_was_set_back(watched: Watched):
+    set_back = "UPDATE incidents SET changed_at = now() + interval '1 day'"
+    assert await watched.evaluate(SILENCE, set_back) == ["firing"]
+    assert await watched.evaluate(RETURN, set_back) == ["firing", "resolved"]
+
+
+async def test_future_times_hide_no_problem(watched: Watched, access: Access):
+    idle = new_destination(access, "idle")
+    await watched.outbox.enqueue("acme", "apollo", [delivery_request("idle")], "test")
+    idle.queued(1, "due_at = now() - interval '1 hour'")
+    set_back = """
+        INSERT INTO subscriptions VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO subscription_cursors VALUES ('acme', 'apollo', 'billing', 1);
+        INSERT INTO feeds (tenant, project, head) VALUES ('acme', 'apollo', 1);
+        INSERT INTO feed_ranges VALUES ('acme', 'apollo', 1, 1, 1, 1, now() + interval '1 day', false);
+        UPDATE subscription_cursors SET acknowledged_at = now() + interval '1 day';
+        UPDATE destination_health SET last_success_at = now() + interval '1 day';
+        UPDATE presence SET last_seen_at = now() + interval '1 day', last_event_at = now() + interval '1 day',
+                            cloned_at = now() + interval '1 day'"""
+    time_passes = """
+        UPDATE presence
+        SET last_seen_at = last_seen_at - interval '1 hour', last_event_at = last_event_at - interval '1 hour',
+            cloned_at = cloned_at - interval '25 hours', reported_at = now(), waiting = 5,
+            oldest_waiting_at = now() - interval '1 hour'"""
+    await watched.evaluate(set_back, time_passes, WAIT)
+    stalled = ("device/sensor", "destination/idle", "subscription/billing")
+    assert await watched.firing() == {"device_silent device/sensor", *(f"no_progress {each}" for each in stalled)}
+
+
 async def test_concurrent_evaluators_announce_and_push_once(watched: Watched, access: Access):
     webhook = new_destination(access, "on-call")
     await alerts.set_alert_webhook(watched.operator, ON_CALL)

@@ -371,7 +371,8 @@ WITH presented AS MATERIALIZED (
 ), health AS MATERIALIZED (
     SELECT h.tenant, h.stream, m.ended, m.delivered, m.last_code, m.pause_ms, h.failing_since AS was_failing_since,
            {ongoing_since} AS ongoing_since,
-           m.failed OR coalesce(h.last_success_at < clock_timestamp() - interval '10 minutes', true) AS failing
+           m.failed OR h.last_success_at BETWEEN clock_timestamp() - interval '10 minutes' AND clock_timestamp()
+                       IS NOT TRUE AS failing
     FROM (
         SELECT tenant, stream, count(*) FILTER (WHERE verdict IN ('delivered', 'dead')) AS ended,
                bool_or(verdict = 'delivered') AS delivered, max(code) AS last_code,

@@ -4,6 +4,8 @@ A rule is a query for the subjects that have a problem now. An incident fires on
 delay, and is resolved once the problem has been absent for RESOLVE_AFTER_S. Both steps append to the feed in the same
 transaction, under a lock on the feed's row. So any number of processes announce each step exactly once.
 
+A stored time in the future means that the database's clock was set back. It does not count as recent.
+
 The webhook is an ordinary push destination. Feed entries are enqueued with idempotency keys before the cursor moves.
 """
 
@@ -123,7 +125,8 @@ WHERE tenant = %(tenant)s AND failing_since IS NOT NULL AND c.position < f.head
 PUSH_STALLED: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that no worker sends' {destinations}
   AND d.disabled_at IS NULL AND h.failing_since IS NULL
-  AND greatest(h.last_success_at, h.paused_until, '-infinity') < now() - interval '15 minutes'
+  AND h.last_success_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
+  AND h.paused_until >= now() - interval '15 minutes' IS NOT TRUE
   AND EXISTS (
       SELECT FROM queue q
       WHERE q.tenant = d.tenant AND q.stream = d.stream AND q.mode = 'push' AND q.stage IN ('fresh', 'retry', 'leased')
@@ -132,10 +135,10 @@ SELECT d.project, 'destination/' || d.destination, 'has overdue deliveries that 
 """.replace("{destinations}", PUSH_DESTINATIONS)
 SUBSCRIPTION_STALLED: LiteralString = """
 SELECT project, 'subscription/' || subscription, 'has events that no reader acknowledges' FROM subscription_cursors c
-WHERE tenant = %(tenant)s AND coalesce(acknowledged_at, '-infinity') < now() - interval '15 minutes'
+WHERE tenant = %(tenant)s AND acknowledged_at BETWEEN now() - interval '15 minutes' AND clock_timestamp() IS NOT TRUE
   AND (SELECT appended_at FROM feed_ranges r
        WHERE r.tenant = c.tenant AND r.project = c.project AND r.last_position > c.position
-       ORDER BY r.last_position LIMIT 1) < now() - interval '15 minutes'
+       ORDER BY r.last_position LIMIT 1) NOT BETWEEN now() - interval '15 minutes' AND clock_timestamp()
 """
 HAS_DEAD_LETTERS: LiteralString = """
 SELECT d.project, 'destination/' || d.destination, 'has dead letters with the code ' || s.code
@@ -254,12 +257,13 @@ ANNOUNCE: LiteralString = """
 WITH fired AS (
     UPDATE incidents SET fired_at = now()
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND is_present AND fired_at IS NULL
-      AND changed_at <= now() - make_interval(secs => %(delay_s)s)
+      AND (changed_at <= now() - make_interval(secs => %(delay_s)s) OR changed_at > clock_timestamp())
     RETURNING *, NULL::timestamptz AS resolved_at
 ), ended AS (
     DELETE FROM incidents
     WHERE tenant = %(tenant)s AND kind = %(kind)s AND NOT is_present
-      AND (fired_at IS NULL OR changed_at <= now() - make_interval(secs => %(resolve_after_s)s))
+      AND (fired_at IS NULL OR changed_at <= now() - make_interval(secs => %(resolve_after_s)s)
+           OR changed_at > clock_timestamp())
     RETURNING *, now() AS resolved_at
 ), appended AS (
     INSERT INTO alert_entries (tenant, position, incident, kind, project, subject, detail, fired_at, resolved_at)
@@ -269,6 +273,16 @@ WITH fired AS (
     RETURNING position
 )
 UPDATE alert_feeds SET head = (SELECT max(position) FROM appended) WHERE tenant = %(tenant)s AND EXISTS (TABLE appended)
+"""
+# A device that was seen in the future may be healthy, so its silence counts from now.
+RESET_FUTURE_PRESENCE: LiteralString = """
+UPDATE presence
+SET last_seen_at = now(), last_event_at = CASE WHEN last_event_at > now() THEN now() ELSE last_event_at END,
+    cloned_at = CASE WHEN cloned_at > now() THEN now() ELSE cloned_at END
+WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM presence WHERE tenant = %(tenant)s AND last_seen_at > now() + interval '1 minute'
+    LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+))
 """
 TRIM: LiteralString = """
 DELETE FROM alert_entries
@@ -309,6 +323,7 @@ class Evaluator:
             with logging_errors("alerts_not_evaluated", tenant=tenant):
                 await self._push(operator)
                 await operator.transact(Operator.execute, TRIM, limit=MAX_CHANGES)
+                await operator.transact(Operator.execute, RESET_FUTURE_PRESENCE, limit=MAX_CHANGES)
             await asyncio.sleep((time.monotonic() - started_s) * REST_FACTOR)
 
     async def _apply(self, operator: Operator, rule: Rule) -> None:
