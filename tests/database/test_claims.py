@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 from orders import (
+    URL,
     Recipient,
     assert_consistent,
     database_time,
@@ -75,6 +76,7 @@ def test_a_lease_carries_the_envelope(access: Access):
         False,  # noqa: FBT003 - its destination does not fail
         lease.token,
         lease.lease_ends,
+        url=URL,
     )
     assert timedelta(seconds=60) <= lease.lease_ends - now < timedelta(seconds=60) + LATE
     assert orders.rows("stage, due_at, attempt, token", "queue") == [("leased", lease.lease_ends, 1, lease.token)]

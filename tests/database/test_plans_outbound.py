@@ -134,7 +134,7 @@ KEY = ("deliveries_tenant_stream_idempotency_key_key", {"tenant", "stream", "ide
 PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("claim push", CLAIM["push"], claim_in("push")),
     ("claim pull", CLAIM["pull"], claim_in("pull")),
-    ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, HEALTH, HEALTH]),
+    ("settle", SETTLE, [QUEUE, QUEUE, QUEUE, DESTINATION, DESTINATION, HEALTH, HEALTH]),
     ("read fences", READ_FENCES, [QUEUE]),
     ("renew", RENEW, [QUEUE, QUEUE]),
     ("due", FIND_DUE, [("queue_push", NEXT_STREAM)] * 2 + [FENCE, DESTINATION, HEALTH] + [in_queue("push"), HEAD]),

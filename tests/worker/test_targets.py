@@ -1,9 +1,9 @@
-"""The worker's cache of URLs and secrets."""
+"""The worker's cache of secrets."""
 
 from pathlib import Path
 
 import pytest
-from queueing import KEY, NOWHERE, SHARED, delivering, make_destination, sql
+from queueing import KEY, SHARED, delivering, make_destination, sql
 from structlog.testing import capture_logs
 
 from outgoing import Destination
@@ -14,24 +14,6 @@ from postseal.private_files import write_private
 from postseal.rules.delivery import Code
 
 pytestmark = pytest.mark.anyio
-
-ELSEWHERE = "https://elsewhere.example/hook"
-
-
-async def test_a_new_url_takes_effect_when_the_cache_expires(access: Access):
-    destination, now_s = make_destination(access), 0.0
-    async with delivering(access) as database:
-        targets = Targets(database, KEY, lambda: now_s)
-
-        async def url() -> str:
-            return (await targets.get(destination.tenant, [destination.stream]))[destination.stream].url
-
-        assert await url() == NOWHERE
-        sql(access, "UPDATE destinations SET url = %s", [ELSEWHERE])
-        now_s = TARGET_TTL_S - 0.1
-        assert await url() == NOWHERE
-        now_s = TARGET_TTL_S + 0.1
-        assert await url() == ELSEWHERE
 
 
 async def test_a_secret_encrypted_with_a_lost_key_is_skipped(access: Access):

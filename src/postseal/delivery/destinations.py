@@ -260,7 +260,7 @@ class CreatedDestination(Result):
 
 
 # Recreating a deleted destination reuses its row, so that its sequences continue: receivers refuse repeated ones.
-# Workers cache the URL and the secrets for 5 s. The pause keeps new deliveries from going to the old URL.
+# Workers cache secrets for 5 s. The pause keeps the old secrets from signing new deliveries.
 CREATE: LiteralString = """
 WITH created AS (
     INSERT INTO destinations AS d (tenant, project, destination, mode, url, unordered, max_pending)
@@ -365,6 +365,10 @@ SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::
     unordered = coalesce(%(unordered)s::boolean, unordered)
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
+# This restarts the three days of failure. `failing_since` stays, so that a success brings the other retries forward.
+FORGET_FAILURE: LiteralString = """
+UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s
+"""
 
 
 @operation(
@@ -382,6 +386,9 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     await operator.execute(CHANGE, request, stream=row.stream)
     if request.url:
         await pending.send_now(operator.connection, operator.tenant, row.stream, through=row.highest)
+        await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
+        if request.url != row.url:
+            await operator.execute(FORGET_FAILURE, stream=row.stream)
     changed = await _describe(operator, row.stream)
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)

@@ -80,6 +80,8 @@ class Lease(Struct, frozen=True, gc=False):
     is_ordered: bool = False
     """Whether the destination's next delivery waits for this one."""
     traceparent: str | None = None
+    url: str | None = None
+    """The URL of a push destination at the time of the claim."""
 
     def __repr__(self) -> str:
         return f"Lease({self.delivery}, {self.attempt})"  # Keeps payload, signature and token out of logs.
@@ -136,12 +138,12 @@ WITH limits AS MATERIALIZED (
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(stage)s::text[], %(max_rows)s::bigint[],
                 %(from_ms)s::bigint[]) AS w (tenant, stream, stage, max_rows, from_ms)
 ), picked AS MATERIALIZED (
-    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, h.failing_long, q.*,
+    SELECT w.tenant, w.stream, d.project, d.destination, d.unordered, d.url, h.failing_long, q.*,
            q.expires_at <= statement_timestamp() IS TRUE AS expired,
            q.expires_at <= statement_timestamp() IS TRUE OR q.attempt >= q.attempt_limit AS ends
     FROM limits w
     CROSS JOIN LATERAL (
-        SELECT d.tenant, d.stream, d.project, d.destination, d.mode, d.unordered FROM destinations d
+        SELECT d.tenant, d.stream, d.project, d.destination, d.mode, d.unordered, d.url FROM destinations d
         WHERE d.tenant = w.tenant AND d.stream BETWEEN w.stream AND w.stream AND d.disabled_at IS NULL
         ORDER BY d.stream LIMIT 1
     ) AS d
@@ -223,11 +225,11 @@ WITH limits AS MATERIALIZED (
 SELECT NULL AS dead_destination, statement_timestamp() + %(lease)s::interval AS lease_ends,
        CASE c.stage WHEN 'fresh' THEN floor(date_part('epoch', c.due_at) * 1000)::bigint END AS position,
        c.stream, c.sequence, c.delivery, c.attempt + 1, c.attempt_limit, c.schedule_attempt,
-       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered, c.traceparent
+       c.project, c.destination, c.keyid, c.payload, c.signature, c.failing_long, NOT c.unordered, c.traceparent, c.url
 FROM claimed c WHERE c.payload IS NOT NULL
 UNION ALL
 SELECT CASE WHEN NOT e.expired THEN concat_ws('/', e.tenant, e.project, e.destination) END,
-       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
+       NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ended e
 """
 _CLAIMED_COLUMNS: LiteralString = """
@@ -282,7 +284,7 @@ async def claim(
     }
     rows = await _execute(connection, CLAIM[mode], parameters, commit_for=tenant if commit else None)
     leases = [
-        Lease(tenant, *row[3:-2], token=token, lease_ends=row[1], is_ordered=row[-2], traceparent=row[-1])
+        Lease(tenant, *row[3:-3], token=token, lease_ends=row[1], is_ordered=row[-3], traceparent=row[-2], url=row[-1])
         for row in rows
         if row[1]
     ]
@@ -305,6 +307,8 @@ class Settlement(Struct, frozen=True, gc=False):
     """Pauses the destination for all workers."""
     status: int | None = None
     """The HTTP status of a failure."""
+    url: str | None = None
+    """The URL to which a push was sent."""
 
     def __repr__(self) -> str:
         return f"Settlement({self.stream}, {self.sequence}, {self.verdict})"  # Keeps the token out of logs.
@@ -326,14 +330,23 @@ class Settled(Struct, frozen=True, gc=False):
 
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
+# A failure says nothing about a destination whose URL has changed since: it is fenced, and the lease is released.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
-    SELECT a.*
+    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, d.is_moved,
+           CASE WHEN d.is_moved THEN 'release' ELSE a.verdict END AS verdict,
+           CASE WHEN d.is_moved THEN NULL ELSE a.code END AS code,
+           CASE WHEN d.is_moved THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
-                %(pause_ms)s::bigint[], %(status)s::bigint[])
-         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status)
+                %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[])
+         AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url)
+    LEFT JOIN LATERAL (
+        SELECT d.url <> a.failed_url AS is_moved FROM destinations d
+        WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
+        ORDER BY d.stream LIMIT 1
+    ) AS d ON true
 ), owned AS MATERIALIZED (
     SELECT a.*, q.attempt_limit
     FROM presented a
@@ -396,7 +409,7 @@ WITH presented AS MATERIALIZED (
         paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned
+SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE is_moved IS NOT TRUE
 UNION ALL
 SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END,
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8
@@ -421,6 +434,7 @@ async def settle(
         "delay_ms": arrays.int8s([round(each.delay_s * 1000) for each in settlements]),
         "pause_ms": arrays.int8s([round(each.pause_s * 1000) for each in settlements]),
         "status": arrays.int8s([each.status or 0 for each in settlements]),
+        "failed_url": arrays.texts([each.url if each.code else None for each in settlements]),
     }
     rows = await _execute(connection, SETTLE, parameters, commit_for=tenant if commit else None)
     return Settled(

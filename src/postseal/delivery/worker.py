@@ -386,7 +386,7 @@ class Worker:
                 self._reports.add("paused", lease.destination_path, push.attempted.code)
 
     async def _send(self, lease: Lease, target: "Target") -> AttemptResult:
-        url, body = target.url, wrap(lease.payload, lease.keyid, lease.signature)
+        url, body = lease.url or "", wrap(lease.payload, lease.keyid, lease.signature)
         request = PushRequest(
             lease.delivery, lease.tenant, lease.project, lease.destination, url, body, target.secrets, lease.attempt
         )
@@ -436,7 +436,7 @@ class Worker:
             random=self._chance(),
         )
         return Settlement(
-            *fence, decision.verdict, decision.code, decision.delay_s, push.pause_s, push.attempted.status
+            *fence, decision.verdict, decision.code, decision.delay_s, push.pause_s, push.attempted.status, lease.url
         )
 
     def _record(self, batch: _Batch, results: Mapping[_Push, Settlement], settled: Settled) -> None:
@@ -550,15 +550,14 @@ def _find_still_due(dues: Sequence[Due], limits: Sequence[ClaimLimit], claimed: 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A destination's URL and signing secrets, or the `fault` on our side that prevents sending."""
+    """A destination's signing secrets, or the `fault` on our side that prevents sending."""
 
-    url: str = field(default="", repr=False)
     secrets: Sequence[Secret] = field(default=(), repr=False)
     fault: Code | None = None
 
 
 class Targets:
-    """A cache of targets. A changed URL or secret takes effect within TARGET_TTL_S."""
+    """A cache of targets. A changed secret takes effect within TARGET_TTL_S."""
 
     def __init__(
         self, database: Database, key: DeploymentKey, clock: Callable[[], float], key_file: Path | None = None
@@ -584,7 +583,7 @@ class Targets:
                 continue
             try:
                 secrets = self._key.open_all(tenant, stream, [(each.scheme, each.encrypted) for each in row.secrets])
-                targets[stream] = Target(row.url, secrets)
+                targets[stream] = Target(secrets)
             except SecretUnusable:
                 targets[stream] = Target(fault=Code.SECRET_UNUSABLE)
                 unusable += 1
