@@ -23,8 +23,17 @@ from outgoing import insert_intent
 from postseal.database.access import Access
 from postseal.database.pool import Part
 from postseal.database.transaction import Connection
-from postseal.delivery.deliveries import Cancelled, DeliveryDetails, FailedAttempt, cancel, find_delivery
+from postseal.delivery.deliveries import (
+    Cancelled,
+    DeliveryDetails,
+    FailedAttempt,
+    OneDelivery,
+    cancel,
+    find_delivery,
+    send_delivery_now,
+)
 from postseal.delivery.relay import IntentQuery, drop_intents, list_intents, take_intents
+from postseal.errors import AdminError
 from postseal.registry.operation import decode_rows, from_milliseconds, milliseconds
 from postseal.rules.delivery import Code, State, Verdict
 
@@ -92,13 +101,14 @@ def test_failed_attempts_and_destination_health_are_shown(access: Access):
     assert one.destination_disabled_reason == "operator"
 
 
-def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
+def test_a_released_attempt_is_shown_as_not_counting(access: Access):
     orders = new_recipient(access)
     [delivery] = orders.publish()
     for verdict, code, expected in (
         (Verdict.RETRY, Code.DNS_FAILED, "Attempt 1 failed (dns_failed); "),
-        (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 could not start (secret_unusable) and does not count; "),
+        (Verdict.RELEASE, Code.SECRET_UNUSABLE, "Attempt 2 failed (secret_unusable) but does not count; "),
         (Verdict.RETRY, Code.TLS_FAILED, "Attempt 3 failed (tls_failed); "),
+        (Verdict.RELEASE, Code.STATUS_4XX, "Attempt 4 failed (status_4xx) but does not count; "),
     ):
         orders.make_due()
         orders.settle(settled(orders.lease(), verdict, code, delay_s=60))
@@ -107,7 +117,39 @@ def test_a_released_attempt_is_not_shown_as_a_failure(access: Access):
         assert why.sentence.startswith(f"{expected}the next attempt is due at ")
 
 
-def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
+def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):
+    device = new_recipient(access, mode="pull")
+    [delivery] = device.publish(attempt_limit=100)
+    device.as_owner("UPDATE queue SET attempt = 9, code = 'lease_expired'")
+    lease = device.lease(mode="pull")
+    device.end_leases()
+    why = shown(device, delivery).why
+    request = OneDelivery("apollo", str(delivery))
+    run_operation(access, send_delivery_now, request)
+    assert device.lease(mode="pull").attempt == lease.attempt + 1
+    assert why is not None
+    assert why.sentence.startswith("Attempt 10 failed (lease_expired); the next attempt is due at ")
+
+
+def test_an_expired_lease_can_be_released_after_send_now(access: Access):
+    orders = new_recipient(access)
+    [delivery] = orders.publish()
+    lease = orders.lease()
+    orders.end_leases()
+    run_operation(access, send_delivery_now, OneDelivery("apollo", str(delivery)))
+    assert not orders.settle(settled(lease, Verdict.RELEASE))
+    assert_consistent(access)
+
+
+def test_send_now_does_not_promise_to_sign_an_abandoned_intent(access: Access):
+    new_recipient(access)
+    intent = insert_intent(access, code="expired", due_at="infinity")
+    with pytest.raises(AdminError, match="never be signed"):
+        run_operation(access, send_delivery_now, OneDelivery("apollo", str(intent)))
+
+
+@pytest.mark.parametrize("code", [Code.RATE_LIMITED, Code.STATUS_4XX])
+def test_a_busy_or_failing_receiver_explains_the_delay(access: Access, code: Code):
     orders = new_recipient(access)
     tried, new = orders.publish(2)
 
@@ -115,10 +157,10 @@ def test_a_busy_or_failing_receiver_explains_the_delay(access: Access):
         return [why.sentence for delivery in (tried, new) if (why := shown(orders, delivery).why)]
 
     lease = orders.lease(fresh=1)
-    orders.settle(settled(lease, Verdict.RELEASE, Code.RATE_LIMITED, delay_s=5, pause_s=600))
+    orders.settle(settled(lease, Verdict.RELEASE, code, delay_s=5, pause_s=600))
     until = from_milliseconds(shown(orders, new).destination_paused_until_ms)
     assert until is not None
-    busy = "The receiver asked for fewer requests (status_429); the next attempt is due at "
+    busy = f"The receiver asked for fewer requests ({code}); the next attempt is due at "
     assert sentences() == [f"{busy}{until.astimezone(UTC):%Y-%m-%d %H:%M:%SZ}."] * 2
     orders.as_owner("UPDATE destination_health SET paused_until = NULL")
     orders.make_due()

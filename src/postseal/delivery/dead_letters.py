@@ -310,7 +310,7 @@ WITH found AS MATERIALIZED (
     JOIN destination_health h ON (h.tenant, h.stream) BETWEEN (r.tenant, r.stream) AND (r.tenant, r.stream)
     ORDER BY h.stream FOR NO KEY UPDATE OF h
 ), counted AS (
-    UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL
+    UPDATE destination_health h SET settled = h.settled - f.number, paused_until = NULL, resumes = h.resumes + 1
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
 SELECT count(*) FROM removed

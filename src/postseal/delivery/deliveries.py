@@ -18,7 +18,7 @@ from postseal.database.transaction import Connection
 from postseal.delivery import pending
 from postseal.delivery.enqueue import DeliveryRequest, Enqueued, NotEnqueued, Outbox, outbox_of
 from postseal.delivery.pending import LAST_ID, DestinationFilter, Scope, execute_indexed
-from postseal.delivery.queue import HEAD
+from postseal.delivery.queue import HEAD, NEXT_ATTEMPT
 from postseal.delivery.relay import SHOW_INTENT, UnsignedIntent
 from postseal.delivery.store import STATE
 from postseal.errors import AdminError, Reason
@@ -292,7 +292,7 @@ SELECT v.delivery, d.project, d.destination, v.stream, v.sequence, v.event_id, v
        encode(v.event_identity, 'hex') AS event_identity, v.signed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit, NULL AS why, NULL AS attempts,
-       CASE WHEN {state} = 'pending' THEN greatest(q.due_at, h.paused_until) END AS next_attempt_at,
+       CASE WHEN {state} = 'pending' THEN greatest({next_attempt}, h.paused_until) END AS next_attempt_at,
        CASE WHEN {state} = 'delivering' THEN q.due_at END AS lease_ends, s.settled_at, d.mode,
        d.disabled_at AS destination_disabled_at, d.disabled_reason AS destination_disabled_reason,
        h.failing_since AS destination_failing_since, h.last_code AS destination_last_code,
@@ -310,6 +310,7 @@ LEFT JOIN settlements s ON (s.tenant, s.stream, s.sequence)
                            BETWEEN (v.tenant, v.stream, v.sequence) AND (v.tenant, v.stream, v.sequence)
 """.replace("{named}", NAMED)
     .replace("{head}", HEAD)
+    .replace("{next_attempt}", NEXT_ATTEMPT)
     .replace("{state}", _STATE)
 )
 LAST_ATTEMPTS: LiteralString = """
@@ -370,14 +371,15 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
     # A new delivery also seems delayed if this clock is behind the database's, so each case needs a failure code.
     if due is not None and due.timestamp() > time.time():
         retry = f"the next attempt is due at {due:%Y-%m-%d %H:%M:%SZ}."
-        if code and delivery.attempts and delivery.attempts[-1].attempt == delivery.attempt:
+        is_counted = delivery.attempts and delivery.attempts[-1].attempt == delivery.attempt
+        if code and (is_counted or (delivery.mode == "pull" and code == Code.LEASE_EXPIRED)):
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}); {retry}")
-        if code and code not in (Code.RATE_LIMITED, Code.STATUS_5XX):
-            return Why(
-                Wait.BACKING_OFF, f"Attempt {delivery.attempt} could not start ({code}) and does not count; {retry}"
-            )
-        if code or (last_code and delivery.destination_paused_until_ms is not None):
-            return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code or last_code}); {retry}")
+        if last_code and delivery.destination_paused_until_ms is not None:
+            return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")
+        if code in (Code.RATE_LIMITED, Code.STATUS_5XX):
+            return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")
+        if code:
+            return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}) but does not count; {retry}")
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
         return Why(Wait.DESTINATION_FAILING, f"The destination is failing ({last_code}); {retry}")
     return None
@@ -496,7 +498,7 @@ SELECT v.delivery, l.destination, l.scan_position AS sequence, v.idempotency_key
        encode(v.event_identity, 'hex') AS event_identity, v.signed_at AS created_at, v.expires_at, {state} AS state,
        coalesce(s.code, q.code) AS code, coalesce(s.attempt, q.attempt) AS attempt,
        coalesce(s.attempt_limit, q.attempt_limit) AS attempt_limit,
-       CASE WHEN {state} = 'pending' AND l.disabled_at IS NULL THEN q.due_at END AS next_attempt_at, s.settled_at
+       CASE WHEN {state} = 'pending' AND l.disabled_at IS NULL THEN {next_attempt} END AS next_attempt_at, s.settled_at
 FROM scanned l
 LEFT JOIN queue q ON (q.tenant, q.stream, q.sequence)
                      BETWEEN (l.tenant, l.stream, l.sequence) AND (l.tenant, l.stream, l.sequence)
@@ -512,7 +514,7 @@ UNION ALL
 SELECT NULL, l.destination, l.scan_position, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM (SELECT * FROM scanned OFFSET %(max_scanned)s - 1) AS l
 LIMIT %(rows)s
-""".replace("{state}", _STATE)
+""".replace("{state}", _STATE).replace("{next_attempt}", NEXT_ATTEMPT)
 _WALK: LiteralString = """
     SELECT w.sequence FROM {table} w WHERE w.tenant = d.tenant AND w.stream = d.stream AND w.sequence > d.since
     ORDER BY w.sequence LIMIT %(max_scanned)s
@@ -595,10 +597,10 @@ class OneDelivery(Request):
     show="1 due now",
 )
 async def send_delivery_now(operator: Operator, request: OneDelivery) -> None:
-    """Retry a delivery now. This restarts its retry schedule."""
+    """Retry a delivery now. This restarts its retry schedule, and refunds its failed attempts."""
     found = await _require(operator.connection, operator.tenant, [request.project], UUID(request.delivery))
     if found.stream is None or found.sequence is None:
-        raise AdminError(Reason.CONFLICT, "the delivery is not signed yet: a worker will sign and send it")
+        raise AdminError(Reason.CONFLICT, f"the delivery is not signed. {found.why and found.why.sentence}")
     if found.state == "delivering":
         raise AdminError(Reason.CONFLICT, f"attempt {found.attempt} is in flight: wait for it to finish")
     if found.state == "dead":

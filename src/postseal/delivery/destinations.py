@@ -274,6 +274,7 @@ WITH created AS (
     INSERT INTO destination_health (tenant, stream) SELECT tenant, stream FROM created
     ON CONFLICT (tenant, stream) DO UPDATE
     SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success_at = NULL,
+        resumes = destination_health.resumes + 1,
         paused_until = CASE WHEN %(url)s::text IS NOT NULL THEN clock_timestamp() + interval '10 seconds' END
 )
 SELECT stream, url, highest, disabled_reason FROM created

@@ -143,8 +143,6 @@ class Step:
     last: int | None
     """The last sequence that changed, or None if nothing was left to change."""
     in_flight: int
-    has_resumed: bool = False
-    """Whether the batch ended a pause of the destination."""
 
 
 async def _step(connection: Connection, statement: LiteralString, **parameters: Any) -> Step:
@@ -188,7 +186,7 @@ async def _change_all(
         step = await change(
             operator.connection, backlog.tenant, backlog.stream, after=after, through=backlog.highest, code=request.code
         )
-        if step.changed or step.has_resumed:
+        if step.changed:
             await operator.audit(
                 action, backlog.project, destination=backlog.destination, code=request.code, deliveries=step.changed
             )
@@ -203,7 +201,6 @@ async def _change_all(
     return steps
 
 
-# `delayed` leaves out deliveries that are leased or already due.
 _FOUND: LiteralString = """
 WITH target AS (
     SELECT %(tenant)s::text AS tenant, %(stream)s::bigint AS stream
@@ -211,43 +208,50 @@ WITH target AS (
     SELECT q.* FROM target p CROSS JOIN LATERAL (
         SELECT q.tenant, q.stream, q.sequence, q.attempt, q.attempt_limit, q.expires_at, q.stage FROM queue q
         WHERE q.tenant = p.tenant AND q.stream = p.stream AND q.sequence > %(after)s AND q.sequence <= %(through)s
-          AND (NOT %(delayed)s::boolean OR (q.stage <> 'leased' AND q.due_at > clock_timestamp()))
+          AND (%(in_flight)s::boolean OR q.stage <> 'leased' OR q.due_at <= clock_timestamp())
           AND (%(code)s::text IS NULL OR q.code = %(code)s)
         ORDER BY q.sequence LIMIT %(rows)s FOR NO KEY UPDATE
     ) AS q
 )"""
+# The new schedule gets as many attempts as the old one had, or the retries would end earlier. An expired lease can
+# still be settled, so its attempt belongs to the new schedule.
 SEND_NOW: LiteralString = """{found}, changed AS (
-    UPDATE queue q SET due_at = clock_timestamp(), schedule_attempt = f.attempt
-    FROM found f
+    UPDATE queue q
+    SET due_at = least(q.due_at, clock_timestamp()), schedule_attempt = f.finished,
+        attempt_limit = q.attempt_limit + f.finished - q.schedule_attempt
+    FROM (SELECT *, attempt - (stage = 'leased')::integer AS finished FROM found) AS f
     WHERE (q.tenant, q.stream, q.sequence) BETWEEN (f.tenant, f.stream, f.sequence) AND (f.tenant, f.stream, f.sequence)
+      AND (q.due_at > clock_timestamp() OR q.schedule_attempt < f.finished)
 )
 SELECT count(*), max(sequence), count(*) FILTER (WHERE stage = 'leased') FROM found
 """.replace("{found}", _FOUND)
+# The subquery sees the row before the update.
 RESUME: LiteralString = """
-UPDATE destination_health SET paused_until = NULL
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND paused_until IS NOT NULL
+UPDATE destination_health SET paused_until = NULL, resumes = resumes + 1
+WHERE tenant = %(tenant)s AND stream = %(stream)s
+RETURNING (SELECT paused_until IS NOT NULL FROM destination_health WHERE tenant = %(tenant)s AND stream = %(stream)s)
 """
 
 
 async def resume(connection: Connection, tenant: str, stream: int) -> bool:
-    """End a destination's pause and return whether it had one. Do not lock another destination's rows afterwards."""
-    return (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).rowcount == 1
+    """End a destination's pause and return whether one was stored. Lock no other destination's rows afterwards."""
+    return await (await connection.execute(RESUME, {"tenant": tenant, "stream": stream})).fetchone() == (True,)
 
 
 async def send_now(
     connection: Connection, tenant: str, stream: int, *, through: int, after: int = 0, code: str | None = None
 ) -> Step:
-    """Make a batch of delayed deliveries due, restart their retry schedule and end the destination's pause."""
+    """Make a batch of waiting deliveries due, restart their retry schedule and end the destination's pause."""
     step = await _step(
-        connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code, delayed=True
+        connection, SEND_NOW, tenant=tenant, stream=stream, after=after, through=through, code=code, in_flight=False
     )
-    if step.changed or code is None:  # A delivery that is already due can still be waiting for the pause to end.
-        step.has_resumed = await resume(connection, tenant, stream)
+    if step.changed:
+        await resume(connection, tenant, stream)
     return step
 
 
 class DueNow(Result):
-    """The number of delayed deliveries that are now due."""
+    """The number of matching deliveries that are not in flight. All are due now."""
 
     due_now: int
     charged_field = "due_now"
@@ -294,7 +298,7 @@ async def cancel(
 ) -> Step:
     """Cancel a batch of deliveries. An attempt in flight may still arrive, but it is fenced and never retried."""
     return await _step(
-        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, delayed=False
+        connection, CANCEL, tenant=tenant, stream=stream, after=after, through=through, code=code, in_flight=True
     )
 
 

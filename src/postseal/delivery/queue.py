@@ -237,9 +237,11 @@ _CLAIMED_COLUMNS: LiteralString = """
     q.attempt_limit + ({free} AND q.stage = 'leased' AND q.attempt < 5000)::integer AS attempt_limit,
     q.schedule_attempt + ({free} AND q.stage = 'leased' AND q.attempt < 5000)::integer AS schedule_attempt
 """
-_MAY_RECLAIM: LiteralString = (
-    "({free} OR q.attempt - q.schedule_attempt < 10 OR q.due_at + interval '1 hour' <= statement_timestamp())"
-)
+NEXT_ATTEMPT: LiteralString = """(
+    q.due_at + interval '1 hour'
+             * (q.mode = 'pull' AND q.stage = 'leased' AND q.attempt - q.schedule_attempt >= 10)::integer
+)"""
+_MAY_RECLAIM: LiteralString = f"({{free}} OR {NEXT_ATTEMPT} <= statement_timestamp())"
 CLAIM: dict[Mode, LiteralString] = {
     mode: _CLAIM.format(
         mode=mode, head=HEAD, columns=_CLAIMED_COLUMNS, may_reclaim=_MAY_RECLAIM, ongoing_since=_ONGOING_SINCE
@@ -510,7 +512,7 @@ JOIN queue q ON (q.tenant, q.stream, q.sequence)
 
 
 async def read_fences(connection: Connection, tenant: str, keys: Collection[QueueKey]) -> dict[QueueKey, Fence]:
-    """Read the fences of leased deliveries. No lock is needed: the other fields change only with the token."""
+    """Read the fences of leased deliveries. No lock is needed: settling checks the token again."""
     parameters = {
         "tenant": arrays.repeated(tenant, len(keys)),
         "stream": arrays.int8s([stream for stream, _ in keys]),

@@ -49,6 +49,8 @@ class Due(Struct, frozen=True, gc=False):
 
     While an old snapshot is open, the index keeps an entry for every finished delivery. The position skips them.
     """
+    resumes: int = 0
+    """How often operators have ended a pause of the destination. Only a scan sets this."""
 
 
 DUE_PUSHES: LiteralString = """
@@ -83,8 +85,12 @@ WITH RECURSIVE streams AS (
     ) AS n
 )
 SELECT s.tenant, s.stream, due.fresh IS NOT NULL, due.retries IS TRUE,
-       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0)
+       coalesce(floor(date_part('epoch', due.fresh) * 1000)::bigint, 0), coalesce(h.resumes, 0)
 FROM (SELECT tenant, stream FROM streams LIMIT %(limit)s) AS s
+LEFT JOIN LATERAL (
+    SELECT h.paused_until, h.resumes FROM destination_health h
+    WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
+) AS h ON true
 LEFT JOIN LATERAL (
     SELECT min(q.due_at) FILTER (WHERE q.stage = 'fresh') AS fresh, bool_or(q.stage <> 'fresh') AS retries
     FROM (
@@ -92,10 +98,8 @@ LEFT JOIN LATERAL (
         WHERE d.tenant = s.tenant AND d.stream BETWEEN s.stream AND s.stream ORDER BY d.stream LIMIT 1
     ) AS d
     CROSS JOIN LATERAL ({due_pushes}) AS q
-    WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL AND (
-        SELECT h.paused_until > statement_timestamp() IS NOT TRUE FROM destination_health h
-        WHERE h.tenant = s.tenant AND h.stream BETWEEN s.stream AND s.stream ORDER BY h.stream LIMIT 1
-    )
+    WHERE d.disabled_at IS NULL AND (SELECT true FROM fences WHERE fences.tenant = s.tenant) IS NULL
+      AND h.paused_until > statement_timestamp() IS NOT TRUE
 ) AS due ON true
 """.replace("{due_pushes}", DUE_PUSHES)
 
@@ -247,6 +251,8 @@ class Concurrency:
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
+        if due.resumes and due.resumes > self.get_flow(*destination).resumes:  # Pushes in flight keep the old flow.
+            self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
         limit = self._room(destination, 0)
         if limit <= 0:
             return False

@@ -212,11 +212,12 @@ class Flow:
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
 
-    Pauses that a receiver requests are stored in the database, so all workers obey them and operators can end them.
-    Other pauses stay in memory, because their cause may be local to one machine.
+    Pauses that a receiver requests are stored in the database, so all workers obey them. Other pauses stay in memory,
+    because their cause may be local to one machine. A worker replaces the flow when the destination's `resumes` rises.
     """
 
-    def __init__(self, concurrency: int, now_s: float) -> None:
+    def __init__(self, concurrency: int, now_s: float, resumes: int = 0) -> None:
+        self.resumes = resumes
         self.paused_until_s = self._local_until_s = -inf
         self._concurrency = self._limit = concurrency
         self._pauses = 0  # since the last success

@@ -530,10 +530,12 @@ CREATE TABLE destination_health (
     last_success_at timestamptz,
     -- Workers claim nothing for the destination before this time.
     paused_until    timestamptz,
+    -- Counts the operations that end a pause, so that workers also end the pauses in their memory.
+    resumes         bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (tenant, stream)
 ) WITH (fillfactor = 50);
 GRANT INSERT ON destination_health TO {prefix}_admin;
-GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until)
+GRANT SELECT, UPDATE (settled, failing_since, last_failure_at, last_code, last_success_at, paused_until, resumes)
     ON destination_health TO {prefix}_admin, {prefix}_delivery;
 
 -- Webhook secrets, encrypted with the deployment key. After a rotation the old secret also signs until `sign_until`.
@@ -778,7 +780,7 @@ CREATE INDEX queue_push ON queue (tenant, stream, stage, due_at) WHERE mode = 'p
 CREATE INDEX queue_pull ON queue (tenant, stream, stage, due_at) WHERE mode = 'pull';
 ALTER TABLE queue ADD PRIMARY KEY (tenant, stream, sequence);
 CREATE INDEX queue_expiry ON queue (expires_at) WHERE expires_at IS NOT NULL;
-GRANT SELECT, INSERT, UPDATE (due_at, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
+GRANT SELECT, INSERT, UPDATE (due_at, attempt_limit, schedule_attempt, expedited), DELETE ON queue TO {prefix}_admin;
 GRANT SELECT, INSERT, UPDATE (stage, due_at, attempt, attempt_limit, token, expires_at, code, schedule_attempt,
     expedited), DELETE ON queue TO {prefix}_delivery;
 

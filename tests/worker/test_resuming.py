@@ -1,0 +1,89 @@
+"""The effects of a URL change and of `send-now` on a running worker."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+from queueing import NOWHERE, FakeSender, StillClock, answering, batch_worker, make_destination, run_batch, sql
+
+from fleet import local_operator
+from postseal.database.access import Access
+from postseal.database.pool import Database, Part
+from postseal.delivery.destinations import DestinationChange, change_destination
+from postseal.delivery.pending import PendingDeliveries, send_all_now
+from postseal.delivery.push.http import PushRequest
+from postseal.delivery.worker import Counts
+from postseal.registry.operation import Operator
+from postseal.rules.delivery import AttemptResult, Code
+
+pytestmark = pytest.mark.anyio
+
+MOVE = DestinationChange("apollo", "erp", url="https://elsewhere.example/hook")
+THROTTLED = AttemptResult(Code.RATE_LIMITED, 3600.0)
+FAIL_FOR_DAYS = "UPDATE destination_health SET failing_since = now() - interval '3 days', last_failure_at = now()"
+
+
+@pytest.fixture
+async def operator(access: Access) -> AsyncIterator[Operator]:
+    async with Database(access.of(Part.ADMIN), prepare=False) as admin:
+        yield local_operator(admin)
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+@pytest.mark.parametrize("failure", [THROTTLED, AttemptResult(Code.CONNECT_FAILED)])
+async def test_the_old_url_does_not_delay_the_new_one(
+    access: Access, database: Database, operator: Operator, failure: AttemptResult, is_in_flight: bool
+):
+    async def answer(request: PushRequest) -> AttemptResult:
+        if is_in_flight:
+            await change_destination(operator, MOVE)
+        return failure if request.url == NOWHERE else AttemptResult()
+
+    make_destination(access, queued=1)
+    clock = StillClock()
+    one = batch_worker(database, FakeSender(answer), clock=clock)
+    await run_batch(one)
+    if not is_in_flight:
+        await change_destination(operator, MOVE)
+    clock.now_s += 0.5
+    assert await run_batch(one) == Counts(claimed=1, delivered=1)
+
+
+async def test_days_of_410_from_the_old_url_do_not_count(access: Access, database: Database, operator: Operator):
+    """Neither the request in flight nor the first failure of the new URL may disable the destination."""
+
+    async def answer(request: PushRequest) -> AttemptResult:
+        if request.url == NOWHERE:
+            await change_destination(operator, MOVE)
+        return AttemptResult(Code.GONE)
+
+    make_destination(access, queued=1, limit=1)
+    sql(access, FAIL_FOR_DAYS)
+    for expected in (Counts(claimed=1, fenced=1), Counts(claimed=1, dead=1)):
+        assert await run_batch(batch_worker(database, FakeSender(answer))) == expected
+        assert sql(access, "SELECT disabled_reason FROM destinations") == [(None,)]
+
+
+@pytest.mark.parametrize("failure", [THROTTLED, AttemptResult(Code.CONNECT_FAILED)])
+async def test_send_now_ends_the_pause_of_deliveries_that_are_already_due(
+    access: Access, database: Database, operator: Operator, failure: AttemptResult
+):
+    make_destination(access, queued=1)
+    clock = StillClock()
+    one = batch_worker(database, answering(failure), clock=clock)
+    await run_batch(one)
+    sql(access, "UPDATE queue SET due_at = now()")
+    assert (await send_all_now(operator, PendingDeliveries(code=failure.code))).due_now == 1
+    clock.now_s += 0.5
+    assert (await run_batch(one)).claimed == 1
+    sql(access, "UPDATE queue SET due_at = now()")
+    clock.now_s += 0.5
+    assert await one.run_once() is None  # The next pause holds.
+
+
+async def test_send_now_does_not_shorten_the_retries(access: Access, operator: Operator):
+    """The backoff restarted with only the remaining attempts, so the delivery died hours earlier."""
+    make_destination(access, queued=1, limit=100, stage="retry", due_in_s=3600)
+    sql(access, "UPDATE queue SET attempt = 20")
+    for _ in range(2):
+        await send_all_now(operator, PendingDeliveries())
+        assert sql(access, "SELECT schedule_attempt, attempt_limit FROM queue") == [(20, 120)]
