@@ -132,7 +132,7 @@ class Metrics:
             ),
             "overdue_s": gauge("overdue_seconds", "Longest wait of a due delivery for a worker"),
             "dead_letters": gauge("dead_letters", "Dead letters"),
-            "intents": gauge("intents", "Intents awaiting the outbox relay"),
+            "intents": gauge("intents", "Intents and broadcast commands awaiting the outbox relay"),
             "intent_age_s": gauge("intent_age_seconds", "Age of the oldest counted intent"),
             "streams": gauge("streams_read", "Streams scanned for gaps"),
             "streams_with_gaps": gauge("streams_with_gaps", "Streams missing a sequence below their highest"),

@@ -20,14 +20,17 @@ from outgoing import (
     insert_intent,
     new_destination,
     require_whole,
+    signing_key,
 )
 from postseal.database.access import Access
 from postseal.database.pool import Connection, Database, Part
-from postseal.delivery import broadcasts
+from postseal.delivery import broadcasts, destinations, pending
+from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.enqueue import NotEnqueued, Outbox
 from postseal.delivery.relay import Relay
 from postseal.errors import Unavailable
 from postseal.registry.operation import Operator
+from postseal.service.status import read_outbound_backlog
 from postseal.service.worker import composed_worker
 from postseal.settings import Settings
 from postseal.wire.payload import Kind
@@ -209,6 +212,37 @@ async def test_cancelling_ends_unsigned_and_queued_commands_of_one_broadcast(
         assert Counter(key for (key,) in queued) == {"before": 6, "after": 3}
         audited = owner.execute("SELECT detail FROM audit_events WHERE action = 'broadcast.cancel'")
         assert sum(detail["devices"] for (detail,) in audited) == 5
+
+
+async def test_unsigned_commands_are_counted_listed_and_cancelled_with_the_queue(
+    outbox: Outbox, devices: list[Destination], access: Access, folder: Path
+):
+    """`delivery cancel --all` cancelled nothing, and the commands were delivered later."""
+    others = [new_destination(access, "a", mode="pull", **place) for place in ({"tenant": "beta"}, {"project": "zeus"})]
+    signing_key(access, folder, tenant="beta")
+    for other in others:
+        await broadcasts.accept(outbox, other.tenant, other.project, None, delivery_request(""), "owner-1")
+    first, second = await send(outbox, "first"), await send(outbox, "second", ["a"])
+    async with Database(access.of(Part.ADMIN), prepare=True) as admin:
+        operator = Operator(admin, Settings(), "owner-1", TENANT, [PROJECT])
+        for filters, count in (({"code": "deferred"}, 0), ({"destination": "b"}, 1)):
+            request = pending.PendingDeliveries(**filters)
+            assert (await pending.count_pending(operator, request)).count == count
+            assert (await pending.cancel_all(operator, request)).cancelled == count
+        await destinations.delete_destination(operator, DestinationName(PROJECT, "c"))
+        listed = await broadcasts.list_broadcasts(operator, broadcasts.BroadcastQuery(PROJECT))
+        assert [(each.broadcast, each.waiting) for each in listed.items] == [
+            (second.broadcast, 1),
+            (first.broadcast, 1),
+        ]
+        gauges = await outbox.database.transact(read_outbound_backlog, tenant=None)
+        assert (gauges["intents"], gauges["intent_age_s"] > 0) == (4, True)
+        assert (await pending.cancel_all(operator, pending.PendingDeliveries())).cancelled == 2
+    await drain(outbox)
+    assert not any(map(keys, devices))
+    assert all(map(keys, others))
+    with as_owner(access) as owner:
+        assert owner.execute("SELECT FROM broadcast_results WHERE code = 'cancelled'").rowcount == 4
 
 
 @pytest.mark.usefixtures("devices")

@@ -261,6 +261,7 @@ def good_broadcasts(world: World) -> Iterator[tuple[str, str | None, dict[str, A
         apollo | {"body": body, "headers": {"Idempotency-Key": key}},
     )
     yield "POST /v1/admin/projects/{project}/broadcasts", "operator", apollo | {"body": body}
+    yield "GET /v1/admin/projects/{project}/broadcasts", "operator", apollo
     yield "GET /v1/projects/{project}/broadcasts/{broadcast}", "sender", one
     yield "GET /v1/admin/projects/{project}/broadcasts/{broadcast}", "operator", one
     yield "POST /v1/projects/{project}/broadcasts/{broadcast}/cancel", "sender", one

@@ -130,6 +130,18 @@ async def cancel_some(connection: Connection, tenant: str, number: int, after: i
     return len(targets), max(locked)
 
 
+LOCK_DESTINATION: LiteralString = "SELECT FROM destinations WHERE tenant = %s AND stream = %s FOR NO KEY UPDATE"
+
+
+async def cancel_for_destination(connection: Connection, tenant: str, stream: int) -> int:
+    """Cancel all unsigned commands of a destination, and return their number."""
+    await connection.execute(f"SELECT {SET_PLANS}")
+    await connection.execute(LOCK_DESTINATION, [tenant, stream])
+    waiting = await read_targets(connection, tenant, [stream])
+    await record_results(connection, tenant, [Target(stream, each.number, code=State.CANCELLED) for each in waiting])
+    return len(waiting)
+
+
 FINISH: LiteralString = """
 UPDATE broadcasts SET request = NULL WHERE ctid = ANY (ARRAY(
     SELECT ctid FROM broadcasts

@@ -24,8 +24,10 @@ from postseal.delivery.pending import CancelledDeliveries, format_cancelled
 from postseal.delivery.store import STATE, new_id
 from postseal.errors import Reason, Refused, Unavailable
 from postseal.registry.operation import (
+    DEFAULT_LIMIT,
     Document,
     Id,
+    Limit,
     Operator,
     ProjectId,
     Request,
@@ -266,6 +268,44 @@ async def send_broadcast(operator: Operator, request: BroadcastToSend) -> Accept
     )
     outbox = operator_outbox(operator)
     return await accept(outbox, operator.tenant, request.project, request.devices, item, operator.account)
+
+
+class BroadcastQuery(Request):
+    """The newest broadcasts of a project."""
+
+    project: ProjectId
+    limit: Limit = DEFAULT_LIMIT
+
+
+class BroadcastItem(Result):
+    """A summary of a broadcast. `waiting` counts the devices whose command is not signed yet."""
+
+    broadcast: str
+    idempotency_key: str
+    created_at_ms: int
+    devices: int
+    waiting: int
+
+
+class BroadcastList(Result):
+    """Broadcasts, newest first."""
+
+    items: list[BroadcastItem]
+
+
+LIST: LiteralString = """
+SELECT broadcast, idempotency_key, created_at, devices, coalesce(q.count, 0) AS waiting
+FROM broadcasts
+LEFT JOIN (SELECT number, count(*) FROM broadcast_queue WHERE tenant = %(tenant)s GROUP BY number) AS q USING (number)
+WHERE tenant = %(tenant)s AND project = %(project)s ORDER BY number DESC LIMIT %(limit)s
+"""
+COLUMNS: Final = ("broadcast", "idempotencyKey", "createdAtMs", "devices", "waiting")
+
+
+@operation("GET", PATH, command="broadcast list TENANT PROJECT", columns=COLUMNS)
+async def list_broadcasts(operator: Operator, request: BroadcastQuery) -> BroadcastList:
+    """List the newest broadcasts."""
+    return BroadcastList(await operator.fetch(BroadcastItem, LIST, request))
 
 
 class OneBroadcast(Request):

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal, LiteralString
 from msgspec import Meta, Struct
 
 from postseal.database.pool import Connection
-from postseal.delivery import dead_letters, pending, relay
+from postseal.delivery import broadcast_queue, dead_letters, pending, relay
 from postseal.delivery.deliveries import DestinationName
 from postseal.delivery.destination_secrets import (
     DestinationSecret,
@@ -489,7 +489,8 @@ async def _delete_step(operator: Operator, name: DestinationName) -> bool:
     scope = Scope(tenant, [name.project], name.destination)
     intents = await relay.cancel_intents(connection, scope, code=None, limit=pending.MAX_STEP_ROWS)
     row = await _find(operator, name, lock=True)
-    cancelled = (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
+    cancelled = await broadcast_queue.cancel_for_destination(connection, tenant, row.stream)
+    cancelled += (await pending.cancel(connection, tenant, row.stream, through=row.highest)).changed
     dismissed = await dead_letters.dismiss_some(
         connection, tenant, name.project, dead_letters.DeadFilter(name.destination)
     )

@@ -14,6 +14,7 @@ from psycopg import AsyncCursor
 
 from postseal.database import arrays
 from postseal.database.transaction import SET_PLANS, Connection
+from postseal.delivery import broadcast_queue
 from postseal.errors import AdminError, Reason
 from postseal.registry.operation import Document, Id, Operator, ProjectFilter, Request, Result, Table, doc, operation
 from postseal.rules.delivery import Code
@@ -119,7 +120,11 @@ def format_count(result: Document) -> str:
 COUNT: LiteralString = """
 SELECT count(*) FROM (
     SELECT FROM destinations d
-    JOIN queue q ON q.tenant = d.tenant AND q.stream = d.stream
+    CROSS JOIN LATERAL (
+        SELECT code FROM queue WHERE tenant = d.tenant AND stream = d.stream
+        UNION ALL
+        SELECT NULL FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream
+    ) AS q
     WHERE {scope} AND (%(code)s::text IS NULL OR q.code = %(code)s)
     LIMIT %(most)s
 ) AS counted
@@ -128,7 +133,7 @@ SELECT count(*) FROM (
 
 @operation("GET", *admin_paths("deliveries/count"), checks_projects=True)
 async def count_pending(operator: Operator, request: PendingDeliveries) -> MatchCount:
-    """Count deliveries that are pending or in flight."""
+    """Count deliveries that are pending or in flight, including the unsigned commands of broadcasts."""
     scope = Scope.of(operator, request.project, request.destination)
     await scope.require_destination(operator.connection)
     [count] = await operator.fetch(MatchCount, COUNT, request, **scope.parameters(), most=MAX_COUNTED)
@@ -162,9 +167,11 @@ FIND: LiteralString = """
 SELECT d.tenant, d.project, d.destination, d.stream, d.highest
 FROM destinations d
 JOIN destination_health h ON h.tenant = d.tenant AND h.stream = d.stream
-WHERE {scope} AND d.highest > h.settled AND (%(disabled)s OR d.disabled_at IS NULL)
+WHERE {scope} AND {condition}
 ORDER BY d.tenant, d.project, d.destination
 """.replace("{scope}", IN_SCOPE)
+_HAS_QUEUED: LiteralString = "d.highest > h.settled"
+_HAS_UNSIGNED: LiteralString = "EXISTS (SELECT FROM broadcast_queue WHERE tenant = d.tenant AND stream = d.stream)"
 
 
 async def _change_all(
@@ -172,15 +179,14 @@ async def _change_all(
     request: PendingDeliveries,
     action: str,
     change: Callable[..., Awaitable[Step]],
-    *,
-    include_disabled: bool,
+    condition: LiteralString,
 ) -> list[Step]:
-    """Apply `change` in audited batches. Deliveries that are enqueued meanwhile are not changed."""
+    """Apply `change` in audited batches to the destinations that meet `condition`. New deliveries are not changed."""
 
     async def find(operator: Operator) -> list[_Backlog]:
         scope = Scope.of(operator, request.project, request.destination)
         await scope.require_destination(operator.connection)
-        return await operator.fetch(_Backlog, FIND, **scope.parameters(), disabled=include_disabled)
+        return await operator.fetch(_Backlog, FIND.replace("{condition}", condition), **scope.parameters())
 
     async def run_batch(operator: Operator, backlog: _Backlog, after: int) -> Step:
         step = await change(
@@ -267,7 +273,9 @@ class DueNow(Result):
 )
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""
-    steps = await _change_all(operator, request, "delivery.send-now", send_now, include_disabled=False)
+    steps = await _change_all(
+        operator, request, "delivery.send-now", send_now, f"{_HAS_QUEUED} AND d.disabled_at IS NULL"
+    )
     return DueNow(sum(step.changed for step in steps))
 
 
@@ -333,7 +341,15 @@ def confirm_count(verb: str, noun: str) -> Callable[[Document], str]:
 )
 async def cancel_all(operator: Operator, request: PendingDeliveries) -> CancelledDeliveries:
     """Cancel all matching deliveries. An attempt in flight may still arrive, but is not retried."""
-    steps = await _change_all(operator, request, "delivery.cancel", cancel, include_disabled=True)
+
+    async def cancel_unsigned(connection: Connection, tenant: str, stream: int, **_: Any) -> Step:
+        return Step(await broadcast_queue.cancel_for_destination(connection, tenant, stream), None, 0)
+
+    # The commands of broadcasts come first, so that the second pass finds those that are signed meanwhile.
+    steps: list[Step] = []
+    if request.code is None:
+        steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)
+    steps += await _change_all(operator, request, "delivery.cancel", cancel, _HAS_QUEUED)
     return CancelledDeliveries(sum(step.changed for step in steps), sum(step.in_flight for step in steps))
 
 

@@ -130,7 +130,12 @@ JOIN destination_health h USING (tenant, stream)
 
 READ_INTENTS: LiteralString = """
 SELECT count(*) AS intents, coalesce(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8 AS intent_age_s
-FROM (SELECT created_at FROM intents LIMIT %(limit)s) AS counted
+FROM (
+    (SELECT created_at FROM intents LIMIT %(limit)s)
+    UNION ALL
+    SELECT (SELECT created_at FROM broadcasts WHERE (tenant, number) = (q.tenant, q.number) AND request IS NOT NULL)
+    FROM (SELECT tenant, number FROM broadcast_queue LIMIT %(limit)s) AS q
+) AS counted
 """
 
 # A loose index scan visits each stream once. Time during which a receiver asked for a pause does not count.

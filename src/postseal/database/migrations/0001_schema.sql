@@ -654,6 +654,7 @@ CREATE TABLE broadcast_queue (
     PRIMARY KEY (tenant, stream, number)
 );
 GRANT SELECT, INSERT, DELETE ON broadcast_queue TO {prefix}_delivery;
+GRANT SELECT, DELETE ON broadcast_queue TO {prefix}_admin;
 
 CREATE TABLE broadcast_results (
     tenant   text COLLATE "C" NOT NULL,
@@ -664,8 +665,7 @@ CREATE TABLE broadcast_results (
     PRIMARY KEY (tenant, number, stream),
     CHECK ((sequence = 0) = (code IS NOT NULL))
 );
-GRANT SELECT ON broadcast_results TO {prefix}_admin;
-GRANT SELECT, INSERT ON broadcast_results TO {prefix}_delivery;
+GRANT SELECT, INSERT ON broadcast_results TO {prefix}_admin, {prefix}_delivery;
 
 
 -- Deliveries
