@@ -229,6 +229,32 @@ async def test_a_cancelled_long_poll_frees_its_capacity(access: Access, database
         assert (pulling.waiting, pulling._waiters.by_topic) == (0, {})
 
 
+async def test_a_claim_whose_caller_leaves_leases_nothing_and_keeps_its_connection(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """Callers that hung up made the pool replace hundreds of connections, which delayed every tenant."""
+    monkeypatch.setattr("postseal.database.transaction.CANCEL_GRACE_S", LONG_S)
+    device, pulling = caller(pull_destination(access, queued=1)), pulling_on(database)
+    used: list[Connection] = []
+
+    async def claim_and_leave(connection: Connection, *arguments: Any, **options: Any) -> Claimed:
+        claimed = await claim(connection, *arguments, **options)
+        if claimed.leases:
+            used.append(connection)
+            leaving.cancel()
+            await asyncio.sleep(0.01)
+            await connection.execute("SELECT 1")
+        return claimed
+
+    with monkeypatch.context() as patch:
+        patch.setattr("postseal.delivery.queue.claim", claim_and_leave)
+        leaving = asyncio.create_task(pulling.claim(device, limit=1))
+        await asyncio.wait([leaving])
+    assert leaving.cancelled()
+    assert not used[0].closed
+    assert [lease.attempt for lease in await pulling.claim(device)] == [1]
+
+
 async def test_deferring_the_last_attempt_dead_letters_immediately_with_its_code(access: Access, database: Database):
     destination = pull_destination(access, queued=1, limit=2)
     pulling = pulling_on(database)

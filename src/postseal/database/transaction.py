@@ -36,6 +36,8 @@ TRANSACTION_TIMEOUT: LiteralString = "12s"
 """Releases the locks of a process that froze while it sent or received. PostgreSQL has it from version 17 on."""
 DATABASE_DEADLINE_S = 10.0
 """The client-side deadline, for a server that does not respond. The server's shorter timeouts give better errors."""
+CANCEL_GRACE_S = 0.5
+"""How long work may continue after its caller was cancelled. Interrupting it costs a connection that others need."""
 INTERRUPT_WAIT_S = 1.0
 """How long to wait for a task to notice that its socket was shut down."""
 INTERRUPT_STEPS = 50
@@ -108,6 +110,10 @@ _READ_FENCE: Final = Statement("SELECT true FROM fences WHERE tenant = %(tenant)
 _REQUIRE_ACTIVE: Final = Statement("SELECT require_active(%(tenant)s::text)")
 
 
+_abandoned: WeakSet[asyncio.Task[Any]] = WeakSet()
+"""The tasks of `within_deadline` whose callers were cancelled."""
+
+
 class NotBegun(psycopg.OperationalError):
     """The connection was lost before the transaction changed anything. Run it again on another connection."""
 
@@ -139,6 +145,8 @@ async def in_transaction(
             if fence and last.rows:
                 raise TenantFenced
             result = await work(connection)
+            if asyncio.current_task() in _abandoned:  # Nobody would receive the result, which may be a lease.
+                raise asyncio.CancelledError
             [committed] = await exchange(connection, [COMMIT])
             witness.require_commit(committed.tag)
         except BaseException as error:
@@ -194,14 +202,19 @@ async def abort(connection: Connection) -> None:
 async def within_deadline(connection: Connection, work: Coroutine[Any, Any, T], deadline_s: float) -> T:
     """Await `work`, which uses `connection`. Raises Unavailable after `deadline_s` seconds.
 
-    A timeout or cancellation shuts the socket down. No cancel request is sent, because a cancelled COMMIT may still
-    take effect.
+    After a cancellation, `work` has CANCEL_GRACE_S to end, and `in_transaction` rolls back unless it has sent COMMIT.
+    The end of that time, a second cancellation or the deadline shuts the socket down. No cancel request is sent,
+    because a cancelled COMMIT may still take effect.
     """
     task = asyncio.ensure_future(work)
     try:
         done, _ = await asyncio.wait({task}, timeout=deadline_s)
     except asyncio.CancelledError:
-        await _interrupt(connection, task)
+        _abandoned.add(task)
+        try:
+            await asyncio.wait({task}, timeout=CANCEL_GRACE_S)
+        finally:
+            await _interrupt(connection, task)
         raise
     if not done:
         await _interrupt(connection, task)

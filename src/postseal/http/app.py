@@ -36,7 +36,7 @@ from postseal.registry.authentication import RateLimited, VerifiedIdentity
 from postseal.service.compose import Service
 
 DISCONNECT_PERMITS = 50
-"""Rate limit cost of a disconnect. Cancelling a handler can force a new database connection."""
+"""Rate limit cost of a disconnect. A cancelled handler is not charged for its work, and may cost a connection."""
 
 OPENMETRICS = "application/openmetrics-text"
 CACHE_S = 1.0
