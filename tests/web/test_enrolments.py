@@ -135,18 +135,32 @@ def test_reusing_a_code_consumes_a_permit(site: Site) -> None:
     assert enrol(site, wanted(invite(site, "modest"), "modest", ed25519.generate()), peer="192.0.2.6").status == 200
 
 
+@pytest.mark.parametrize("is_fleet", [False, True])
+def test_wrong_proofs_leave_the_permits_of_their_code(site: Site, *, is_fleet: bool) -> None:
+    name, peer = f"proven-{is_fleet:d}", f"192.0.2.{8 + is_fleet}"
+    code = "psf_" + "a" * 43 if is_fleet else invite(site, name)
+    if is_fleet:
+        with as_owner(site.access) as owner:
+            digest = hashlib.sha256(code.encode()).digest()
+            owner.execute("INSERT INTO fleet_codes VALUES ('acme', 'f', %s, '{apollo}', 1, 0, '2100-01-01')", [digest])
+    wrong, right = (wanted(code, signed, ed25519.generate()) | {"device": name} for signed in ("other", name))
+    assert [enrol(site, wrong, peer=peer).status for _ in range(BURST + 1)] == [403] * BURST + [429]
+    assert enrol(site, right, peer=peer).status == 200
+
+
 def test_a_flood_blocks_no_valid_code_or_recovery_from_its_address(site: Site) -> None:
     device, token, peer = fleet.enrol(site.access, "expired"), generate_credential(), "192.0.2.7"
     with as_owner(site.access) as owner:
         owner.execute("UPDATE credentials SET expires_at = now() WHERE device = 'expired'")
 
-    def recover(seed: bytes) -> int:
+    def recover(seed: bytes, **changes: str) -> int:
         code = recovery_code(token.credential_id, token.secret_hash)
         body = SigningKey(seed).registration("acme", "expired", code) | {"tenant": "acme", "device": "expired"}
-        body |= {"credentialId": str(token.credential_id), "secretHash": base64url(token.secret_hash)}
+        body |= {"credentialId": str(token.credential_id), "secretHash": base64url(token.secret_hash)} | changes
         headers = {"content_type": "application/json", "x_forwarded_for": peer}
         return site.ask(request("POST", "/v1/device/recovery", json.dumps(body).encode(), **headers)).status
 
     assert [recover(ed25519.generate()) for _ in range(BURST + 1)] == [403] * BURST + [429]
+    assert {recover(device.seed, proof="A" * 86) for _ in range(BURST)} == {429}  # The public key is no secret.
     assert enrol(site, wanted(invite(site, "behind"), "behind", ed25519.generate()), peer=peer).status == 200
     assert [recover(device.seed) for _ in range(BURST + 1)] == [200] * BURST + [429]

@@ -27,13 +27,13 @@ from postseal.http.routing import (
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.authentication import RateLimited, Role, VerifiedIdentity
 from postseal.registry.devices import code_hash
-from postseal.registry.enrolment import add_key, enrol, find_tenant, has_key, recover_credential, renew_credential
+from postseal.registry.enrolment import add_key, enrol, find_tenant, is_key_proven, recover_credential, renew_credential
 from postseal.registry.kinds import read_kind_names
 from postseal.registry.operation import Id, milliseconds
 from postseal.registry.signing_keys import Keysets, list_verifying
 from postseal.service.compose import Service
-from postseal.wire import ed25519
 from postseal.wire.envelope import from_base64url, to_base64url
+from postseal.wire.identity import recovery_code
 from postseal.wire.keyset import SignedKeyset
 from postseal.wire.nats import KEY_PATH, NatsKey
 from postseal.wire.payload import BUILT_IN_KINDS
@@ -209,20 +209,21 @@ class DeviceEndpoints:
         """Enrol a device with a one-time code or a fleet code."""
         authenticator, settings = self._service.authenticator, self._service.settings
         body = await self._read_anonymous(request, Enrolment)
-        digest = code_hash(body.code)
-        known = digest.hex() if digest and await find_tenant(self._service.admin, digest) else ""
-        # A known code costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
+        public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
+        digest, name = code_hash(body.code), body.device or None
+        is_proven = await find_tenant(self._service.admin, body.code, public_key, proof, name)
+        # A valid proof costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
         # refunded only after an outage or the first use of a code.
-        charged = await authenticator.charge(request.peer, holder_of=known)
+        charged = await authenticator.charge(request.peer, holder_of=digest.hex() if digest and is_proven else "")
         try:
             enrolled = await enrol(
                 self._service.admin,
                 code=body.code,
-                public_key=decode_base64url(body.public_key, "publicKey"),
-                proof=decode_base64url(body.proof, "proof"),
+                public_key=public_key,
+                proof=proof,
                 credential_lifetime_s=settings.credential_lifetime_s,
                 max_pending=settings.max_pending,
-                name=body.device or None,
+                name=name,
             )
         except Unavailable:
             authenticator.refund(charged)
@@ -264,18 +265,22 @@ class DeviceEndpoints:
     async def recover_credential(self, request: Request) -> Response:
         """Register a device's next credential after an expiry or a database restore. The request is idempotent."""
         body = await self._read_anonymous(request, CredentialRecovery)
-        public_key = decode_base64url(body.public_key, "publicKey")
-        keyid = ed25519.thumbprint(public_key)
-        is_known = await has_key(self._service.admin, body.tenant, body.device, keyid)
-        await self._service.authenticator.charge(request.peer, holder_of=f"{body.tenant}/{keyid}" if is_known else "")
+        public_key, proof = decode_base64url(body.public_key, "publicKey"), decode_base64url(body.proof, "proof")
+        secret_hash = decode_base64url(body.secret_hash, "secretHash")
+        code = recovery_code(body.credential_id, secret_hash)
+        is_proven = await is_key_proven(
+            self._service.admin, tenant=body.tenant, device=body.device, public_key=public_key, proof=proof, code=code
+        )
+        holder = f"{body.tenant}/{public_key.hex()}" if is_proven else ""
+        await self._service.authenticator.charge(request.peer, holder_of=holder)
         expires_at = await recover_credential(
             self._service.admin,
             tenant=body.tenant,
             device=body.device,
             public_key=public_key,
-            proof=decode_base64url(body.proof, "proof"),
+            proof=proof,
             new_id=body.credential_id,
-            secret_hash=decode_base64url(body.secret_hash, "secretHash"),
+            secret_hash=secret_hash,
             lifetime_s=self._service.settings.credential_lifetime_s,
         )
         return json_response(RenewedCredential(milliseconds(expires_at)))

@@ -145,7 +145,7 @@ class Authenticator:
     async def charge(self, peer: str, *, was_refused: bool = False, holder_of: str = "") -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
 
-        `holder_of` names a known code or key. Its holder has separate permits, which its neighbours cannot use up.
+        `holder_of` names a code or key with a valid proof. Its holder has separate permits, safe from its neighbours.
         """
         key = f"{peer_key(peer)} {holder_of}" if holder_of else peer_key(peer)
         quota = self.limiter.take(key, within_s=REFUSED_WAIT_S if was_refused else PEER_WAIT_S)

@@ -51,11 +51,11 @@ class Invitation:
 
 
 FIND_CODES: LiteralString = """
-SELECT hash, tenant FROM unnest(%s::text[]) AS wanted (hash)
+SELECT hash, tenant, device FROM unnest(%s::text[]) AS wanted (hash)
 CROSS JOIN LATERAL (
-    SELECT tenant, expires_at FROM invitations WHERE code_hash = decode(hash, 'hex')
+    SELECT tenant, device, expires_at FROM invitations WHERE code_hash = decode(hash, 'hex')
     UNION ALL
-    SELECT tenant, expires_at FROM fleet_codes WHERE code_hash = decode(hash, 'hex') AND revoked_at IS NULL
+    SELECT tenant, NULL, expires_at FROM fleet_codes WHERE code_hash = decode(hash, 'hex') AND revoked_at IS NULL
     LIMIT 1
 ) AS code
 WHERE clock_timestamp() < expires_at
@@ -97,10 +97,14 @@ SET failing_since = NULL, last_failure_at = NULL, last_code = NULL, last_success
 """
 
 
-async def find_tenant(database: Database, hash_of_code: bytes) -> str | None:
-    """Return the tenant of a code, or None if it is unknown, expired or revoked. Raises Unavailable."""
-    row = await database.look_up(FIND_CODES, hash_of_code.hex(), kind="find_codes")
-    return row[0] if row else None
+async def find_tenant(database: Database, code: str, public_key: bytes, proof: bytes, name: str | None) -> str | None:
+    """Return the tenant of a code, or None unless both the code and the proof are valid. Raises Unavailable."""
+    hash_of_code = code_hash(code)
+    row = await database.look_up(FIND_CODES, hash_of_code.hex(), kind="find_codes") if hash_of_code else None
+    if row is None:
+        return None
+    tenant, device, keyid = row[0], row[1] or name or "", ed25519.thumbprint(public_key)
+    return tenant if verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant) else None
 
 
 async def enrol(
@@ -120,9 +124,8 @@ async def enrol(
     `max_pending` limits each of the device's pull destinations. Raises Unavailable, and Refused `enrolment_refused`
     with the same message for every cause, so that a caller learns nothing from it.
     """
-    hash_of_code = code_hash(code)
-    if hash_of_code is None:
-        _refuse()
+    hash_of_code = code_hash(code) or _refuse()
+    tenant = await find_tenant(database, code, public_key, proof, name) or _refuse()
     keyid, proof_hash = ed25519.thumbprint(public_key), hashlib.sha256(proof).digest()
 
     async def work(connection: Connection) -> Enrolled:
@@ -133,9 +136,7 @@ async def enrol(
         if row is None:
             _refuse()
         invitation = Invitation(*row)
-        tenant, device, projects = invitation.tenant, invitation.device, invitation.projects
-        if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
-            _refuse()
+        device, projects = invitation.device, invitation.projects
         is_repeat = invitation.keyid is not None
         if is_repeat:
             await _check_repeat(connection, invitation, keyid, proof_hash)
@@ -153,7 +154,7 @@ async def enrol(
         await _audit(connection, identity, "device.enrol", keyid=keyid, projects=projects, **detail)
         return Enrolled(tenant, device, projects, keyid, token.reveal(), expires_at, is_repeat)
 
-    return await database.transact(work, tenant=await find_tenant(database, hash_of_code) or _refuse())
+    return await database.transact(work, tenant=tenant)
 
 
 async def _register(connection: Connection, invitation: Invitation, public_key: bytes, max_pending: int) -> None:
@@ -290,12 +291,15 @@ FROM unnest(%s::text[]) AS wanted (name)
 """
 
 
-async def has_key(database: Database, tenant: str, device: str, keyid: str) -> bool:
-    """Return whether a device has this key, in any state. Raises Unavailable and TenantFenced."""
+async def is_key_proven(
+    database: Database, *, tenant: str, device: str, public_key: bytes, proof: bytes, code: str
+) -> bool:
+    """Return whether a device has this key, in any state, and the proof is valid. Raises Unavailable, TenantFenced."""
+    keyid = ed25519.thumbprint(public_key)
     owner, is_fenced = await database.look_up(FIND_KEYS, f"{tenant}/{keyid}", kind="find_keys") or (None, False)
     if is_fenced:
         raise TenantFenced
-    return owner == device
+    return owner == device and verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant)
 
 
 async def recover_credential(
@@ -315,7 +319,8 @@ async def recover_credential(
     `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
     """
     keyid, code = ed25519.thumbprint(public_key), recovery_code(new_id, secret_hash)
-    if not verify_proof(public_key, proof, code=code, device=device, keyid=keyid, tenant=tenant):
+    # This check comes first, so that a stranger can neither lock the device nor use the tenant's connections.
+    if not await is_key_proven(database, tenant=tenant, device=device, public_key=public_key, proof=proof, code=code):
         _refuse()
 
     async def work(connection: Connection) -> datetime:
@@ -332,9 +337,6 @@ async def recover_credential(
         await _audit(connection, identity, "device.recover-credential", **detail)
         return expires_at
 
-    # The key is looked up first, so that a stranger can neither lock the device nor use the tenant's connections.
-    if not await has_key(database, tenant, device, keyid):
-        _refuse()
     return await database.transact(work, tenant=tenant)
 
 
