@@ -140,23 +140,27 @@ class Waiters:
     """Long polls by topic: at most `limit` in total, and `per_topic` for each topic.
 
     A tenant gets half of the capacity that the other tenants leave, so a few tenants cannot take all of it.
+    A caller gets four fifths of the share that the tenant's other callers leave.
     """
 
     def __init__(self, limit: int, *, per_topic: float = math.inf) -> None:
         self.by_topic: dict[str, set[Waiter]] = {}
         self.by_tenant = Counter[str]()
+        self._by_caller = Counter[str]()
         self.has_ended = False
         self._limit = limit
         self._per_topic = per_topic
 
     @contextmanager
-    def register(self, tenant: str, topic: str, after: int = 0) -> Generator[Waiter]:
-        """Count a waiter until the block ends. Topics must be unique across tenants."""
-        available = self._limit - self.by_tenant.total() + self.by_tenant[tenant]
+    def register(self, tenant: str, topic: str, after: int = 0, *, caller: str = "") -> Generator[Waiter]:
+        """Count a waiter until the block ends. Topics and callers must be unique across tenants."""
+        share = max(1, (self._limit - self.by_tenant.total() + self.by_tenant[tenant]) // 2)
+        left_to_caller = share - self.by_tenant[tenant] + self._by_caller[caller]
         if (
             self.has_ended
             or self.by_tenant.total() >= self._limit
-            or self.by_tenant[tenant] >= max(1, available // 2)
+            or self.by_tenant[tenant] >= share
+            or (caller and self._by_caller[caller] >= max(1, left_to_caller * 4 // 5))
             or len(self.by_topic.get(topic, ())) >= self._per_topic
         ):
             yield Waiter(after, may_wait=False)
@@ -164,10 +168,12 @@ class Waiters:
         waiter = Waiter(after, may_wait=True)
         self.by_topic.setdefault(topic, set()).add(waiter)
         self.by_tenant[tenant] += 1
+        self._by_caller[caller] += 1
         try:
             yield waiter
         finally:
             self.by_tenant[tenant] -= 1
+            self._by_caller -= Counter([caller])  # This form removes a count of zero.
             self.by_topic[topic].remove(waiter)
             if not self.by_topic[topic]:
                 del self.by_topic[topic]

@@ -215,6 +215,20 @@ def test_long_polls_above_the_limit_return_immediately(access: Access, consumer:
             assert sequences(reader) == [1]
 
 
+def test_one_credential_cannot_take_all_long_polls_of_its_tenant(access: Access, consumer: str, looks: Looks) -> None:
+    with running_site(access, Settings(max_waiting_reads=4)) as site, site.client() as first, site.client() as second:
+        ask(first, site.device, consumer)
+        wait_for_look(looks, site.device)
+        ask(second, site.device, consumer)
+        assert sequences(second) == []
+        other = enrol(access, "other")
+        ask(second, other, issue(access, "acme", None, ["apollo"], "consumer").reveal())
+        wait_for_look(looks, other)
+        for device, reader in ((site.device, first), (other, second)):
+            send(site, device, 1)
+            assert sequences(reader) == [1]
+
+
 def test_shutdown_ends_long_polls_with_an_empty_page(access: Access, consumer: str, looks: Looks) -> None:
     with contextlib.ExitStack() as stack:
         with running_site(access, Settings()) as site:

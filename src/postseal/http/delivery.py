@@ -43,7 +43,7 @@ from postseal.http.routing import (
     read_headers,
 )
 from postseal.limits import share_of
-from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity
+from postseal.registry.authentication import CALL_PERMITS, Role, VerifiedIdentity, caller_key
 from postseal.registry.operation import Id, Uuid, milliseconds
 from postseal.rules.delivery import State
 from postseal.service.compose import Service
@@ -242,11 +242,12 @@ class SenderEndpoints:
         if command.done or not request.query.wait:
             return command
         # No event announces an expiry or a cancellation, so this method polls the database.
-        with self._service.waiting.waiters.register(request.caller.tenant, command.command) as waiter:
+        waiters, caller = self._service.waiting.waiters, request.caller
+        with waiters.register(caller.tenant, command.command, caller=caller_key(caller)) as waiter:
             while waiter.may_wait and not command.done and (remaining_s := deadline_s - time.monotonic()) > 0:
                 if await waiter.wait(min(pause_s, remaining_s)):
                     break
-                self._service.authenticator.charge_caller(request.caller, CALL_PERMITS)
+                self._service.authenticator.charge_caller(caller, CALL_PERMITS)
                 command, pause_s = await self._find_command(request), min(1.5 * pause_s, LONGEST_POLL_S)
         await request.authenticate()  # The credential may have been revoked or changed during the wait.
         return command

@@ -210,7 +210,7 @@ class FeedEndpoints:
         page = await read(after, query.check)
         if page.items or not query.wait:
             return page
-        with waiting.register(feed, page.next) as waiter:
+        with waiting.register(feed, page.next, request.caller) as waiter:
             while waiter.may_wait and not page.items and page.next == page.head:
                 await asyncio.sleep(REREAD_S)
                 if not await request.wait_for_more(waiter, deadline_s):

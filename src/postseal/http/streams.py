@@ -102,7 +102,7 @@ class StreamEndpoints:
         read = partial(read_page, self._database, request.caller, request.project, request.path["producer"])
         page = await read(after=query.after, limit=query.limit)
         if query.wait and not page.items:
-            with self._waiting.register(page.stream, query.after) as waiter:
+            with self._waiting.register(page.stream, query.after, request.caller) as waiter:
                 while not page.items and await request.wait_for_more(waiter, deadline_s):
                     page = await read(after=query.after, limit=query.limit)
         return EnvelopePage([_describe_item(item) for item in page.items], page.contiguous, page.next_after)
