@@ -5,6 +5,7 @@ recorded, and acted on only at safe points.
 """
 
 import asyncio
+import errno
 import gc
 import os
 import resource
@@ -24,6 +25,9 @@ FORCED_EXIT_CODE = 128 + signal.SIGTERM
 """Exit code of a shutdown that timed out or was forced by a second signal."""
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
+OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 
 @dataclass(slots=True)
@@ -157,3 +161,11 @@ def allow_open_files(count: int) -> None:
     wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def file_share(needed: int) -> float:
+    """Return the factor by which a process that needs `needed` descriptors must reduce its numbers of connections."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return (
+        1.0 if limit == resource.RLIM_INFINITY else min(1.0, (limit - SPARE_DESCRIPTORS) / (needed - SPARE_DESCRIPTORS))
+    )

@@ -1,6 +1,7 @@
 """Failures of the embedded database and its disk: the process exits, and a restart finds every acknowledged event."""
 
 import os
+import resource
 import shutil
 import signal
 import subprocess
@@ -136,6 +137,19 @@ async def test_a_crashed_session_does_not_stop_the_service(home: Path):
         await load.more_acknowledged()
         load.require_all_stored()
         assert living_pid(Home(home)) == before
+
+
+def test_running_out_of_descriptors_is_no_failure_of_the_database(home: Path, monkeypatch: pytest.MonkeyPatch):
+    paths, log, checks = Home(home), Log().logger, list[None]()
+    disk, limits = Disk(paths, min_free_bytes=0, log=log), resource.getrlimit(resource.RLIMIT_NOFILE)
+    monkeypatch.setattr(disk, "check", lambda: checks.append(None))
+    monkeypatch.setattr(embedded, "UNRESPONSIVE_SECONDS", 0)
+    with start(home), embedded.monitor(paths, disk, log):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            until(lambda: len(checks) >= 3)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_a_start_replaces_a_server_that_is_stuck_in_recovery(folder: Path, home: Path, monkeypatch: pytest.MonkeyPatch):

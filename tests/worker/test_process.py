@@ -155,6 +155,19 @@ async def test_the_worker_raises_its_open_file_limit(setting: Setting):
     assert raised == (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard))
 
 
+async def test_hanging_receivers_cannot_use_up_a_low_open_file_limit(
+    access: Access, setting: Setting, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setenv("POSTSEAL_SEND_TIMEOUT_S", "100")
+    for n in range(16):
+        make_destination(access, f"hanging-{n}", url=receiver.url, queued=16)
+    receiver.gate.clear()
+    async with setting.worker(max_files=200), receiving() as healthy:
+        await until_async(lambda: len(receiver.asked) >= 10)
+        make_destination(access, tenant="globex", url=healthy.url, queued=20)
+        await until_async(lambda: len(healthy.answered) == 20)
+
+
 async def test_once_runs_and_reports_a_single_batch(access: Access, setting: Setting, receiver: Receiver):
     acme = make_destination(access, tenant="acme", url=receiver.url)
     globex = make_destination(access, tenant="globex", url=receiver.url)

@@ -86,10 +86,11 @@ class Setting:
         }
 
     @asynccontextmanager
-    async def worker(self, *arguments: str) -> AsyncGenerator[Process]:
+    async def worker(self, *arguments: str, max_files: int | None = None) -> AsyncGenerator[Process]:
         """A worker, ready to deliver; killed at the end if it still runs."""
+        limited = ["sh", "-c", f'ulimit -n {max_files} && exec "$@"', "sh"] if max_files else []
         process = await asyncio.create_subprocess_exec(
-            POSTSEAL, "worker", "--json", *arguments, env=self.environment, stdout=PIPE, stderr=PIPE
+            *limited, POSTSEAL, "worker", "--json", *arguments, env=self.environment, stdout=PIPE, stderr=PIPE
         )
         try:
             if not arguments:

@@ -66,7 +66,8 @@ async def run(
 
     A second signal forces an exit, except in a child process, where the supervisor decides.
     """
-    allow_open_files(files_needed(settings))
+    files = files_needed(settings)
+    allow_open_files(files)
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         shutdown = stack.enter_context(shutdown_on_signal(shutdown_timeout_s(settings), force_on_repeat=not is_child))
@@ -80,8 +81,9 @@ async def run(
             loop.add_reader(sys.stdin.fileno(), on_pipe_closed)
         enter = stack.enter_async_context
         # All parts share the stop event. Stopped one after another, their database timeouts would add up.
-        sweeper = await enter(running_sweep(settings, access, stop=shutdown.requested)) if settings.sweep else None
-        delivery = await enter(running_worker(settings, access, stop=shutdown.requested)) if settings.worker else None
+        stop = shutdown.requested
+        sweeper = await enter(running_sweep(settings, access, stop=stop)) if settings.sweep else None
+        delivery = await enter(running_worker(settings, access, files=files, stop=stop)) if settings.worker else None
         service = await enter(
             running_service(settings, access, on_enqueue=delivery.worker.wake if delivery else lambda: None)
         )

@@ -36,7 +36,7 @@ from postseal.database.transaction import first_line
 from postseal.errors import StartupError
 from postseal.logs import logging_errors
 from postseal.private_files import close_to_group, sync_folder, write_private
-from postseal.process import exit_if_signalled
+from postseal.process import OUT_OF_RESOURCES, exit_if_signalled
 from postseal.settings import Settings
 
 MIB = 1024 * 1024
@@ -361,7 +361,7 @@ def stop_postmaster(home: Home, pid: int | None = None) -> bool:
 
 
 def ping(home: Home) -> pq.Ping:
-    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE.
+    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE. Raises OSError in OUT_OF_RESOURCES.
 
     psycopg's own ping holds the GIL while it waits and while it hashes the password, which stops the event loop.
     """
@@ -371,7 +371,9 @@ def ping(home: Home) -> pq.Ping:
             server.connect(str(home.run / f".s.PGSQL.{PORT}"))
             server.sendall((4 + len(STARTUP_MESSAGE)).to_bytes(4) + STARTUP_MESSAGE)
             answer = server.recv(1024)
-    except OSError:
+    except OSError as error:
+        if error.errno in OUT_OF_RESOURCES:
+            raise
         return pq.Ping.NO_RESPONSE
     if CANNOT_CONNECT_NOW in answer:
         return pq.Ping.REJECT
@@ -634,18 +636,22 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
         while not done.wait(CHECK_SECONDS):
             with logging_errors("task_failed", task="disk"):
                 disk.check()
-            if ping(home) == pq.Ping.OK:
-                answered_at = time.monotonic()
-                with (
-                    logging_errors("task_failed", task="log rotation"),
-                    suppress(OSError, StartupError),
-                    _change_lock(home, 0),  # one process at a time
-                ):
-                    rotate_log(home)
-                continue
-            with suppress(OSError):  # the data directory may be gone
+            with (
+                logging_errors("task_failed", task="log rotation"),
+                suppress(OSError, StartupError),
+                _change_lock(home, 0),  # one process at a time
+            ):
+                rotate_log(home)
+            try:
+                if ping(home) == pq.Ping.OK:
+                    answered_at = time.monotonic()
+                    continue
                 if server_lives(home) and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:
                     continue  # PostgreSQL recovers from a crashed session by itself
+            except OSError as error:  # the data directory may be gone
+                if error.errno in OUT_OF_RESOURCES:  # this says nothing about the server
+                    answered_at = time.monotonic()
+                    continue
             log.error("embedded_database_failed", log_file=str(home.log_file))
             failed.set()
             os.kill(os.getpid(), signal.SIGTERM)

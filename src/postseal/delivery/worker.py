@@ -37,8 +37,6 @@ from postseal.rules.delivery import AttemptResult, Backoff, Code, Verdict, decid
 from postseal.tasks import wait_until_set, watching
 from postseal.wire.envelope import wrap
 
-PUSHES_PER_BATCH = 256
-"""More than two full claims, so that one tenant, which gets half of all permits, can keep the worker busy."""
 SLOW_BATCH_S = 0.05
 """After this time a batch no longer counts against `max_batches`, so receivers that hang do not delay other tenants."""
 SETTLE_EVERY_S = 0.2
@@ -67,6 +65,7 @@ class WorkerConfig:
     """A worker's limits and timeouts. The defaults match the settings."""
 
     max_batches: int = 4
+    max_pushes: int = 2048
     lease_s: float = 60.0
     destination_concurrency: int = 16
     batch_timeout_s: float = 120.0
@@ -160,7 +159,7 @@ class Worker:
         self._clock = clock
         self._chance = chance
         self._concurrency = Concurrency(
-            total=PUSHES_PER_BATCH * config.max_batches, per_destination=config.destination_concurrency, clock=clock
+            total=config.max_pushes // 2, per_destination=config.destination_concurrency, clock=clock
         )
         self._limiter = RateLimiter(config.rate, clock)
         self._limited_until_s: dict[str, float] = {}

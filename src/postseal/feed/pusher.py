@@ -79,13 +79,14 @@ class WebhookLease(Struct, frozen=True):
 
 
 class Pusher:
-    """Pushes due webhooks as the delivery role. Any number of pushers can run concurrently."""
+    """Pushes due webhooks as the delivery role, at most `limit` at a time. Several pushers can run concurrently."""
 
-    def __init__(self, database: Database, sender: Sender, targets: Targets, settings: Settings) -> None:
+    def __init__(self, database: Database, sender: Sender, targets: Targets, settings: Settings, limit: int) -> None:
         self._database = database
         self._sender = sender
         self._targets = targets
         self._settings = settings
+        self._limit = limit
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._sent_at_s: dict[int, float] = {}  # by stream, for the requests in flight
         self._reports = Reports()
@@ -112,7 +113,7 @@ class Pusher:
             with logging_errors("webhooks_not_read"):
                 due = await self._database.transact(find_due, tenant=None)
                 slow = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > SLOW_S}
-                for webhook in choose(due, running.values(), slow):
+                for webhook in choose(due, running.values(), slow, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
                     running[task] = webhook
                     task.add_done_callback(running.pop)
@@ -134,7 +135,7 @@ class Pusher:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
         due = await self._database.transact(find_due, tenant=None)
         try:
-            return sum(await asyncio.gather(*map(self._push, choose(due, []))))
+            return sum(await asyncio.gather(*map(self._push, choose(due, [], limit=self._limit))))
         finally:
             self._reports.flush()
 
@@ -193,7 +194,9 @@ class Pusher:
         return result
 
 
-def choose(due: list[DueWebhook], running: Collection[DueWebhook], slow: Collection[int] = ()) -> list[DueWebhook]:
+def choose(
+    due: list[DueWebhook], running: Collection[DueWebhook], slow: Collection[int] = (), limit: int = MAX_IN_FLIGHT
+) -> list[DueWebhook]:
     """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
 
     `slow` has the streams of the slow pushes among `running`.
@@ -204,7 +207,7 @@ def choose(due: list[DueWebhook], running: Collection[DueWebhook], slow: Collect
     failing = Counter(each.tenant for each in running if each.is_failing)
     for share in range(MAX_TENANT_PUSHES):
         for each in due:
-            if each.stream in active or in_flight[each.tenant] >= MAX_IN_FLIGHT - len(active):
+            if each.stream in active or in_flight[each.tenant] >= limit - len(active):
                 continue
             if pushes[each.tenant] > share or pushes.total() >= MAX_PUSHES:
                 continue

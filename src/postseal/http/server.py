@@ -9,7 +9,6 @@ import asyncio
 import math
 import os
 import re
-import resource
 import socket
 import time
 from collections import Counter, OrderedDict
@@ -35,6 +34,7 @@ from postseal.http.nats import NatsConsumer
 from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.http.routing import Route
 from postseal.limits import peer_key
+from postseal.process import SPARE_DESCRIPTORS, file_share
 from postseal.registry.authentication import VerifiedIdentity
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
@@ -44,7 +44,6 @@ from postseal.tasks import watching
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
 MAX_CONSOLE_CONNECTIONS = 64
-SPARE_DESCRIPTORS = 128  # For the database, logs and accepting.
 GRACE_S = 6.0  # For requests in flight at shutdown.
 CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
 ACCEPT_RETRY_S = 1.0
@@ -211,11 +210,7 @@ def files_needed(settings: Settings) -> int:
 
 
 def _max_connections(settings: Settings) -> int:
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY:
-        return MAX_CONNECTIONS
-    available = min(1, (limit - SPARE_DESCRIPTORS) / (files_needed(settings) - SPARE_DESCRIPTORS))
-    return max(1, int(MAX_CONNECTIONS * available))
+    return max(1, int(MAX_CONNECTIONS * file_share(files_needed(settings))))
 
 
 class _Owners:

@@ -14,15 +14,19 @@ from postseal.delivery.push.http import Sender
 from postseal.delivery.push.nats import configured_sender
 from postseal.delivery.relay import Relay
 from postseal.delivery.schedule import RoundRobin, TenantScheduler
-from postseal.delivery.worker import PUSHES_PER_BATCH, BatchReport, Targets, Worker, WorkerConfig
-from postseal.feed.pusher import Pusher
+from postseal.delivery.worker import BatchReport, Targets, Worker, WorkerConfig
+from postseal.feed.pusher import MAX_IN_FLIGHT, Pusher
 from postseal.limits import Rate
+from postseal.process import file_share
 from postseal.registry.signing_keys import SigningKeys
 from postseal.settings import Settings
 from postseal.tasks import in_background
 
 MAX_WORKER_CONNECTIONS = 10
-SPARE_FILES = 256  # for the database, DNS lookups, draining responses and logs
+MIN_PUSH_CONNECTIONS = 16
+PUSHES_PER_BATCH = 512
+"""More than four full claims, so that one tenant, whose share is a quarter, can keep the worker busy."""
+SPARE_FILES = 128  # for DNS lookups and draining responses, or the database and logs
 
 NewScheduler = Callable[[Database], TenantScheduler]
 
@@ -56,26 +60,34 @@ async def composed_worker(
     scheduler: NewScheduler | None = None,
     sender: Sender | None = None,
     signing_keys: SigningKeys | None = None,
+    files: int | None = None,
 ) -> AsyncGenerator[Delivery]:
-    """Build the relay and the worker without starting them. Raises StartupError."""
+    """Build the relay and the worker without starting them. Raises StartupError.
+
+    `files` is the number of descriptors that the whole process needs, if it runs more than the worker.
+    """
     clock = time.monotonic
+    connections = max(
+        MIN_PUSH_CONNECTIONS, int(push_connections(settings) * file_share(files or worker_files(settings)))
+    )
+    webhooks = min(MAX_IN_FLIGHT, connections // 4)
     async with AsyncExitStack() as stack:
         size, prepare = worker_connections(settings), settings.prepared_statements
         database = await stack.enter_async_context(Database(access.of(Part.DELIVERY), prepare=prepare, size=size))
         outbox = replace(outbox_of(settings, database, signing_keys), has_space=access.accepting)
         key = await load_key_at_start(settings, database)
-        sender = sender or await stack.enter_async_context(configured_sender(settings, push_connections(settings)))
+        sender = sender or await stack.enter_async_context(configured_sender(settings, connections))
         targets = Targets(database, key, clock, deployment_key_file(settings))
         worker = Worker(
             database,
             scheduler(database) if scheduler else RoundRobin(database, clock),
             sender,
             targets,
-            worker_config(settings),
+            replace(worker_config(settings), max_pushes=connections - webhooks),
             clock=clock,
         )
         relay = Relay(outbox, database, poll_s=settings.poll_s, on_commit=worker.wake, is_disk_low=access.is_disk_low)
-        yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings))
+        yield Delivery(database, outbox, relay, worker, Pusher(database, sender, targets, settings, webhooks))
 
 
 @asynccontextmanager
@@ -86,12 +98,15 @@ async def running_worker(
     scheduler: NewScheduler | None = None,
     sender: Sender | None = None,
     signing_keys: SigningKeys | None = None,
+    files: int | None = None,
     stop: asyncio.Event | None = None,
 ) -> AsyncGenerator[Delivery]:
     """Run the relay and the worker until the block exits or `stop` is set. In-flight pushes then get `stop_grace_s`."""
     stop = stop or asyncio.Event()
     async with (
-        composed_worker(settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys) as delivery,
+        composed_worker(
+            settings, access, scheduler=scheduler, sender=sender, signing_keys=signing_keys, files=files
+        ) as delivery,
         in_background(
             delivery.relay.run(stop), delivery.pusher.run(stop), _stop_with(stop, delivery.worker), stop=stop
         ),
@@ -132,5 +147,5 @@ def worker_files(settings: Settings) -> int:
 
 
 def push_connections(settings: Settings) -> int:
-    """Return the maximum number of connections to receivers."""
-    return 2 * PUSHES_PER_BATCH * settings.worker_concurrency
+    """Return the maximum number of connections to receivers, if the limit on open files allows them."""
+    return PUSHES_PER_BATCH * settings.worker_concurrency + MAX_IN_FLIGHT

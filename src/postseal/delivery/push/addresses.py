@@ -5,7 +5,6 @@ which defeats DNS rebinding.
 """
 
 import asyncio
-import errno
 import re
 import socket
 import time
@@ -15,6 +14,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 
 from postseal.errors import StartupError
 from postseal.limits import Cache
+from postseal.process import OUT_OF_RESOURCES
 
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
@@ -27,7 +27,6 @@ MAX_THREADS = 64
 MAX_THREADS_PER_TENANT = 8
 SLOW_LOOKUP_S = 2.0
 USE_RECENT_AFTER_S = 0.25
-OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 _SPECIAL = tuple(
     ip_network(block)

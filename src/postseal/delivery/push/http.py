@@ -33,6 +33,7 @@ from postseal.delivery.push.secrets import TOLERANCE_S, Secret, sign
 from postseal.errors import StartupError
 from postseal.limits import Cache, wait_in_line
 from postseal.logs import cause_of
+from postseal.process import OUT_OF_RESOURCES
 from postseal.rules.delivery import AttemptResult, Code
 from postseal.settings import Settings
 from postseal.wire.envelope import ENVELOPE_MEDIA_TYPE
@@ -330,7 +331,7 @@ def classify_error(error: Exception, tenant: str, *, connected: bool, sent: bool
         case OSError() if error.errno in _NO_ROUTE:
             advice = "This machine has no route to the receiver. Check the URL and the network, or set egress_proxy."
             return AttemptResult(failed, ours=not sent, advice=advice)
-        case OSError() if error.errno not in addresses.OUT_OF_RESOURCES:
+        case OSError() if error.errno not in OUT_OF_RESOURCES:
             return AttemptResult(failed)
         case _:  # Out of resources, or a bug. The message may quote a secret, so it is not logged.
             _log.error("push_failed", **cause_of(error))
