@@ -293,6 +293,15 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project:
             await until_async(lambda: bool(healthy.requests))
 
 
+def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
+    """Two hanging receivers stopped all retries of their tenant."""
+    slow = range(1000)
+    failing = [DueWebhook("one", n, is_failing=True) for n in range(100)]
+    assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [2, 1, 0]
+    healthy = DueWebhook("one", 999, is_failing=False)
+    assert choose([*failing, healthy], failing[:32], slow) == [healthy]
+
+
 def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
     slow = range(1000)
     one = [DueWebhook("one", n, is_failing=False) for n in range(100)]

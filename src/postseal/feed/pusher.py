@@ -31,7 +31,7 @@ from postseal.tasks import wait_until_set, watching
 
 MAX_PUSHES: Final = 64
 MAX_TENANT_PUSHES: Final = 4
-"""Concurrent pushes per process, not counting slow ones. Failing webhooks get half of both limits."""
+"""Concurrent pushes per process, not counting slow ones."""
 SLOW_S: Final = 0.25
 """A push is slow once it has waited this long for its receiver."""
 MAX_IN_FLIGHT: Final = 128
@@ -199,24 +199,30 @@ def choose(
 ) -> list[DueWebhook]:
     """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
 
-    `slow` has the streams of the slow pushes among `running`.
+    `slow` has the streams of the slow pushes among `running`. Failing webhooks get half of each limit.
     """
     active = {each.stream: each for each in running}
     in_flight = Counter(each.tenant for each in running)
     pushes = Counter(each.tenant for each in running if each.stream not in slow)
     failing = Counter(each.tenant for each in running if each.is_failing)
+    retries = Counter(each.tenant for each in running if each.is_failing and each.stream not in slow)
     for share in range(MAX_TENANT_PUSHES):
         for each in due:
             if each.stream in active or in_flight[each.tenant] >= limit - len(active):
                 continue
             if pushes[each.tenant] > share or pushes.total() >= MAX_PUSHES:
                 continue
-            if each.is_failing and (2 * failing.total() >= MAX_PUSHES or 2 * failing[each.tenant] >= MAX_TENANT_PUSHES):
+            if each.is_failing and (
+                failing[each.tenant] >= limit // 2 - failing.total()
+                or 2 * retries[each.tenant] >= MAX_TENANT_PUSHES
+                or 2 * retries.total() >= MAX_PUSHES
+            ):
                 continue
             active[each.stream] = each
             in_flight[each.tenant] += 1
             pushes[each.tenant] += 1
             failing[each.tenant] += each.is_failing
+            retries[each.tenant] += each.is_failing
     return list(active.values())[len(running) :]
 
 
