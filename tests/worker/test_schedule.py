@@ -71,6 +71,13 @@ async def test_a_destination_without_room_is_skipped_but_not_forgotten(
     assert await scheduler.next_batch(always) == []
 
 
+async def test_a_quick_destination_does_not_wait_behind_blocked_ones(database: Database, clock: StillClock):
+    scheduler = RoundRobin(database, clock)
+    await scheduler.next_batch(always)
+    scheduler.done(map(due, range(1000)))
+    assert await scheduler.next_batch(lambda each: each.stream == 999, {"acme": {998, 999, 1000}}) == [due(999)]
+
+
 async def test_new_deliveries_are_found_by_idle_and_periodic_scans(
     access: Access, database: Database, clock: StillClock
 ):
@@ -229,10 +236,10 @@ async def test_slow_scans_are_rare_during_a_backlog(
     with_deliveries(access, "acme", "a")
     scheduler = RoundRobin(database, lambda: clock() + 0.1 * len(pages))
     await batches(scheduler, 1)
-    for scans in (1, 2):
+    for scans in (1, 1, 2):
         await scheduler.next_batch(lambda _due: False)
         assert len(pages) == scans
-        clock.now_s += 2 * schedule.MIN_SCAN_GAP_S
+        clock.now_s += 0.6 * schedule.SCAN_EVERY_S
 
 
 def due(stream: int, tenant: str = "acme") -> Due:
@@ -261,7 +268,7 @@ def test_an_idle_destination_gets_one_permit_from_the_reserve():
     concurrency = Concurrency(total=64, per_destination=16, clock=StillClock())
     concurrency.acquire("acme", [1, 2], 32)
     assert not concurrency.has_room(due(1))
-    for stream in range(3, 30):
+    for stream in range(3, 19):
         assert concurrency.has_room(due(stream))
         assert concurrency.acquire("acme", [1, 2, stream], 100) == {stream: 1}
         assert not concurrency.has_room(due(stream))
@@ -274,17 +281,30 @@ def test_a_tenant_gets_no_more_than_it_leaves_free():
     assert taken == [512, 256, 128, 64, 32]
     for n in range(5, 30):
         assert concurrency.acquire(f"tenant-{n}", [n], 1000)
-    assert concurrency.in_flight == 1024 - 1 + 20
+    assert concurrency.in_flight == 1024 + 19
 
 
-def test_tenants_that_all_hang_get_no_more_than_twice_the_permits():
+def test_tenants_that_all_hang_leave_permits_to_quick_destinations():
     concurrency = Concurrency(total=8, per_destination=4, clock=StillClock())
     for n in range(100):
         concurrency.acquire(f"tenant-{n}", [n], 1)
-    assert concurrency.in_flight == 16
+    assert concurrency.in_flight == 12
     assert not concurrency.has_room(due(100, "tenant-100"))
     concurrency.release("tenant-0", {0: 1})
     assert concurrency.has_room(due(100, "tenant-100"))
+    concurrency.record_duration("tenant-101", 101, 0.1)
+    assert concurrency.acquire("tenant-101", [101], 100) == {101: 3}
+
+
+@pytest.mark.parametrize(("many_s", "one_s"), [(14.0, 0.1), (0.1, 14.0)])
+def test_quick_and_slow_destinations_do_not_starve_each_other(many_s: float, one_s: float):
+    concurrency = Concurrency(total=1024, per_destination=16, clock=StillClock())
+    for stream in range(1100):
+        concurrency.record_duration("acme", stream, many_s)
+        concurrency.acquire("acme", [stream], 100)
+    for tenant in ("acme", "globex"):
+        concurrency.record_duration(tenant, 2000, one_s)
+        assert concurrency.acquire(tenant, [2000], 100) == {2000: 16}
 
 
 def test_a_busy_destination_has_room_once_a_quarter_is_free():
@@ -307,6 +327,8 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
             concurrency.release(tenant, unneeded)
             in_flight += Counter({(tenant, stream): count - unneeded[stream] for stream, count in taken.items()})
             assert max(in_flight.values(), default=0) <= 8
+        elif chance.random() < 0.3:
+            concurrency.record_duration(tenant, chance.randrange(6), chance.choice([0.1, 14.0]))
         elif in_flight:
             tenant, stream = chance.choice(list(in_flight))
             concurrency.release(tenant, {stream: 1})
@@ -314,5 +336,5 @@ def test_random_use_exceeds_no_limit_and_leaks_no_permit(seed: int):
         assert concurrency.in_flight == in_flight.total() <= 128
     for (tenant, stream), count in in_flight.items():
         concurrency.release(tenant, {stream: count})
-    assert concurrency.in_flight == 0
+    assert not any([*concurrency._by_speed.values(), *concurrency._by_tenant.values()])
     assert concurrency.acquire("acme", [1, 2, 3, 4], 32) == {1: 8, 2: 8, 3: 8, 4: 8}

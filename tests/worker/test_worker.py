@@ -51,10 +51,26 @@ async def test_hanging_receivers_do_not_block_a_healthy_receiver(
     for n in range(hanging):
         make_destination(access, f"hanging-{n}", tenant=f"tenant-{n % tenants}", queued=queued)
     sender = blocked()
-    async with make_worker(database, sender, max_batches=1, stop_grace_s=0.0) as one:
+    async with make_worker(database, sender, max_batches=1, max_pushes=512, stop_grace_s=0.0) as one:
         await until_async(lambda: len(sender.begun) >= in_flight)
         make_destination(access, "healthy", tenant=tenant, queued=20)
         await until_async(lambda: one.totals.delivered == 20)
+
+
+async def test_a_quick_receiver_keeps_its_concurrency_beside_hanging_receivers(
+    access: Access, database: Database, monkeypatch: pytest.MonkeyPatch
+):
+    """The hanging receivers took the tenant's share, which left one request at a time."""
+    monkeypatch.setattr(schedule, "QUICK_S", LONG_S)
+    healthy, sender = make_destination(access, "healthy", queued=1), blocked()
+    async with make_worker(database, sender, max_batches=1, max_pushes=512, stop_grace_s=0.0) as one:
+        await until_async(lambda: one.totals.delivered == 1)
+        for n in range(10):
+            make_destination(access, f"hanging-{n}", queued=16)
+        await until_async(lambda: sender.now.total() >= 128)
+        sender.answer = lambda _: asyncio.Future[AttemptResult]()
+        fill(access, healthy, 16)
+        await until_async(lambda: sender.now["healthy"] == 16)
 
 
 async def test_a_tenant_whose_rows_are_locked_leaves_connections_to_the_others(access: Access, database: Database):

@@ -3,8 +3,9 @@
 The scheduler decides which tenant the worker serves next. `Concurrency` decides how many pushes that tenant may start.
 """
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import islice
 from math import inf
@@ -28,6 +29,8 @@ MAX_SCAN_SHARE = 0.05
 """The share of its time that a worker with a backlog spends on additional scans."""
 MAX_WAITING_STREAMS = 20_000
 MAX_FLOWS = 20_000
+QUICK_S = 2.0
+"""A destination is quick if its latest push took less than this time."""
 MIN_FREE_SHARE = 0.25
 """A busy destination waits until this share of its limit is free. Otherwise each claim would return one delivery."""
 
@@ -115,12 +118,15 @@ async def find_due(connection: Connection, *, after: Position, limit: int) -> li
 
 HasRoom = Callable[[Due], bool]
 """Whether the worker could push to a destination now."""
+QuickStreams = Mapping[str, AbstractSet[int]]
+"""The quick destinations by tenant."""
+NONE_QUICK: QuickStreams = {}
 
 
 class TenantScheduler(Protocol):
     """Picks the next tenant for one worker. Calls of `next_batch` do not overlap."""
 
-    async def next_batch(self, has_room: HasRoom) -> Sequence[Due]:
+    async def next_batch(self, has_room: HasRoom, quick: QuickStreams = NONE_QUICK) -> Sequence[Due]:
         """Return one tenant's due destinations that have room, or an empty list. Raises Unavailable."""
         ...
 
@@ -143,19 +149,19 @@ class RoundRobin:
         self._resume_after: dict[str, int] = {}
         """The last stream scanned, for tenants with too many destinations for one pass."""
 
-    async def next_batch(self, has_room: HasRoom) -> Sequence[Due]:
+    async def next_batch(self, has_room: HasRoom, quick: QuickStreams = NONE_QUICK) -> Sequence[Due]:
         """Serve from the last scan. Scan again when its results are used up or old."""
         age_s = self._clock() - self._scanned_s
-        if age_s < SCAN_EVERY_S and (batch := self._pop_batch(has_room)):
+        if age_s < SCAN_EVERY_S and (batch := self._pop_batch(has_room, quick)):
             return batch
-        has_backlog = self._clock() - self._backlog_seen_s < MIN_SCAN_GAP_S
+        has_backlog = self._clock() - self._backlog_seen_s < SCAN_EVERY_S
         if has_backlog and age_s < min(self._scan_took_s / MAX_SCAN_SHARE, SCAN_EVERY_S):
             return []
         if age_s >= MIN_SCAN_GAP_S and self._make_space():
             self._scanned_s = self._clock()
             await self._scan()
             self._scan_took_s = self._clock() - self._scanned_s
-        return self._pop_batch(has_room)
+        return self._pop_batch(has_room, quick)
 
     def done(self, again: Iterable[Due], /) -> None:
         """Put `again` back into the rotation, unless the space is needed for destinations not yet served."""
@@ -168,7 +174,7 @@ class RoundRobin:
             self._add([Due(due.tenant, due.stream, fresh_due, retries_due, seen.fresh_from_ms)])
             self._backlog_seen_s = self._clock()
 
-    def _pop_batch(self, has_room: HasRoom) -> Sequence[Due]:
+    def _pop_batch(self, has_room: HasRoom, quick: QuickStreams) -> Sequence[Due]:
         for _ in range(len(self._waiting)):
             tenant, streams = self._waiting.popitem(last=False)
             ready: list[Due] = []
@@ -178,6 +184,9 @@ class RoundRobin:
                     ready.append(streams.pop(due.stream))
                 else:
                     streams.move_to_end(due.stream)
+            if not ready:  # Quick destinations have their own permits, so they need not wait behind blocked ones.
+                others = islice(streams.keys() & quick.get(tenant, ()), STREAMS_PER_BATCH)
+                ready = [streams.pop(stream) for stream in others if has_room(streams[stream])]
             self._waiting_count -= len(ready)
             if streams:
                 self._waiting[tenant] = streams
@@ -234,46 +243,47 @@ class RoundRobin:
 class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
-    A tenant gets at most as many of the `total` permits as it leaves free, so other tenants always find some. When a
-    tenant has used its share, each of its idle destinations can still get one permit from a reserve of the same size.
-    Receivers that hang therefore do not block the tenant's healthy receivers.
+    A tenant gets at most as many of `total` permits as it leaves free, so other tenants always find some. Quick
+    destinations share one such total, and the other destinations a second, so slow receivers do not delay quick ones.
+    An idle destination may take one permit beyond the share, because only a push can show that it is quick.
     """
 
     def __init__(self, *, total: int, per_destination: int, clock: Callable[[], float]) -> None:
-        self.in_flight = 0
+        self.quick = defaultdict[str, set[int]](set)
         self._total = total
         self._per_destination = per_destination
         self._clock = clock
-        self._by_tenant: Counter[str] = Counter()
+        self._by_speed: Counter[bool] = Counter()
+        self._by_tenant: Counter[tuple[str, bool]] = Counter()
         self._by_destination: Counter[Position] = Counter()
         self._flows: dict[Position, Flow] = {}
+
+    @property
+    def in_flight(self) -> int:
+        """The number of permits in use, which is at most twice `total`."""
+        return self._by_speed.total()
 
     def has_room(self, due: Due) -> bool:
         """Whether enough permits are free to make a claim for the destination worthwhile."""
         destination = due.tenant, due.stream
         if due.resumes and due.resumes > self.get_flow(*destination).resumes:  # Pushes in flight keep the old flow.
             self._flows[destination] = Flow(self._per_destination, self._clock(), due.resumes)
-        limit = self._room(destination, 0)
-        if limit <= 0:
+        if self._available(*destination) <= 0:
             return False
-        if in_flight := self._by_destination[destination]:
-            return self._room(destination, in_flight) >= limit * MIN_FREE_SHARE and self._share(due.tenant) > 0
-        return self._share(due.tenant) > 0 or self._reserve(due.tenant) > 0
+        room = self._room(destination, self._by_destination[destination])
+        return room > 0 and room >= self._room(destination, 0) * MIN_FREE_SHARE
 
     def acquire(self, tenant: str, streams: Sequence[int], limit: int) -> dict[int, int]:
         """Divide up to `limit` permits equally between `streams`. The least busy come first if permits are scarce."""
-        streams = sorted(streams, key=lambda stream: self._by_destination[tenant, stream])
-        available = self._share(tenant)
-        if not available:
-            streams = [stream for stream in streams if not self._by_destination[tenant, stream]]
-            available = min(len(streams), self._reserve(tenant))
-        limit = min(limit, available)
+        streams = sorted(streams, key=lambda stream: self._by_destination[tenant, stream])[:limit]
+        available = {stream: min(limit, self._available(tenant, stream)) for stream in streams}
         permits: dict[int, int] = {}
-        for stream in streams[:limit]:
+        for stream in streams:
             room = self._room((tenant, stream), self._by_destination[tenant, stream])
-            if room > 0:
-                permits[stream] = min(room, max(1, limit // len(streams)))
-                self._count(tenant, stream, permits[stream])
+            count = min(room, self._available(tenant, stream), max(1, available[stream] // len(streams)))
+            if count > 0:
+                permits[stream] = count
+                self._count(tenant, stream, count)
         return permits
 
     def release(self, tenant: str, permits: Mapping[int, int]) -> None:
@@ -281,21 +291,29 @@ class Concurrency:
         for stream, count in permits.items():
             self._count(tenant, stream, -count)
 
+    def record_duration(self, tenant: str, stream: int, seconds: float) -> None:
+        """Record how long a push took. If the destination becomes quick or slow, its permits move with it."""
+        if (seconds < QUICK_S) != (stream in self.quick[tenant]):
+            permits = self._by_destination[tenant, stream]
+            self._count(tenant, stream, -permits)
+            self.quick[tenant] ^= {stream}
+            self._count(tenant, stream, permits)
+
     def get_flow(self, tenant: str, stream: int) -> Flow:
         """Return the destination's flow control, which lowers its limit while the receiver is overloaded or down."""
         flow = self._flows.get((tenant, stream))
         if flow is None:
             if len(self._flows) >= MAX_FLOWS:
-                del self._flows[next(iter(self._flows))]
+                del self._flows[oldest := next(iter(self._flows))]
+                self.record_duration(*oldest, inf)
             flow = self._flows[tenant, stream] = Flow(self._per_destination, self._clock())
         return flow
 
     def _count(self, tenant: str, stream: int, change: int) -> None:
-        self.in_flight += change
-        self._by_tenant[tenant] += change
+        is_quick = stream in self.quick[tenant]
+        self._by_speed[is_quick] += change
+        self._by_tenant[tenant, is_quick] += change
         self._by_destination[tenant, stream] += change
-        if not self._by_tenant[tenant]:
-            del self._by_tenant[tenant]
         if not self._by_destination[tenant, stream]:
             del self._by_destination[tenant, stream]
 
@@ -303,10 +321,16 @@ class Concurrency:
         flow = self._flows.get(destination)
         return self._per_destination - in_flight if flow is None else flow.room(self._clock(), in_flight)
 
-    def _share(self, tenant: str) -> int:
-        # Taking half of the difference makes the tenant's permits equal to the free permits.
-        return max((self._total - self.in_flight - self._by_tenant[tenant]) // 2, 0)
+    def _available(self, tenant: str, stream: int) -> int:
+        is_quick = stream in self.quick[tenant]
+        used, own = self._by_speed[is_quick], self._by_tenant[tenant, is_quick]
+        share = _share(self._total - used, own)
+        if share <= 0 and not self._by_destination[tenant, stream]:
+            share = min(1, _share(self._total * 3 // 2 - used, own))
+        # Both kinds can exceed their totals, through idle destinations and through permits that move.
+        return min(share, _share(2 * self._total - self.in_flight, own + self._by_tenant[tenant, not is_quick]))
 
-    def _reserve(self, tenant: str) -> int:
-        free, used = 2 * self._total - self.in_flight, self._by_tenant[tenant]
-        return max((free - used) // 2, 1 if free > 0 and not used else 0)
+
+def _share(free: int, own: int) -> int:
+    """Return how many more permits make a tenant's `own` permits equal to the `free` permits."""
+    return (free - own + 1) // 2

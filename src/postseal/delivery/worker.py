@@ -209,7 +209,7 @@ class Worker:
 
     async def run_once(self) -> BatchReport | None:
         """Run one batch, or return None if nothing is due. Raises Unavailable and TimeoutError."""
-        dues = await self._scheduler.next_batch(self._has_room)
+        dues = await self._scheduler.next_batch(self._has_room, self._concurrency.quick)
         try:
             return await self._run_batch(dues) if dues else None
         finally:
@@ -241,7 +241,7 @@ class Worker:
             self._woken.clear()
             self._is_waiting_for_room = False
             try:
-                if dues := await self._scheduler.next_batch(self._has_room):
+                if dues := await self._scheduler.next_batch(self._has_room, self._concurrency.quick):
                     return dues
             except Exception as error:  # noqa: BLE001 - the worker must survive any database failure
                 _log.warning("queue_scan_failed", **cause_of(error))
@@ -379,6 +379,7 @@ class Worker:
                 if batch.timeout.expired() and not self._is_stopping:  # Any other cancellation is our fault.
                     push.attempted = AttemptResult(Code.SENDER_FAILED)
                 raise
+            self._concurrency.record_duration(lease.tenant, lease.stream, self._clock() - began_s)
         if pause := flow.record(push.attempted, began_s=began_s, now_s=self._clock()):
             push.pause_s = pause.seconds
             if pause.is_first:
