@@ -5,11 +5,11 @@ import hashlib
 import select
 import tracemalloc
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from served import Site, running_site
-from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, post, post_batch, request
+from wire import ANSWER_S, ENVELOPE, NDJSON, Answer, Client, post, post_batch, request
 
 from fleet import enrol
 from postseal.database.access import Access
@@ -195,6 +195,36 @@ def test_exhausted_budget_gets_503_without_audit_event(site: Site) -> None:
     with holding(site, device.token.reveal()) as answer:
         assert (answer.status, answer.reason, answer.headers["retry-after"]) == (503, "unavailable", "1")
         assert site.audits(answer.document["correlationId"]) == []
+
+
+@pytest.mark.parametrize("stolen", ["stolen-own", "stolen-other"])
+def test_unfinished_bodies_give_way_to_prompt_and_slow_ones(
+    site: Site, monkeypatch: pytest.MonkeyPatch, stolen: str
+) -> None:
+    """A credential without its key kept out the requests of its device, and two kept out the whole tenant."""
+    totals, reserve = list[int](), BodyBudget.reserve
+
+    def note_total(self: BodyBudget, limits: dict[str, int], size_bytes: int) -> bool:
+        is_reserved = reserve(self, limits, size_bytes)
+        totals.append(self.used_bytes.get("all authenticated", 0))
+        return is_reserved
+
+    monkeypatch.setattr(BodyBudget, "reserve", note_total)
+    victim = enrol(site.access, stolen)
+    device = victim if stolen == "stolen-own" else enrol(site.access, "bystander")
+    slow_post = post(device.token.reveal(), body := device.envelope(2))
+    with site.client() as slow, ExitStack() as stack:
+        slow.send(slow_post[: 100 - len(body)])
+        until(lambda: totals[-1:] == [100])
+        thieves = [stack.enter_context(Client(site.port, source="127.0.0.2")) for _ in range(2)]
+        size = (PENDING_BYTES - 100) // 2
+        for count, thief in enumerate(thieves, 1):
+            thief.send(post_batch(victim.token.reveal(), bytes(size), content_length=str(size + 1)))
+            until(lambda count=count: totals[-1] == 100 + count * size)
+        assert site.ask(post(device.token.reveal(), device.envelope(1))).status == 201
+        assert thieves[0].answer().reason == "unavailable"
+        assert slow.ask(body[100:]).status == 201
+        assert thieves[1].ask(b"x").status == 200
 
 
 def test_each_peer_tenant_and_caller_is_limited_to_its_share(site: Site) -> None:

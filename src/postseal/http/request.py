@@ -3,12 +3,13 @@
 import asyncio
 import ipaddress
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 
-from starlette.types import Message, Receive, Scope
+from starlette.types import Receive, Scope
 
 from postseal.errors import Reason, Refused, StartupError, Unavailable
-from postseal.limits import IpAddress, parse_address, peer_key
+from postseal.limits import IpAddress, parse_address, pause_if_busy, peer_key
 from postseal.registry.authentication import VerifiedIdentity, caller_key
 
 UNKNOWN_PEER = "unknown"
@@ -69,15 +70,16 @@ class BodyRefused(Refused):
 
 
 class BodyBudget:
-    """A memory budget for request bodies. Each client gets a share, so unfinished bodies cannot block other clients."""
+    """A memory budget for request bodies. Each client gets a share, in which unfinished bodies give way to others."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._share_bytes = max(limit_bytes // SHARES, MIN_SHARE_BYTES)
         self.used_bytes: dict[str, int] = {}
+        self.unfinished: dict[Request, str] = {}  # With its peer's key. The one that has stalled longest is first.
 
     def limits_of(self, caller: VerifiedIdentity | None, peer: str) -> dict[str, int]:
-        """Return the byte limits that a body counts against, by name. Anonymous clients have a separate total."""
+        """Return the byte limits that a body counts against, widest first. Anonymous clients have their own total."""
         total, share = self._limit_bytes, self._share_bytes
         if caller is None:
             return {"all anonymous": total, f"peer {peer_key(peer)}": share}
@@ -91,6 +93,25 @@ class BodyBudget:
         for name in limits:
             self.used_bytes[name] = self.used_bytes.get(name, 0) + size_bytes
         return True
+
+    def make_room(self, request: "Request", size_bytes: int, body_bytes: int) -> None:
+        """End other unfinished bodies until `size_bytes` of a body of `body_bytes` fit.
+
+        The tenant that uses most goes first, then its caller and that caller's peer, so a thief's bodies end before a
+        slow device's. A caller that uses no more than `body_bytes` is spared, or equal bodies would end each other.
+        """
+        used = Counter(self.used_bytes)
+        rivals = [(each, (*each.limits, peer)) for each, peer in self.unfinished.items() if each is not request]
+        peers = Counter[tuple[str, ...]]()
+        for rival, names in rivals:
+            peers[names] += rival.reserved_bytes
+        ranks = {names: [*(used[name] for name in names[:-1]), size] for names, size in peers.items()}
+        for rival, (*names, _) in sorted(rivals, key=lambda each: ranks[each[1]], reverse=True):
+            full = [name for name, limit in request.limits.items() if self.used_bytes.get(name, 0) + size_bytes > limit]
+            if not full:
+                return
+            if full[-1] in names and used[names[-1]] > body_bytes:
+                rival.give_way()
 
     def release(self, limits: dict[str, int], size_bytes: int) -> None:
         """Return reserved bytes to the budget."""
@@ -116,8 +137,9 @@ class Request:
         self._receive = receive
         self.deadline = deadline
         self._budget = budget
-        self._limits: dict[str, int] = {}
-        self._reserved_bytes = self.declared_bytes = 0
+        self._timeout: asyncio.Timeout | None = None  # Set while the body is arriving.
+        self.limits: dict[str, int] = {}
+        self.reserved_bytes = self.declared_bytes = 0
         self.is_encoded = False
         self.nonce = b""
         authorizations: list[bytes] = []
@@ -159,32 +181,53 @@ class Request:
         if self.media_type != media_type:
             raise BodyRefused(Reason.UNSUPPORTED_MEDIA_TYPE, f"Content-Type must be {media_type}.")
         if self.caller or max_bytes > UNCOUNTED_BYTES:
-            self._limits = self._budget.limits_of(self.caller, self.peer)
-        body, has_more = bytearray(), True
-        while has_more:
-            message = await (self._receive() if self.deadline is None else self._receive_in_time(body))
-            if message["type"] == "http.disconnect":
-                raise asyncio.CancelledError
-            part, has_more = message["body"], message["more_body"]
-            if len(body) + len(part) > max_bytes:
-                raise _too_large(max_bytes, bytes(body + part)[:max_bytes])
-            if not self._budget.reserve(self._limits, len(part)):
-                # Not a BodyRefused, because auditing it would add a commit per request under overload.
-                raise Unavailable("Too many request bodies are in flight. Retry later.")
-            self._reserved_bytes += len(part)
-            body += part
-        return bytes(body)
+            self.limits = self._budget.limits_of(self.caller, self.peer)
+        body = bytearray()
+        if self.deadline is None:
+            return await self._read_into(body, max_bytes)
+        timeout = asyncio.timeout_at(self.deadline)
+        try:
+            async with timeout as self._timeout:
+                return await self._read_into(body, max_bytes)
+        except TimeoutError:
+            if timeout.when() != self.deadline:  # See `give_way`.
+                raise _no_room() from None
+            raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(body)) from None
+        finally:
+            self._timeout = None
+            self._budget.unfinished.pop(self, None)
 
     def release(self) -> None:
         """Return the body's size to the memory budget."""
-        self._budget.release(self._limits, self._reserved_bytes)
+        self._budget.release(self.limits, self.reserved_bytes)
+        self.reserved_bytes = 0
 
-    async def _receive_in_time(self, received: bytearray) -> Message:
-        try:
-            async with asyncio.timeout_at(self.deadline):
-                return await self._receive()
-        except TimeoutError:
-            raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(received)) from None
+    def give_way(self) -> None:
+        """Release an unfinished body, and make `read_body` raise Unavailable unless the rest has just arrived."""
+        self.release()
+        if self._timeout and not self._timeout.expired():
+            self._timeout.reschedule(0)
+
+    async def _read_into(self, body: bytearray, max_bytes: int) -> bytes:
+        budget = self._budget
+        while True:
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                raise asyncio.CancelledError
+            body += message["body"]
+            if len(body) > max_bytes:
+                raise _too_large(max_bytes, bytes(body[:max_bytes]))
+            if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
+                if self.caller:
+                    await pause_if_busy(self.caller.tenant)
+                    budget.make_room(self, len(body) - self.reserved_bytes, max(len(body), self.declared_bytes))
+                if not budget.reserve(self.limits, len(body) - self.reserved_bytes):
+                    raise _no_room()
+            self.reserved_bytes = len(body)
+            if not message["more_body"]:
+                return bytes(body)
+            if self.caller:
+                budget.unfinished[self] = budget.unfinished.pop(self, None) or peer_key(self.peer)
 
 
 def _bearer(authorization: bytes) -> str | None:
@@ -192,6 +235,11 @@ def _bearer(authorization: bytes) -> str | None:
     if scheme.lower() != b"bearer" or not authorization.isascii():
         return None
     return credential.strip(b" ").decode("ascii") or None
+
+
+def _no_room() -> Unavailable:
+    # Not a BodyRefused, because auditing it would add a commit per request under overload.
+    return Unavailable("Too many request bodies are in flight. Retry later.")
 
 
 def _too_large(max_bytes: int, received: bytes = b"") -> BodyRefused:
