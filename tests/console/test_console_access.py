@@ -1,6 +1,7 @@
 """Who gets into the console, and what a session can see and change."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from outgoing import decision, new_destination
 from postseal.console.app import PAGES
 from postseal.console.sessions import end_sessions
 from postseal.console.visit import operations
+from postseal.database.access import Access
 from postseal.database.pool import POOL_SIZE, TENANT_SHARES, UNKNOWN_TENANT
 from postseal.limits import Rate, RateLimiter
 from postseal.registry.operation import Request
@@ -26,6 +28,26 @@ def test_every_page_needs_a_session(site: ConsoleSite, sample: Tenant):
     for cookie in ("", f"__Host-postseal={unused_link}"):
         for page in pages:
             assert Visitor(site.url, cookie).get(page).headers["Location"] == f"/sign-in#{page}"
+
+
+def test_a_strangers_connections_keep_nobody_out(access: Access, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("postseal.http.server.MAX_CONSOLE_CONNECTIONS", 4)
+    monkeypatch.setattr("postseal.http.server.EVICTABLE_S", 600.0)
+    with running_console(access, tmp_path) as site, ExitStack() as stack:
+        host, cookie = site.url.removeprefix("http://"), site.sign_in().cookie
+        kept, *strangers = (stack.enter_context(closing(HTTPConnection(host, timeout=60))) for _ in range(9))
+
+        def show_page() -> int:
+            kept.request("GET", "/-/-/projects", headers={"Cookie": cookie})
+            with kept.getresponse() as response:
+                response.read()
+                return response.status
+
+        assert show_page() == 200
+        for stranger in strangers:
+            stranger.connect()
+        site.sign_in()
+        assert show_page() == 200
 
 
 def test_a_link_works_once(site: ConsoleSite):

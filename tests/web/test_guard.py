@@ -1,5 +1,6 @@
 """Connection limits: malformed, ambiguous and oversized requests, slow clients and unread responses."""
 
+import asyncio
 import threading
 import time
 import zlib
@@ -63,8 +64,9 @@ def test_excess_connection_gets_503_without_reset(site: Site, monkeypatch: pytes
 
     monkeypatch.setattr(responses, "from_refusal", once_sent)
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    keys = get("/v1/keys", site.device.token.reveal())
     with running_site_of(site, 2, monkeypatch) as small, small.client() as first, small.client() as second:
-        assert (first.ask(get("/healthz")).status, second.ask(get("/healthz")).status) == (200, 200)
+        assert (first.ask(keys).status, second.ask(keys).status) == (200, 200)
         with small.client() as third:
             third.send(get("/healthz"))
             sent.set()
@@ -78,13 +80,14 @@ def test_one_peer_cannot_keep_all_connections(site: Site, monkeypatch: pytest.Mo
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
         greedy = [stack.enter_context(Client(small.port, source="127.0.0.2")) for _ in range(4)]
-        assert [client.ask(get("/healthz")).status for client in greedy] == [200] * 4
+        assert [client.ask(get("/v1/keys", site.device.token.reveal())).status for client in greedy] == [200] * 4
         assert small.ask(get("/healthz")).status == 200
         assert greedy[-1].is_closed()
 
 
 def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """New connections replace the tenant's only while it has more than twice as many."""
+    monkeypatch.setattr(server, "SHARES", 2)
     monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
     with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
         greedy = [stack.enter_context(Client(small.port, source=f"127.0.0.{host}")) for host in range(2, 6)]
@@ -92,6 +95,21 @@ def test_one_tenant_cannot_keep_all_connections(site: Site, monkeypatch: pytest.
         assert stack.enter_context(small.client()).ask(get("/healthz")).status == 200
         assert greedy[-1].is_closed()
         assert small.ask(get("/healthz")).status == 503
+
+
+def test_full_process_evicts_the_oldest_anonymous_connection(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stranger's busy connections kept out every other client at the same address."""
+    monkeypatch.setattr(server, "EVICTABLE_S", 600.0)
+    keys = get("/v1/keys", site.device.token.reveal())
+    with running_site_of(site, 4, monkeypatch) as small, ExitStack() as stack:
+        elsewhere = stack.enter_context(Client(small.port, source="127.0.0.2"))
+        known, reused, newest = (stack.enter_context(small.client()) for _ in range(3))
+        assert [client.ask(keys).status for client in (known, reused)] == [200, 200]
+        assert reused.ask(get("/v1/keys")).status == 401  # A proxy uses one connection for several clients.
+        assert newest.ask(keys).status == newest.ask(get("/healthz")).status == 200
+        assert small.ask(keys).status == 200
+        assert reused.is_closed()
+        assert [client.ask(keys).status for client in (elsewhere, known, newest)] == [200] * 3
 
 
 def running_site_of(site: Site, connections: int, monkeypatch: pytest.MonkeyPatch) -> AbstractContextManager[Site]:
@@ -195,6 +213,39 @@ def test_chunk_extensions_count_towards_head_limit(site: Site) -> None:
         require_refused(client, CHUNKED + b"\r\n" + extended * (MAX_HEAD_BYTES // 1000), 431)
 
 
+def test_chunks_that_no_handler_reads_are_not_parsed(site: Site) -> None:
+    """A thousand such requests stopped the event loop for 15 seconds."""
+    raw = get("/healthz", transfer_encoding="chunked") + b"1\r\nx\r\n" * 2000 + b"0\r\n\r\n"
+    assert site.ask(raw).headers.get("connection") == "close"
+
+
+@pytest.mark.parametrize("cost", ["chunks", "reads", "head"])
+def test_request_that_is_costly_to_parse_waits_in_line(site: Site, monkeypatch: pytest.MonkeyPatch, cost: str) -> None:
+    waiting, released = threading.Event(), threading.Event()
+
+    async def wait_in_line(*_names: str) -> None:
+        waiting.set()
+        await asyncio.to_thread(released.wait, ANSWER_S)
+
+    monkeypatch.setattr(server, "wait_in_line", wait_in_line)
+    device = enrol(site.access, f"costly-{cost}")
+    body, token = device.envelope(1), device.token.reveal()
+    raw = post(token, body, x="a" * (8000 if cost == "head" else 1))
+    if cost == "chunks":
+        chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
+        raw = CHUNKED + f"authorization: Bearer {token}\r\n\r\n".encode() + chunks + b"0\r\n\r\n"
+    with site.client() as client, site.client() as other:
+        for byte in raw[: (sent := 50 if cost == "reads" else 0)]:
+            client.send(bytes([byte]))
+            assert other.ask(get("/healthz")).status == 200
+        client.send(raw[sent:] + get("/healthz"))
+        assert waiting.wait(ANSWER_S)
+        assert other.ask(post(token, body)).document["outcome"] == "accepted"
+        released.set()
+        assert client.answer().document["outcome"] == "duplicate"
+        assert client.answer().status == 200
+
+
 def test_pipelined_requests_are_answered_in_order(site: Site) -> None:
     device = enrol(site.access, "pipelined")
     token = device.token.reveal()
@@ -221,7 +272,8 @@ def test_pipelined_input_is_limited(site: Site, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("raw", [get("/"), post(None, get("/")), CHUNKED + b"\r\n4;x=y\r\n\r\n\r\n\r\n0\r\n\r\n"])
-def test_request_boundary_does_not_depend_on_read_size(raw: bytes) -> None:
+def test_request_boundary_does_not_depend_on_read_size(raw: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "STEPS_A_TURN", 1000)
     framing, stream = server._Framing(), raw + get("/next")
     for size in range(1, len(stream) + 1):
         assert sum(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == len(raw)
@@ -277,10 +329,36 @@ def test_unread_response_is_dropped_above_the_limit(site: Site, monkeypatch: pyt
     assert completed == [{200}, {200}]
 
 
+@pytest.mark.parametrize("tenant", [None, "rival"])
+def test_unread_responses_of_others_do_not_end_a_slow_download(
+    site: Site, monkeypatch: pytest.MonkeyPatch, tenant: str | None
+) -> None:
+    added, add = threading.Semaphore(0), server.Guard.add_unread
+
+    def add_unread(self: server.Guard, connection: server.Connection) -> None:
+        add(self, connection)
+        added.release()
+
+    large = bytes(8 << 20)  # More than the kernel buffers.
+    monkeypatch.setattr(server, "MAX_UNREAD", 2)
+    monkeypatch.setattr(server.Guard, "add_unread", add_unread)
+    send = server.Connection._send
+    monkeypatch.setattr(server.Connection, "_send", lambda *args: send(*args[:2], responses.Response(200, (), large)))
+    rival = enrol(site.access, tenant=tenant).token.reveal() if tenant else None
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Client(site.port, buffer_bytes=65536)) for _ in range(3)]
+        for client, credential in zip(clients, (site.device.token.reveal(), rival, rival), strict=True):
+            client.send(get("/v1/keys", credential))
+            assert added.acquire(timeout=ANSWER_S)
+        assert len(clients[0].answer().body) == len(large)
+
+
 def test_idle_connection_is_evicted_for_a_new_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "EVICTABLE_S", 0.0)
     with running_site_of(site, 2, monkeypatch) as small, small.client() as oldest, small.client() as other:
-        assert other.ask(get("/healthz")).status == 200
+        assert [client.ask(get("/v1/keys", site.device.token.reveal())).status for client in (oldest, other)] == [
+            200
+        ] * 2
         assert small.ask(get("/healthz")).status == 200
         assert oldest.is_closed()
         assert other.ask(get("/healthz")).status == 200

@@ -20,6 +20,7 @@ from postseal.console.rendering import redirect, render, static_files
 from postseal.console.sessions import LINK_PREFIX, Grant, Sessions, csrf_token
 from postseal.console.visit import NONE, Page, Visit
 from postseal.correlation import new_correlation_id
+from postseal.database.pool import UNKNOWN_TENANT
 from postseal.errors import Reason, Refusal, Refused, StartupError, Unavailable
 from postseal.http.request import Request
 from postseal.http.responses import LIMITED_DELAY_S, Refusals, Response
@@ -152,6 +153,7 @@ class Console:
             raise Refused(Reason.UNAUTHENTICATED)
         grant = await self._sessions.find(request.peer, cookie)
         request.caller = grant.caller
+        request.set_tenant(grant.tenant or UNKNOWN_TENANT)
         return grant
 
     async def _authorise(self, request: Request) -> Visit:
@@ -189,6 +191,7 @@ class Console:
                 cookie = await self._sessions.start_with_link(request.peer, secret)
             else:
                 request.caller = await self._service.authenticator.identify(request.peer, secret)
+                request.set_tenant(request.caller.tenant)
                 cookie = await self._sessions.start_with_credential(
                     request.caller, secret, write="read_only" not in form, read_payloads="payloads" in form
                 )

@@ -134,6 +134,8 @@ class Request:
         self.route = ""  # The template of a path that has parameters.
         self.caller: VerifiedIdentity | None = None  # Set once the request is authenticated.
         self.on_authenticated: list[Callable[[VerifiedIdentity], None]] = []
+        self.tenant: str | None = None
+        self.on_tenant: Callable[[str], None] | None = None
         self._receive = receive
         self.deadline = deadline
         self._budget = budget
@@ -165,9 +167,16 @@ class Request:
     def set_caller(self, caller: VerifiedIdentity) -> VerifiedIdentity:
         """Record the result of the request's first authentication, and return it."""
         self.caller = caller
+        self.set_tenant(caller.tenant)
         for callback in self.on_authenticated:
             callback(caller)
         return caller
+
+    def set_tenant(self, tenant: str) -> None:
+        """Count the connection as the tenant's, so that anonymous connections are closed before it."""
+        self.tenant = tenant
+        if self.on_tenant:
+            self.on_tenant(tenant)
 
     async def read_body(self, media_type: str, max_bytes: int) -> bytes:
         """Read the whole body, which counts against the caller's memory budget until `release`.

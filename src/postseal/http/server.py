@@ -1,8 +1,9 @@
 """Serves HTTP on uvicorn, with the connection limits that make the service safe without a reverse proxy.
 
 `listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
-ASGI interfaces. It passes on one request at a time, rejects oversized and ambiguous requests, closes connections of
-slow clients, and cancels the handler when the client disconnects. Body sizes are limited in `request.py`.
+ASGI interfaces. It passes on one request at a time, parses costly input in turns, rejects oversized and ambiguous
+requests, closes connections of slow clients, and cancels the handler when the client disconnects. Body sizes are
+limited in `request.py`.
 """
 
 import asyncio
@@ -33,9 +34,8 @@ from postseal.http.app import App
 from postseal.http.nats import NatsConsumer
 from postseal.http.request import UNKNOWN_PEER, InvalidRequest, Request
 from postseal.http.routing import Route
-from postseal.limits import peer_key
+from postseal.limits import peer_key, wait_in_line
 from postseal.process import SPARE_DESCRIPTORS, file_share
-from postseal.registry.authentication import VerifiedIdentity
 from postseal.service.compose import Service
 from postseal.service.worker import worker_files
 from postseal.settings import Settings
@@ -43,7 +43,7 @@ from postseal.tasks import watching
 
 BACKLOG = 100  # With a long backlog, a new client waits seconds behind a flood of connections.
 MAX_CONNECTIONS = 4000
-MAX_CONSOLE_CONNECTIONS = 64
+MAX_CONSOLE_CONNECTIONS = 500  # In a flood, a client must sign in before this many newer connections arrive.
 GRACE_S = 6.0  # For requests in flight at shutdown.
 CANCEL_S = 1.0  # For handlers that are cancelled after the grace period.
 ACCEPT_RETRY_S = 1.0
@@ -51,11 +51,13 @@ ACCEPT_PAUSE_S = 0.002
 
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
-MAX_CHUNKS = 2048  # Each chunk costs event loop time, however small it is.
+MAX_CHUNKS = 2048
+STEPS_A_TURN = 32  # A read, a chunk's size and its data are one step each. Steps cost time, however small they are.
+HEAD_BYTES_A_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
 MAX_PIPELINED_BYTES = 64 * 1024
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
-SHARES = 16  # A full process evicts only from a peer or a tenant that has more than 1/SHARES of the connections.
+SHARES = 16  # A full process evicts only from a peer, a tenant or strangers with more than 1/SHARES of it.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -149,7 +151,9 @@ async def listening(
     Set `is_shared` if other processes accept from the same socket. The console passes its own `routes`.
     Without them, the API also consumes from NATS if `nats_url` is set.
     """
-    max_connections = MAX_CONSOLE_CONNECTIONS if routes else _max_connections(service.settings)
+    max_connections = _max_connections(service.settings)
+    if routes:
+        max_connections = math.ceil(max_connections * MAX_CONSOLE_CONNECTIONS / MAX_CONNECTIONS)
     app = App(service, routes)
     guard = Guard(app, service.settings.receive_deadline_s, max_connections)
     config = uvicorn.Config(
@@ -206,7 +210,8 @@ async def serve(
 
 def files_needed(settings: Settings) -> int:
     """Return the number of file descriptors that one process needs, including its worker."""
-    return MAX_CONNECTIONS + SPARE_DESCRIPTORS + (worker_files(settings) if settings.worker else 0)
+    worker = worker_files(settings) if settings.worker else 0
+    return MAX_CONNECTIONS + MAX_CONSOLE_CONNECTIONS + SPARE_DESCRIPTORS + worker
 
 
 def _max_connections(settings: Settings) -> int:
@@ -214,7 +219,7 @@ def _max_connections(settings: Settings) -> int:
 
 
 class _Owners:
-    """Connections by peer, or by the tenant that last used them."""
+    """Connections by peer or by tenant, oldest first."""
 
     def __init__(self, max_connections: int) -> None:
         self._share = max_connections // SHARES
@@ -233,26 +238,32 @@ class _Owners:
             if not self._connections[owner]:
                 del self._connections[owner]
 
-    def evict_for(self, new: "Connection") -> bool:
-        """Close the newest connection of an owner that has far more than `new`'s. Return whether there was one."""
+    def find_oldest(self) -> "Connection | None":
+        """Return the oldest connection if all together exceed one share. An owner that has many goes first."""
+        if len(self._owners) <= self._share:
+            return None
         most = max(self._connections.values(), key=len)
-        if len(most) <= max(self._share, 2 * len(self._connections[self._owners[new]])):
-            return False
-        newest = next(reversed(most))
-        self.discard(newest)
-        newest.transport.abort()
-        return True
+        return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
+
+    def find_greedy(self, owner: str) -> "Connection | None":
+        """Return the newest connection of an owner that has far more than `owner` would have with one more."""
+        most = max(self._connections.values(), key=len)
+        is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
+        return next(reversed(most)) if is_greedy else None
 
 
 class Guard:
-    """The connections of one process, and the ASGI application that uvicorn calls for them."""
+    """The connections of one process, and the ASGI application that uvicorn calls for them.
+
+    A *stranger* is a connection without a tenant. Strangers are the first to be closed when a limit is reached.
+    """
 
     def __init__(self, app: App, receive_deadline_s: float, max_connections: int) -> None:
         self.app = app
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
-        self.by_peer, self.by_tenant = _Owners(max_connections), _Owners(max_connections)
+        self.by_peer, self.by_tenant, self.strangers = (_Owners(max_connections) for _ in range(3))
         # Both are ordered oldest first.
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
@@ -261,21 +272,34 @@ class Guard:
         """Handle one request."""
         await scope["state"].pop(_CONNECTION).handle(scope, receive, send)
 
-    def evict_idle(self) -> bool:
-        """Close the connection that has gone longest without a complete request. Return whether there was one."""
-        oldest = next(iter(self.idle_since), None)
-        if oldest is None or time.monotonic() - self.idle_since[oldest] < EVICTABLE_S:
-            return False
-        del self.idle_since[oldest]
-        oldest.transport.abort()
-        return True
+    def make_room(self, network: str) -> bool:
+        """Close a connection for a new one from `network`. Return whether one could be closed."""
+        idle, since_s = next(iter(self.idle_since.items()), (None, math.inf))
+        victim = (
+            self.strangers.find_oldest()
+            or (idle if time.monotonic() - since_s >= EVICTABLE_S else None)
+            or self.by_peer.find_greedy(network)
+            or self.by_tenant.find_greedy(UNKNOWN_TENANT)
+        )
+        if victim:
+            self.discard(victim)
+            victim.transport.abort()
+        return victim is not None
+
+    def discard(self, connection: "Connection") -> None:
+        """Stop counting a connection."""
+        for group in (self.connections, self.by_peer, self.by_tenant, self.strangers):
+            group.discard(connection)
+        self.idle_since.pop(connection, None)
 
     def add_unread(self, connection: "Connection") -> None:
-        """Start the write timeout. Above MAX_UNREAD, the peer with most unread responses loses its oldest."""
+        """Start the write timeout. Above MAX_UNREAD, close the oldest of the tenant and peer that have the most."""
         self.unread[connection] = asyncio.get_running_loop().call_later(UNREAD_S, connection.transport.abort)
         if len(self.unread) > MAX_UNREAD:
-            [(peer, _)] = Counter(each.peer for each in self.unread).most_common(1)
-            oldest = next(each for each in self.unread if each.peer == peer)
+            rivals = [each for each in self.unread if each.tenant is None] or self.unread
+            tenants = Counter(each.tenant for each in rivals)
+            peers = Counter((each.tenant, each.network) for each in rivals)
+            oldest = max(rivals, key=lambda each: (tenants[each.tenant], peers[each.tenant, each.network]))
             self.unread.pop(oldest).cancel()
             oldest.transport.abort()
 
@@ -294,7 +318,7 @@ class _Framing:
 
     def reset(self) -> None:
         self.has_head = self.is_complete = self._is_last_part = False
-        self._data_bytes = self._overhead_bytes = self._chunks = 0
+        self._data_bytes = self._overhead_bytes = self._chunks = self._lines = self.steps = 0
         self.error: InvalidRequest | None = None
         self._pending = b""  # An incomplete head or chunk size line.
 
@@ -302,10 +326,11 @@ class _Framing:
         self.is_complete = True
 
     def scan(self, data: bytes) -> int:
-        """Return how many bytes of `data` belong to the current request. Stops at invalid input and sets `error`."""
+        """Return how many bytes of `data` were scanned. Stops at the end of the request or turn, or sets `error`."""
         offset = 0
         try:
-            while offset < len(data) and not self.is_complete:
+            while offset < len(data) and not self.is_complete and self.steps < STEPS_A_TURN:
+                self.steps += 1
                 offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
         except httptools.HttpParserUpgrade:
             self.error = InvalidRequest("Protocol upgrades are not supported.")
@@ -324,11 +349,15 @@ class _Framing:
         return len(part)
 
     def _scan_lines(self, data: bytes, offset: int) -> int:
-        window = self._pending + data[offset : offset + MAX_HEAD_BYTES + 1]
-        text, end, _ = window.partition(b"\r\n" if self.has_head else b"\r\n\r\n")
-        if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or text.count(b"\n") > MAX_HEADERS:
-            raise InvalidRequest("The request headers are too large.", 431)
+        window = self._pending + data[offset : offset + (STEPS_A_TURN - self.steps + 1) * HEAD_BYTES_A_STEP]
+        end = b"\r\n" if self.has_head else b"\r\n\r\n"
+        found = window.find(end, max(0, len(self._pending) - len(end)))  # Earlier input is not searched again.
+        text, end = (window, b"") if found < 0 else (window[:found], end)
         part = window[len(self._pending) : len(text) + len(end)]
+        self.steps += len(part) // HEAD_BYTES_A_STEP
+        self._lines += 0 if self.has_head else part.count(b"\n")
+        if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or self._lines > MAX_HEADERS + 2:
+            raise InvalidRequest("The request headers are too large.", 431)
         self._parser.feed_data(part)
         self._pending = b"" if end else text
         if end and self.has_head:
@@ -373,7 +402,9 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._handler: tuple[asyncio.Task[Any], Request] | None = None
         self._output: list[bytes] | None = None  # Set while a response is being sent.
-        self._is_discarding = self._is_closed = False
+        self._turn: asyncio.Task[None] | None = None  # Set while input waits for its turn.
+        self._is_discarding = self._is_closed = self._is_paused = False
+        self.tenant: str | None = None  # None until a request is authenticated, and after an anonymous request.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept the connection, or respond with 503 if the process is full."""
@@ -381,13 +412,15 @@ class Connection(asyncio.Protocol):
         self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         self.get_extra_info = transport.get_extra_info
         self.peer: str = (transport.get_extra_info("peername") or [UNKNOWN_PEER])[0]
+        self.network = peer_key(self.peer)
         self._http.connection_made(cast("asyncio.Transport", self))
         guard = self._guard
+        excess = len(guard.connections) + 1 - guard.max_connections
+        has_room = excess <= 0 or guard.make_room(self.network)
         guard.connections.add(self)
-        guard.by_peer.assign(self, peer_key(self.peer))
-        guard.by_tenant.assign(self, UNKNOWN_TENANT)
-        excess = len(guard.connections) - guard.max_connections
-        if excess > 0 and not (guard.evict_idle() or guard.by_peer.evict_for(self) or guard.by_tenant.evict_for(self)):
+        guard.by_peer.assign(self, self.network)
+        self._set_tenant(None)
+        if not has_room:
             self._is_discarding = excess <= MAX_EXCESS
             self._reject(Refused(Reason.UNAVAILABLE, "Too many connections. Retry later."))
         else:
@@ -397,10 +430,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature
         """Cancel the handler and release the connection's resources."""
         self._is_closed = True
-        self._guard.connections.discard(self)
-        self._guard.by_peer.discard(self)
-        self._guard.by_tenant.discard(self)
-        self._guard.idle_since.pop(self, None)
+        self._guard.discard(self)
         self._cancel_timer()
         self._detach()
         self.resume_writing()
@@ -413,10 +443,8 @@ class Connection(asyncio.Protocol):
             self._loop.call_later(DISCARD_PAUSE_S, self.resume_reading)
             return
         self._buffer += data
-        if not self._framing.is_complete:
-            self._forward()
-        if len(self._buffer) > MAX_PIPELINED_BYTES:
-            self._buffer, self._is_discarding = b"", True
+        self._framing.steps += 1
+        self._parse()
 
     def pause_writing(self) -> None:
         """Suspend the response until the client reads."""
@@ -428,6 +456,24 @@ class Connection(asyncio.Protocol):
         self._http.resume_writing()
         if timer := self._guard.unread.pop(self, None):
             timer.cancel()
+
+    def _parse(self) -> None:
+        """Parse as much as one turn allows. A request's first turn needs no wait, and is enough for most requests."""
+        if self._buffer and not self._framing.is_complete:
+            self._forward()
+        if self._framing.is_complete and len(self._buffer) > MAX_PIPELINED_BYTES:
+            self._buffer, self._is_discarding = b"", True
+        if self._framing.steps >= STEPS_A_TURN and not (self._turn or self._is_discarding or self.is_closing()):
+            self.transport.pause_reading()
+            self._turn = self._loop.create_task(self._parse_in_turn())
+
+    async def _parse_in_turn(self) -> None:
+        await wait_in_line(f"input of {self.tenant or self.network}", "all input")
+        self._turn, self._framing.steps = None, 0
+        if not self._is_paused:
+            self.resume_reading()
+        if not self.is_closing():
+            self._parse()
 
     def _forward(self) -> None:
         size = self._framing.scan(self._buffer)
@@ -458,10 +504,13 @@ class Connection(asyncio.Protocol):
             return
         app, error = self._guard.app, self._framing.error
         request = Request(scope, receive, app.proxies, app.budget, self._deadline)
-        request.on_authenticated.append(self._on_authenticated)
+        request.on_tenant = self._set_tenant
         self._handler = cast("asyncio.Task[Any]", asyncio.current_task(self._loop)), request
         try:
-            await self._send(send, await (app.respond_invalid(request, error) if error else app.respond(request)))
+            response = await (app.respond_invalid(request, error) if error else app.respond(request))
+            if request.tenant is None:  # A proxy uses one connection for several clients.
+                self._set_tenant(None)
+            await self._send(send, response)
         except asyncio.CancelledError:
             if not self._is_closed:
                 raise
@@ -475,11 +524,17 @@ class Connection(asyncio.Protocol):
             self._framing.reset()
             self._guard.idle_since[self] = time.monotonic()
             if self._buffer:
-                self._forward()
+                self._parse()
 
-    def _on_authenticated(self, caller: VerifiedIdentity) -> None:
-        if not self._is_closed:
-            self._guard.by_tenant.assign(self, caller.tenant)
+    def _set_tenant(self, tenant: str | None) -> None:
+        if self._is_closed:
+            return
+        self.tenant = tenant
+        self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
+        if tenant is None:
+            self._guard.strangers.assign(self, self.network)
+        else:
+            self._guard.strangers.discard(self)
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
@@ -510,6 +565,8 @@ class Connection(asyncio.Protocol):
         http, self._http, self._buffer = self._http, asyncio.Protocol(), b""
         http.connection_lost(None)
         self._framing.reset()
+        if self._turn is not None:
+            self._turn.cancel()
         if self._handler is not None:
             (task, _), self._handler = self._handler, None
             task.cancel()
@@ -556,12 +613,14 @@ class Connection(asyncio.Protocol):
 
     def pause_reading(self) -> None:
         """Stop reading from the socket."""
+        self._is_paused = True
         if not self.transport.is_closing():
             self.transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Continue reading from the socket."""
-        if not self.transport.is_closing():
+        """Continue reading from the socket, unless earlier input still waits for its turn."""
+        self._is_paused = False
+        if (self._is_closed or not self._turn) and not self.transport.is_closing():
             self.transport.resume_reading()
 
 
