@@ -1,4 +1,4 @@
-"""The outbox relay: turns the intents that applications committed into deliveries (protocol section 7, "Outbox").
+"""The outbox relay: turns the intents that applications committed into deliveries (protocol section 7, "Enqueueing").
 
 In each round every tenant gets one transaction, which locks up to 100 intents, enqueues and deletes them. An intent
 that cannot be enqueued is retried with backoff. If a retry cannot help, the intent stays until it is cancelled.

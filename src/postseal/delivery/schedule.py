@@ -1,4 +1,4 @@
-"""Fairness between tenants and destinations (protocol section 7, "Fairness").
+"""Fairness between tenants and destinations.
 
 The scheduler decides which tenant the worker serves next. `Concurrency` decides how many pushes that tenant may start.
 """
