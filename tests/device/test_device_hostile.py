@@ -6,12 +6,12 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
-from hostile import answer, between, listening, problem, read_request, responding
+from hostile import answer, between, forward, listening, problem, read_request, responding
 from plane import Plane, beat, send, set_url
 
 from postseal.device import Device, DeviceError, Event, NotEnrolled, Unreachable
@@ -223,11 +223,20 @@ def test_event_that_was_damaged_in_transit_is_sent_again(plane: Plane, device: D
     assert plane.numbers("sensor") == [1]
 
 
-def test_cached_claim_is_reported(plane: Plane, device: Device):
-    """The device claimed again without a pause, and never got its next command."""
-    lease = {"delivery": str(uuid4()), "project": "apollo", "sequence": 1, "attempt": 2, "token": str(uuid4())}
-    cached = answer("200 OK", json.dumps({"items": [lease | {"envelope": {}, "ordered": True}], "leaseS": 60}).encode())
-    with listening(between(plane.url, lambda request: cached if CLAIM.encode() in request else None)) as port:
+@pytest.mark.parametrize("path", [CLAIM, "/v1/device/keys"])
+def test_cached_response_to_a_post_is_not_believed(plane: Plane, device: Device, path: str):
+    """An empty claim stopped all commands, and a rotation switched to a key that the service did not know."""
+    cache: list[bytes] = []
+
+    def respond(request: bytes) -> bytes | None:
+        if not request.startswith(f"POST {path}".encode()):
+            return None
+        cache.append(cache[0] if cache else forward(plane.url, request))
+        return cache[0]
+
+    call = partial(device.receive, print) if path == CLAIM else device.rotate_key
+    with listening(between(plane.url, respond)) as port:
         set_url(device, f"http://127.0.0.1:{port}")
+        call()
         with pytest.raises(Unreachable, match="caching proxy"):
-            device.receive(print)
+            call()

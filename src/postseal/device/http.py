@@ -289,9 +289,10 @@ class HttpClient:
     ) -> Response:
         self._is_long_poll, connection, target = wait_s > 0, None, urlsplit(url)
         nonce = uuid4().hex
-        if method == "GET":  # Some caches ignore Cache-Control, and a few ignore the query too.
+        # Some caches ignore Cache-Control. A few also ignore the query, or repeat the response to a POST.
+        headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
+        if method == "GET":
             path += f"{'&' if '?' in path else '?'}nonce={nonce}"
-            headers = headers | {"Cache-Control": "no-cache, no-store", "Postseal-Nonce": nonce}
         try:
             connection = self._connect(url)
             with self._deadline(RESPONSE_TIMEOUT_S + wait_s):

@@ -143,7 +143,6 @@ class Receiver:
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
         self._claim_number = 0
-        self._last_tokens: set[str] = set()
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: _Settlements = []
         self._handlers = _RunningHandlers()
@@ -273,11 +272,6 @@ class Receiver:
         except RequestLost:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
-        tokens = {item.token for item in claim.items}
-        if tokens & self._last_tokens:
-            problem = "the response repeats an earlier one"
-            raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
-        self._last_tokens = tokens
         # The service offers these commands again, so a settlement that never gets through does not stay forever.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
