@@ -362,6 +362,20 @@ def test_commands_that_nobody_receives_are_a_condition(
     assert problems(device) == {}
 
 
+def test_a_long_handler_is_not_taken_for_a_missing_receiver(
+    plane: Plane, home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("postseal.device.report.REPORT_INTERVAL_S", 0)
+    plane.deliver("sensor")
+    plane.query("UPDATE queue SET due_at = now() - interval '1 minute' WHERE tenant = %s")
+    with device._home.lock("receiving"):
+        os.utime(home / "receiving", (0, 0))
+        device.sync()
+    assert problems(device) == {}
+    device.sync()
+    assert problems(device) == {"receiver": "not_receiving"}
+
+
 def test_a_rewritten_path_is_a_condition_and_blocks_no_project(plane: Plane, device: Device):
     send(device, 1)
     set_url(device, f"{plane.url}/prefix")  # The service sees the same path if a proxy adds the prefix.

@@ -158,7 +158,6 @@ class Receiver:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
         report = ReceiveReport()
         with self._conditions.watch("receiving", stop):
-            self._refresh_keyset(KEYSET_MAX_AGE_S)
             # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
             with self._home.lock("receiving", stop, waits=handler is not None) as is_locked:
                 if is_locked:
@@ -185,7 +184,6 @@ class Receiver:
             try:
                 with self._conditions.watch("receiving", stop):
                     if not stop.is_set() and any(stream.project not in busy for stream in self._outbox.streams()):
-                        self._refresh_keyset(KEYSET_MAX_AGE_S)
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
                 pause_s, backoff = BUSY_POLL_S, Backoff()
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
@@ -201,6 +199,7 @@ class Receiver:
             if not self._has_room():
                 problem = "too many results of commands wait outside the outbox"
                 raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
+            self._refresh_keyset(KEYSET_MAX_AGE_S)
             claim, received_s = self._claim(0 if report.claimed else wait_s)
             if handler is not None:
                 self._conditions.clear("receiver")
@@ -212,7 +211,6 @@ class Receiver:
             is_stuck = report.deferred - deferred_before == len(claim.items)
             if stop.is_set() or is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
                 return
-            self._refresh_keyset(KEYSET_MAX_AGE_S)
 
     def _store_results(self, *new: Result) -> None:
         with self._handlers.lock:

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from postseal.device.home import Home
+from postseal.device.home import FileLock, Home
 from postseal.device.http import HttpClient, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS
 from postseal.device.outbox import Outbox, Stream
@@ -68,9 +68,17 @@ class Reporter:
         home = self._home
         if not receipt.has_overdue_commands:
             home.conditions.clear("receiver")
-        elif not 0 < home.idle_s("receiving") < report.OVERDUE_S:
+        elif not self._has_receiver():
             advice = "Start the application with a handler, or run `postseal device receive --follow --exec PROGRAM`."
             home.conditions.report("receiver", "not_receiving", "commands wait, and no process receives them", advice)
+
+    def _has_receiver(self) -> bool:
+        """Whether a process has just started to receive, or still holds the lock, as during a long handler."""
+        if not (idle_s := self._home.idle_s("receiving")):
+            return False  # Creating the lock's file would count as activity.
+        with suppress(TimeoutError), FileLock(self._home.root / "receiving").hold(timeout_s=0, poll_s=0):
+            return 0 < idle_s < report.OVERDUE_S
+        return True
 
     def _describe(self, streams: list[Stream]) -> DeviceReport:
         outboxes: list[OutboxReport] = []
