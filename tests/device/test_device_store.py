@@ -373,11 +373,16 @@ def test_a_device_opens_on_a_full_disk(plane: Plane, tmp_path: Path, opened: Ope
             device.sync()
         assert plane.retained("sensor")
         plane.deliver("sensor")
+        assert device.receive(lambda _event: None).handled == 1
+        plane.deliver("sensor")
+        (disk / "home" / "results").rename(disk / "results")
         with pytest.raises(OutboxFull, match="Free some space"):
-            device.receive(lambda _event: pytest.fail("it could not be noted, and would come again"))
+            device.receive(lambda _event: pytest.fail("it could not be recorded, and would run again"))
+        (disk / "results").replace(disk / "home" / "results")
         (disk / "others").unlink()
         assert device.receive(lambda _event: None).handled == 1
         device.sync()
+        assert len(plane.retained("sensor")) == 3
         require_once(plane, device, "sensor", sent)
 
 

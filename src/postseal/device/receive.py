@@ -193,9 +193,14 @@ class Receiver:
         self, handler: Handlers | None, wait_s: int, report: ReceiveReport, stop: threading.Event
     ) -> None:
         """Claim again for as long as a settlement may have freed the next command."""
-        self._store.require_writable()  # Otherwise each event would be handled again and again.
         self._store_results()
         for _ in range(MAX_CLAIMS):
+            try:
+                self._store.require_writable()
+            except (OutboxFull, HomeUnusable):
+                with self._handlers.lock:
+                    if not self._results.is_writable():
+                        raise  # A command that cannot be recorded could run again.
             if not self._has_room():
                 problem = "too many results of commands wait outside the outbox"
                 raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")

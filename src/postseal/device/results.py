@@ -67,19 +67,32 @@ class Results:
         """Whether the file can take another result of any size."""
         return len(msgspec.json.encode(self.waiting())) + 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
+    def is_writable(self) -> bool:
+        """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
+        with suppress(OSError), self._home.results.open("r+b") as file:
+            content = file.read()
+            file.seek(0)
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+            return len(content) >= FILE_BYTES and not self._in_memory
+        return False
+
     def store(self, *new: Result) -> None:
         """Put the waiting and the new results into the outbox if possible. The caller holds the `receiving` lock."""
         waiting, left = self.waiting(), list[Result]()
-        for result in (*waiting, *new):
+        results = [*waiting, *(result for result in new if result not in waiting)]
+        for index, result in enumerate(results):
             try:
                 self._insert(result)
                 self._on_stored()
             except EventInvalid as error:  # The device has left the project.
                 logging.getLogger("postseal.device").warning("the result of a command is dropped: %s", error)
             except DeviceError as error:
-                left.append(result)
+                left = results[index:]
                 text = f"results of commands wait outside the outbox: {error.problem}"
                 self._home.conditions.report("results", error.code, text, error.advice)
+                break
         if left != waiting or self._in_memory or not self._is_allocated():
             self._in_memory = [] if write_waiting(self._home, left) else left
         if not left:
