@@ -218,6 +218,27 @@ def test_result_outlives_its_process_on_a_disk_that_fills_in_the_handler(
     assert commands.result(command, wait_s=0) == value
 
 
+def test_commands_run_once_on_a_full_disk(
+    plane: Plane, commands: Commands, tmp_path: Path, request: pytest.FixtureRequest
+):
+    if in_own_namespace(f"{__file__}::{request.node.name}"):
+        return
+    with mounted(tmp_path / "disk", 2) as disk:
+        plane.enrol(disk / "home", "sensor")
+        sent = [send(commands, number) for number in range(3)]
+        (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free))
+        with Device(disk / "home") as device, pytest.MonkeyPatch.context() as patched:
+            patched.setattr(device._receiver, "_settle", lambda _: None)
+            assert device.receive(echo).handled == 1
+        plane.make_due()
+        with Device(disk / "home") as device:
+            report = device.receive(echo)
+            assert (report.duplicates, report.handled, len(device._results.waiting())) == (1, 2, 3)
+            (disk / "filler").unlink()
+            device.sync()
+    assert [commands.result(command, wait_s=0) for command in sent] == [{"number": n} for n in range(3)]
+
+
 def test_command_with_a_waiting_result_does_not_run_again(
     plane: Plane, home: Path, opened: Opened, commands: Commands, monkeypatch: pytest.MonkeyPatch
 ):
@@ -451,6 +472,37 @@ def test_command_signed_again_after_a_restore_is_answered_but_not_run(
     lose_commands(plane)
     send(commands, 2, idempotency_key="once")
     assert device.receive(echo).handled == 1
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_repeated_command_whose_result_was_pruned_gets_one_result(
+    plane: Plane, device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch, has_arrived: bool
+):
+    """The service lacks the settlement. After a restore, it also lacks the result."""
+    command = send(commands)
+    with monkeypatch.context() as patched:
+        patched.setattr(device._receiver, "_settle", lambda _: None)
+        device._receiver.receive(echo, wait_s=0, stop=threading.Event())  # This does not sync.
+    if has_arrived:
+        device.sync()
+    device._store.write("DELETE FROM events")
+    plane.make_due()
+    assert device.receive(echo).duplicates == 1
+    status = commands.status(command)
+    assert (status.code, status.value) == ((None, {"number": 1}) if has_arrived else ("result_lost", None))
+    assert json.dumps(plane.retained("sensor")).count(command) == 1
+    assert (device.status().streams[0].pending, device.status().conditions) == (0, [])
+
+
+def test_command_signed_again_gets_the_value_of_a_waiting_result(plane: Plane, device: Device, commands: Commands):
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(Store, "growing", full)
+        for _ in range(2):
+            lose_commands(plane)
+            command = send(commands, idempotency_key="once")
+            device.receive(echo)
+    device.sync()
+    assert commands.result(command, wait_s=0) == {"number": 1}
 
 
 def test_device_cannot_put_a_second_result_into_the_feed(plane: Plane, device: Device, commands: Commands):

@@ -452,7 +452,8 @@ class _Writer:
     def _insert(self, project: str, sequence: int, event: Event, *, is_filler: bool = False) -> Sent:
         route = {"tenant": self._tenant, "project": project, "producer": self._device}
         data = {**event.data, "kind": event.kind}
-        event_id = _event_id(event.idempotency_key, route, data)
+        # All results of a command have one id, so the service's `event_conflict` shows that it has the first.
+        event_id = _event_id(event.idempotency_key, route, {} if event.kind == "command-result" else data)
         key = event_id if event.idempotency_key is None else event.idempotency_key
         payload = {
             "protocol": PROTOCOL,

@@ -27,7 +27,7 @@ from postseal.device.commands import Command, Handlers, fingerprint, result_even
 from postseal.device.home import Home
 from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
-from postseal.device.outbox import ANY_KIND, Event, Outbox, decode_payload
+from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
 from postseal.device.results import Result, Results
 from postseal.device.store import Store, retry_repaired
 from postseal.errors import (
@@ -401,17 +401,11 @@ class Receiver:
         except Refused as refused:
             return self._refuse(delivery, refused, report)
         identity, digest = bytes.fromhex(command.event_identity), fingerprint(command)
-        select = "SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?"
-        with self._handlers.lock:
-            waiting = self._results.waiting()
-        rows = [(each.event_identity, each.is_rejected) for each in waiting if each.fingerprint == digest]
-        if rows := rows or retry_repaired(self._store.query)(select, digest):
-            original, is_rejected = rows[0]
-            if original != identity:
-                copy = self._copy_result(command, original, is_rejected=is_rejected)
-                self._store_results(Result(command.sequence, identity, digest, copy))
+        if (earlier := self._find_result(command, digest)) is not None:
+            result = Result(command.sequence, identity, digest, result_event(command, earlier))
+            self._store_results(result)  # A restored service may lack the result. Otherwise the first one stands.
             report.duplicates += 1
-            return "reject" if is_rejected else "delivered"
+            return "reject" if result.is_rejected else "delivered"
         if command.kind == OUTBOX_RETRY:
             handler = self._retry_rejected
         elif handler is None:
@@ -453,14 +447,21 @@ class Receiver:
         text = f"{problem}: attempt {delivery.attempt} of {delivery.delivery} in {delivery.project}"
         self._conditions.report(f"commands of {delivery.project}", code, text, advice)
 
-    def _copy_result(self, command: Command, original: bytes, *, is_rejected: bool) -> Event:
-        """Answer a command that was handled under the event identity `original`."""
-        result = {"status": "rejected" if is_rejected else "succeeded", "code": "result_lost"}
+    def _find_result(self, command: Command, digest: bytes) -> Mapping[str, Any] | None:
+        """Return the result if the command was handled before, even under another event identity."""
+        with self._handlers.lock:
+            waiting = [result.event.data for result in self._results.waiting() if result.fingerprint == digest]
+        if waiting:
+            return waiting[0]
+        query = retry_repaired(self._store.query)
+        if not (rows := query("SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?", digest)):
+            return None
+        original, is_rejected = rows[0]
         select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
-        if rows := retry_repaired(self._store.query)(select, command.project, RESULT_KEY_PREFIX + original.hex()):
-            with suppress(ValueError, KeyError):  # The payload may be damaged.
-                result = decode_payload(rows[0][0])["data"]
-        return result_event(command, result)
+        if rows := query(select, command.project, RESULT_KEY_PREFIX + original.hex()):
+            with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
+                return decode_payload(rows[0][0])["data"]
+        return {"status": "rejected" if is_rejected else "succeeded", "code": "result_lost"}
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}
