@@ -156,8 +156,9 @@ def test_long_poll_adapts_to_a_proxy_timeout(plane: Plane, device: Device, monke
     waits, kept = list[int](), list[Command]()
 
     def intercept(body: bytes) -> bytes | None:
-        waits.append(json.loads(body)["wait"])
-        return b"" if waits[-1] > 1 else None
+        if wait_s := json.loads(body).get("wait", 0):
+            waits.append(wait_s)
+        return b"" if wait_s > 1 else None
 
     with through(device, plane, intercept, CLAIM), device.connected(kept.append):
         until(lambda: 1 in waits)

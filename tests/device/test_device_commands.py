@@ -494,6 +494,20 @@ def test_repeated_command_whose_result_was_pruned_gets_one_result(
     assert (device.status().streams[0].pending, device.status().conditions) == (0, [])
 
 
+@pytest.mark.parametrize("damaged", ['"status"', '{"data"'], ids=["member", "syntax"])
+def test_repeated_command_with_a_damaged_result_is_settled(
+    plane: Plane, device: Device, commands: Commands, damaged: str
+):
+    send(commands)
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(device._receiver, "_settle", lambda _: None)
+        device.receive({})
+    device._store.write("UPDATE events SET payload = CAST(replace(payload, ?, '\"x\"') AS blob)", damaged)
+    plane.make_due()
+    assert device.receive(echo).duplicates == 1
+    assert (plane.states("sensor"), device._results.waiting()) == (["dead"], [])
+
+
 def test_command_signed_again_gets_the_value_of_a_waiting_result(plane: Plane, device: Device, commands: Commands):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Store, "growing", full)

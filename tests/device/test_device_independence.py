@@ -1,5 +1,6 @@
 """Neither a stuck project nor optional work holds up the rest, and the status names every cause."""
 
+import base64
 import resource
 import shutil
 import threading
@@ -9,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hostile import answer, between, listening
+from hostile import answer, between, forward, listening
 from plane import Opened, Plane, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
@@ -65,6 +66,53 @@ def test_a_hanging_handler_holds_up_only_its_project(
             may_return.set()
         until(lambda: plane.states("sensor") == ["delivered"] * 4)
     assert started[3:] == [("apollo", 2)]
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_command_that_a_firewall_refuses_holds_up_only_its_project(
+    plane: Plane, home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch, is_connected: bool
+):
+    monkeypatch.setattr(receive, "BUSY_POLL_S", 0.02)
+    [stuck], handled = plane.deliver("sensor"), list[Command]()
+    plane.deliver("sensor", 2, project="zeus")
+    [[signature]] = plane.query("SELECT signature FROM payloads WHERE tenant = %s AND delivery = %s", stuck.delivery)
+
+    def refuse(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return FORBIDDEN if base64.b64encode(signature) in response else response
+
+    with listening(between(plane.url, refuse)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        if is_connected:
+            with device.connected(handled.append):
+                until(lambda: len(handled) == 2)
+        else:
+            device.receive(handled.append)
+        assert [command.project for command in handled] == ["zeus"] * 2
+        assert plane.query("SELECT attempt FROM settlements WHERE tenant = %s") == [(1,)] * 2
+        assert opened(home).receive(print).claimed == 0
+    [condition] = device.status().conditions
+    assert (condition.code, f"{stuck.delivery} in apollo" in condition.text) == ("command_blocked", True)
+    set_url(device, plane.url)
+    plane.make_due()
+    assert (opened(home).receive(print).handled, device.status().conditions) == (1, [])
+
+
+def test_a_lost_claim_costs_no_attempt(plane: Plane, device: Device):
+    losses = [b""]
+
+    def lose(request: bytes) -> bytes:
+        response = forward(plane.url, request)
+        return losses.pop() if losses and b"/claim" in request else response
+
+    plane.deliver("sensor")
+    with listening(between(plane.url, lose)) as port:
+        set_url(device, f"http://127.0.0.1:{port}")
+        assert device.receive(print).handled == 1
+    assert (plane.query("SELECT attempt FROM settlements WHERE tenant = %s"), device.status().conditions) == (
+        [(1,)],
+        [],
+    )
 
 
 def test_an_outage_lets_no_other_receiver_in_while_a_handler_runs(

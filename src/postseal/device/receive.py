@@ -25,7 +25,7 @@ import msgspec
 from postseal import tracing
 from postseal.device.commands import Command, Handlers, fingerprint, result_event, run_handler
 from postseal.device.home import Home
-from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer
+from postseal.device.http import NEW_CODE, Backoff, HttpClient, Response, start_timer, upkeep_pause_s
 from postseal.device.identity import KEY_PROBLEMS, Renewer, read_identity
 from postseal.device.outbox import ANY_KIND, Outbox, decode_payload
 from postseal.device.results import Result, Results
@@ -76,11 +76,14 @@ class ReceiveReport:
         return self.handled + self.duplicates + self.deferred + self.rejected
 
 
-class _Delivery(msgspec.Struct, frozen=True):
+class _Attempt(msgspec.Struct, frozen=True):
     delivery: UUID
     project: Id
-    sequence: int
     attempt: int
+
+
+class _Delivery(_Attempt, frozen=True):
+    sequence: int
     token: str
     envelope: msgspec.Raw
     ordered: bool = False
@@ -91,6 +94,7 @@ class _Claim(msgspec.Struct, frozen=True, rename="camel"):
     items: list[_Delivery]
     lease_s: float  # Counted from the response, because the clocks may differ.
     disabled: tuple[str, ...] = ()
+    omitted: tuple[_Attempt, ...] = ()
 
 
 class Settlements(msgspec.Struct, frozen=True):
@@ -142,7 +146,8 @@ class Receiver:
         self._keyset_fetched_s = -math.inf
         self._claim_size = FIRST_CLAIM_SIZE  # Adapts to how many deliveries the handler completes within a lease.
         self._max_wait_s = MAX_WAIT_S  # Adapts to proxies that end long polls.
-        self._claim_number = 0
+        self._claim_number, self._claim_token = 0, ""
+        self._skipped_until_s: dict[str, float] = {}  # Projects whose commands did not get through.
         self._keys_replaced = False  # The stored keys did not sign the latest key set, so they may be revoked.
         self._unconfirmed: _Settlements = []
         self._handlers = _RunningHandlers()
@@ -157,17 +162,19 @@ class Receiver:
     ) -> ReceiveReport:
         """Claim and handle commands, unless `stop` is set. Without `handler`, only built-in commands are handled."""
         report = ReceiveReport()
-        with self._conditions.watch("receiving", stop):
-            # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
-            with self._home.lock("receiving", stop, waits=handler is not None) as is_locked:
-                if is_locked:
-                    self._handlers = _RunningHandlers(in_threads)
-                    if self._home.report_crash():
-                        self._claim_size = 1  # A delivery that kills the process must not use up others' attempts.
-                    try:
-                        self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
-                    finally:
-                        self._follow_threads(handler, report, stop)
+        # Lock before claiming: deliveries that wait for another process's handler would use up their attempts.
+        with (
+            self._conditions.watch("receiving", stop),
+            self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
+        ):
+            if is_locked:
+                self._handlers = _RunningHandlers(in_threads)
+                if self._home.report_crash():
+                    self._claim_size = 1  # A delivery that kills the process must not use up others' attempts.
+                try:
+                    self._claim_and_handle(handler, min(wait_s, self._max_wait_s), report, stop)
+                finally:
+                    self._follow_threads(handler, report, stop)
         return report
 
     def _follow_threads(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> None:
@@ -183,7 +190,7 @@ class Receiver:
                 return
             try:
                 with self._conditions.watch("receiving", stop):
-                    if not stop.is_set() and any(stream.project not in busy for stream in self._outbox.streams()):
+                    if any(stream.project not in busy for stream in self._outbox.streams()):
                         self._claim_and_handle(handler, 0, report, stop)  # A long poll would delay the settlements.
                 pause_s, backoff = BUSY_POLL_S, Backoff()
             except Exception as error:  # noqa: BLE001 - it is reported as a condition
@@ -195,6 +202,8 @@ class Receiver:
         """Claim again for as long as a settlement may have freed the next command."""
         self._store_results()
         for _ in range(MAX_CLAIMS):
+            if stop.is_set():
+                return
             try:
                 self._store.require_writable()
             except (OutboxFull, HomeUnusable):
@@ -205,7 +214,13 @@ class Receiver:
                 problem = "too many results of commands wait outside the outbox"
                 raise OutboxFull(problem, "Fix the cause that `postseal device status` shows for them.")
             self._refresh_keyset(KEYSET_MAX_AGE_S)
-            claim, received_s = self._claim(0 if report.claimed else wait_s)
+            try:
+                claim, received_s = self._claim(0 if report.claimed else wait_s)
+            except RequestLost:
+                if stop.is_set() or not self._recover_claim(handler, report, stop):
+                    raise
+                wait_s = 0
+                continue
             if handler is not None:
                 self._conditions.clear("receiver")
             if not claim.items:
@@ -214,7 +229,7 @@ class Receiver:
             deferred_before = report.deferred
             self._handle_claim(claim, received_s, handler, report, stop)
             is_stuck = report.deferred - deferred_before == len(claim.items)
-            if stop.is_set() or is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
+            if is_stuck or self._handlers.has_threads or not any(item.ordered for item in claim.items):
                 return
 
     def _store_results(self, *new: Result) -> None:
@@ -289,8 +304,9 @@ class Receiver:
     def _post_claim(self, wait_s: int) -> Response:
         """Claim numbers must increase. If the local clock was set back, the service reports the highest number."""
         self._claim_number = max(self._claim_number % MAX_INTEGER + 1, time.time_ns() // 1_000_000)
-        document = {"limit": self._claim_size, "number": self._claim_number, "wait": wait_s, "token": str(uuid4())}
-        document |= {"skip": sorted(self._handlers.projects)}
+        self._claim_token = str(uuid4())
+        skipped = {project for project, until_s in self._skipped_until_s.items() if time.monotonic() < until_s}
+        document = self._describe_claim(self._handlers.projects | skipped) | {"wait": wait_s}
         response = self._post("/v1/deliveries/claim", document, wait_s)
         if response.problem and response.reason == Reason.CLAIM_REPEATED:
             if response.problem.highest == MAX_INTEGER:
@@ -299,6 +315,45 @@ class Receiver:
             self._claim_number = document["number"] = response.problem.highest + 1
             response = self._post("/v1/deliveries/claim", document, wait_s)
         return response
+
+    def _describe_claim(self, skip: set[str]) -> dict[str, Any]:
+        return {
+            "limit": self._claim_size,
+            "number": self._claim_number,
+            "token": self._claim_token,
+            "skip": sorted(skip),
+        }
+
+    def _recover_claim(self, handler: Handlers | None, report: ReceiveReport, stop: threading.Event) -> bool:
+        """Fetch and handle the leases of a lost claim by project, because a firewall may refuse a single command.
+
+        Return whether the claim had any leases.
+        """
+
+        def repeat(skip: set[str]) -> tuple[_Claim, float]:
+            response = self._post("/v1/deliveries/claim", self._describe_claim(skip))
+            has_no_leases = response.reason == Reason.CLAIM_REPEATED
+            return _Claim([], 0) if has_no_leases else response.read(_Claim), response.received_s
+
+        projects = {stream.project for stream in self._outbox.streams()}
+        listing, _ = repeat(projects)
+        first = {attempt.project: attempt for attempt in reversed(listing.omitted)}
+        # A project that failed before goes last, because its request may take until the other leases end.
+        for project in sorted(first, key=lambda project: bool(self._conditions.get(f"commands of {project}"))):
+            if stop.is_set():
+                break
+            started_s = time.monotonic()
+            try:
+                claim, received_s = repeat(projects - {project})
+            except RequestLost as error:
+                self._skipped_until_s[project] = time.monotonic() + listing.lease_s + upkeep_pause_s(started_s)
+                problem = f"a command does not get through ({error.problem})"
+                advice = "Look for a firewall or proxy that refuses its size or content, or have the command cancelled."
+                self._report_failure(first[project], "command_blocked", problem, advice)
+            else:
+                if claim.items:
+                    self._handle_claim(claim, received_s, handler, report, stop)
+        return bool(first)
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
         response = self._http.post(path, document, wait_s=wait_s)
@@ -442,7 +497,7 @@ class Receiver:
         report.rejected += 1
         return "invalid"
 
-    def _report_failure(self, delivery: _Delivery, code: str, problem: str, advice: str) -> None:
+    def _report_failure(self, delivery: _Attempt, code: str, problem: str, advice: str) -> None:
         """Each project has its own condition, so that a success in another project does not hide the failure."""
         text = f"{problem}: attempt {delivery.attempt} of {delivery.delivery} in {delivery.project}"
         self._conditions.report(f"commands of {delivery.project}", code, text, advice)
@@ -456,12 +511,12 @@ class Receiver:
         query = retry_repaired(self._store.query)
         if not (rows := query("SELECT event_identity, is_rejected FROM received WHERE fingerprint = ?", digest)):
             return None
-        original, is_rejected = rows[0]
+        original, status = rows[0][0], {"status": "rejected" if rows[0][1] else "succeeded"}
         select = "SELECT payload FROM events WHERE project = ? AND idempotency_key = ?"
         if rows := query(select, command.project, RESULT_KEY_PREFIX + original.hex()):
             with suppress(ValueError, KeyError, TypeError):  # The payload may be damaged.
-                return decode_payload(rows[0][0])["data"]
-        return {"status": "rejected" if is_rejected else "succeeded", "code": "result_lost"}
+                return decode_payload(rows[0][0])["data"] | status
+        return status | {"code": "result_lost"}
 
     def _retry_rejected(self, command: Command) -> dict[str, int]:
         return {"retried": self._outbox.retry_rejected(command.project, command.data.get("number"))}

@@ -449,12 +449,21 @@ class ClaimedDelivery(Struct, frozen=True, rename="camel"):
     traceparent: Annotated[str, Meta(description="The W3C trace context of this attempt.")] | UnsetType = UNSET
 
 
+class OmittedDelivery(Struct, frozen=True):
+    """A lease with the claim's token that a repeated claim leaves out, because of its `skip` or `limit`."""
+
+    delivery: str
+    project: str
+    attempt: int
+
+
 class ClaimedDeliveries(Struct, frozen=True, rename="camel"):
     """The leased deliveries. `items` is empty if none was due."""
 
     items: list[ClaimedDelivery]
     lease_s: Annotated[float, Meta(description="Lease duration in seconds, for devices whose clock is wrong.")]
     disabled: Annotated[list[str], Meta(description="Projects in which the device's destination is disabled.")]
+    omitted: list[OmittedDelivery] | UnsetType = UNSET
 
 
 class Settlement(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -530,7 +539,15 @@ class PullEndpoints:
             if not token or not (found := await self._queue.find_leases(caller, token)):
                 raise
             lease_s = min(remaining_s for _, remaining_s in found)
-            return ClaimedDeliveries([_describe_lease(lease) for lease, _ in found], lease_s, destinations.disabled)
+            leases = [lease for lease, _ in found if lease.project not in claim.skip][: claim.limit]
+            omitted = [
+                OmittedDelivery(str(each.delivery), each.project, each.attempt)
+                for each, _ in found
+                if each not in leases
+            ]
+            return ClaimedDeliveries(
+                list(map(_describe_lease, leases)), lease_s, destinations.disabled, omitted or UNSET
+            )
         leases = await self._queue.claim(caller, limit=claim.limit, wait_s=claim.wait, skip=claim.skip, token=token)
         if leases and claim.wait:
             try:
