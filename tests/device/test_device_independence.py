@@ -152,7 +152,7 @@ def test_hanging_upkeep_delays_neither_events_nor_commands(
     hangs, may_end, handled = threading.Event(), threading.Event(), list[Command]()
 
     def hang(request: bytes) -> None:
-        if f"/v1/device/{path} ".encode() in request:
+        if f"/v1/device/{path}".encode() in request:
             hangs.set()
             may_end.wait(600)
 

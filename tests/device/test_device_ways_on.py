@@ -231,7 +231,7 @@ def test_a_cached_stream_is_not_taken_for_lost_events(plane: Plane, device: Devi
     with proxy(plane, device, respond):
         device.sync()
         device._store.write("DELETE FROM events")
-        device._syncer._reconciled_s.clear()
+        device._syncer._reconciled.clear()
         if ignores_query:
             with pytest.raises(Unreachable, match="caching proxy"):
                 device.sync(retry_for_s=0)
