@@ -187,6 +187,14 @@ def test_hanging_upkeep_delays_only_the_first_sync(plane: Plane, device: Device,
             may_end.set()
 
 
+def test_leaving_does_not_wait_for_the_rotation_of_another_process(device: Device, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(client, "SHUTDOWN_GRACE_S", 0.1)
+    device._store.write("UPDATE device SET rotating = ?", device._keys.generate().keyid)
+    with device._home.lock("renewing"), device.connected():
+        until(lambda: device._upkeep.thread is not None)
+    assert device.status().conditions == []  # The wait for the lock did not time out.
+
+
 def test_the_routine_check_of_an_idle_stream_finds_a_clone(
     home: Path, device: Device, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ):
@@ -206,7 +214,7 @@ def test_a_key_that_an_interrupted_rotation_retired_is_replaced_at_once(
     old, new = device.status().identity.keyid, device.rotate_key()
     device._store.write("UPDATE device SET keyid = ?, rotating = ?", old, new)
     plane.revoke_key(old)
-    monkeypatch.setattr(device._renewer, "renew_if_due", lambda: None)
+    monkeypatch.setattr(device._renewer, "renew_if_due", lambda _stop: None)
     if sends:
         send(device, 1, project="apollo")
         assert device.sync().acknowledged == 1

@@ -156,7 +156,7 @@ class Device:
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.store()
         steps = [
-            self._renewer.renew_if_due,
+            partial(self._renewer.renew_if_due, stop),
             partial(self._syncer.retry_known_kinds, self._upkeep.http, stop),
             partial(self._report, stop),
             partial(self._syncer.check_streams, self._upkeep.http, stop),
@@ -190,7 +190,7 @@ class Device:
         Raises NotEnrolled, HomeUnusable and Unreachable (also while another process keeps receiving).
         """
         stop = threading.Event()
-        renew = partial(self._upkeep.start, [self._renewer.renew_if_due], stop, waits=True)
+        renew = partial(self._upkeep.start, [partial(self._renewer.renew_if_due, stop)], stop, waits=True)
         try:
             report = self._receiver.receive(handler, wait_s=math.ceil(min(max(wait_s, 0), MAX_WAIT_S)), stop=stop)
         except (Unreachable, OutboxFull, HomeUnusable):

@@ -4,6 +4,7 @@ A new key or credential is stored before the service learns of it. If the respon
 """
 
 import base64
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -285,7 +286,7 @@ class Renewer:
         self._home, self._store, self._keys, self._http = home, store, keys, http
         self._retry_at_s = 0.0
 
-    def renew_if_due(self) -> None:
+    def renew_if_due(self, stop: threading.Event) -> None:
         """Renew the credential and finish an interrupted rotation. A failure is reported as a condition, not raised."""
         identity, conditions = read_identity(self._store), self._home.conditions
         for name, is_due in (("credential", identity.is_renewal_due), ("key", identity.rotating)):
@@ -296,7 +297,9 @@ class Renewer:
         for name, renew in (("credential", self._renew_credential), ("key", self._finish_rotation)):
             started_s = time.monotonic()
             try:
-                with self._home.lock("renewing"):
+                with self._home.lock("renewing", stop) as is_locked:
+                    if not is_locked:
+                        return
                     renew(read_identity(self._store))  # Another process may have renewed it meanwhile.
                 conditions.clear(f"renewal of the {name}")
             except DeviceError as error:
@@ -321,21 +324,23 @@ class Renewer:
             self._home.conditions.clear("renewal of the key")
             return key.keyid
 
-    def replace_refused_key(self, reason: str | None) -> bool:
+    def replace_refused_key(self, reason: str | None, stop: threading.Event | None = None) -> bool:
         """Return whether a key that was refused for `reason` works now, or has a successor.
 
         An interrupted rotation may have retired the key, and a restored service may know only an earlier one.
+        The result is also true if `stop` ends the wait for another process, so that the caller blocks no stream.
         """
         if reason in KEY_PROBLEMS and read_identity(self._store).rotating:
-            with self._home.lock("renewing"), suppress(HomeUnusable, NotEnrolled):
-                self._finish_rotation(read_identity(self._store))
+            with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable, NotEnrolled):
+                if is_locked:
+                    self._finish_rotation(read_identity(self._store))
                 return True
         if reason != Reason.KEY_UNKNOWN:
             return False
-        with self._home.lock("renewing"), suppress(HomeUnusable):  # An earlier key may have been deleted.
+        with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable):  # An earlier key may be gone.
             identity = read_identity(self._store)
             key, earlier = self._keys.find(identity.keyid), earlier_keyids(self._store)
-            return any(not self._register(key, self._keys.find(keyid), identity) for keyid in earlier)
+            return not is_locked or any(not self._register(key, self._keys.find(each), identity) for each in earlier)
         return False
 
     def _renew_credential(self, identity: Identity) -> None:
