@@ -1,5 +1,6 @@
 """Batch sizes adapt to the network, and a stuck event blocks no other events."""
 
+import itertools
 import json
 import threading
 import time
@@ -111,7 +112,7 @@ def test_stuck_event_blocks_no_others(plane: Plane, device: Device):
             for number in range(30, 33):
                 send(device, number)
                 until(lambda: plane.cursor("sensor") == (2, number))  # noqa: B023 - it is called at once
-    until(device._syncer.batcher.has_due)
+    until(device._syncer.has_due)
     device.sync()
     assert plane.cursor("sensor") == (32, 32)
     assert device.status().conditions == []
@@ -128,6 +129,22 @@ def test_stuck_event_is_rejected_once_its_gap_blocks_the_stream(plane: Plane, de
     assert (rejected.reason, rejected.data["uptimeMs"]) == ("body_too_large", 1)
     device.outbox.retry(rejected.number)
     assert device.sync().acknowledged == 1
+
+
+@pytest.mark.parametrize("pattern", ["x.", "xxxxxxx.", "x" * 12 + "." * 20], ids=["every second", "most", "bursts"])
+def test_faults_that_do_not_depend_on_the_event_reject_nothing(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, pattern: str
+):
+    """The first event is lost until the window is full. Then a gateway loses uploads, whatever they contain."""
+    monkeypatch.setattr(http, "SHORT_PAUSE_S", 0.002)
+    send(device, 1, idempotency_key=LONG_KEY)
+    device._store.write("UPDATE streams SET next = 2000")  # The next event is beyond the window.
+    send(device, 2)
+    monkeypatch.setattr(device.outbox, "fill_gaps", lambda *_: 0)
+    faults = itertools.chain("xx.", itertools.cycle(pattern))
+    with through(device, plane, lambda _: answer("502 X", PAGE) if next(faults) == "x" else None), device.connected():
+        until(lambda: plane.cursor("sensor") == (1, 1))
+    assert (plane.numbers("sensor"), device.outbox.entries("rejected")) == ([1], [])
 
 
 def test_stuck_project_blocks_no_others(plane: Plane, tmp_path: Path, opened: Opened):
@@ -177,7 +194,7 @@ def test_an_outage_of_all_projects_leads_to_a_pause(plane: Plane, tmp_path: Path
         send(device, 1, project=project)
     set_url(device, "http://127.0.0.1:1")
     with pytest.raises(Unreachable):
-        client._Background(device._wakeup).send(device._sync, device._syncer.batcher)
+        client._Background(device._wakeup).send(device._sync, device._syncer, device.outbox)
 
 
 def test_gateway_json_is_not_treated_as_a_service_refusal(plane: Plane, device: Device):

@@ -15,7 +15,7 @@ import pytest
 from hostile import answer, listening, problem, recording
 from plane import Plane, beat, program, run_program, send, set_url
 
-from postseal.device import Command, Device, Event, ReceiveReport, client, http, sync
+from postseal.device import Command, Device, Event, OutboxFull, ReceiveReport, client, http, sync
 from postseal.device.http import Backoff
 from until import until
 
@@ -179,6 +179,23 @@ def test_error_in_a_round_is_logged_and_the_next_round_runs(
 
     monkeypatch.setattr(device._syncer, "sync", fail_first)
     with device.connected():
+        send(device, 1)
+        arrived(plane, 1)
+
+
+def test_a_new_event_ends_the_pause_after_a_full_disk(plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch):
+    for name in ("ERROR_PAUSE_S", "IDLE_SYNC_S"):
+        monkeypatch.setattr(client, name, 3_600.0)
+    sync, faults = device._syncer.sync, [OutboxFull("the disk is full")]
+
+    def fail_first(**options: object) -> object:
+        if faults:
+            raise faults.pop()
+        return sync(**options)  # pyright: ignore[reportArgumentType]
+
+    monkeypatch.setattr(device._syncer, "sync", fail_first)
+    with device.connected():
+        until(lambda: not faults)
         send(device, 1)
         arrived(plane, 1)
 

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 from hostile import answer, between, forward, listening
-from plane import Opened, Plane, run_program, send, set_url
+from plane import Opened, Plane, beat, run_program, send, set_url
 
 from postseal.delivery.destinations import DestinationChange, change_destination
-from postseal.device import Command, Device, Unreachable, client, receive, sync
+from postseal.device import Command, Device, Event, Unreachable, client, receive, sync
 from postseal.wire.envelope import unwrap
 from until import until
 
@@ -262,6 +262,36 @@ def test_timeouts_do_not_add_up_and_starve_no_project(
             assert len(timeouts) == 3
     assert is_sent
     assert len(timeouts) <= (3 if len(stuck) == 1 else 5)  # An acknowledgement restarts the time.
+
+
+@pytest.mark.parametrize("stuck", [PROJECTS[:3], PROJECTS[:1]], ids=["three projects", "one project"])
+def test_a_project_waits_for_at_most_one_timeout_of_the_stuck_ones(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, stuck: tuple[str, ...]
+):
+    """Regression: each event waited for a timeout. The backlog appears during a request that hangs."""
+    for project in stuck:
+        send(device, *range(1, 21), project=project)
+    timeouts, sent_after = list[bytes](), list[int]()
+    monkeypatch.setattr(sync, "FAST_BATCH_S", 5.0)
+    monkeypatch.setattr(sync, "ROUND_S", 2.0)
+    monkeypatch.setattr("postseal.device.http.FIRST_PAUSE_S", 0.0)  # The clock moves only during timeouts.
+    monkeypatch.setattr(sync, "time", SimpleNamespace(monotonic=lambda: 30.0 * len(timeouts), time_ns=time.time_ns))
+
+    def time_out(request: bytes) -> bytes | None:
+        if "zeus" in projects_in(request):
+            sent_after.append(len(timeouts))
+        elif projects_in(request):
+            timeouts.append(request)
+            if len(timeouts) == len(stuck) + 1:
+                device.send_all([Event("heartbeat", beat(number), project="zeus") for number in range(60)])
+            return b""
+        return None
+
+    with listening(between(plane.url, time_out)) as port, pytest.raises(Unreachable):  # noqa: PT012
+        set_url(device, f"http://127.0.0.1:{port}")
+        device.sync(retry_for_s=150)
+    assert plane.cursor("sensor", "zeus") == (60, 60)
+    assert sent_after == [len(stuck) + 1] * 2
 
 
 def test_the_status_names_every_stuck_project(plane: Plane, device: Device):

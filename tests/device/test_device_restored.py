@@ -1,5 +1,6 @@
 """Restoring a service or device from a backup causes no silent loss and no duplicates."""
 
+import math
 import shutil
 import socket
 from collections.abc import Callable, Iterator
@@ -13,7 +14,7 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, outbox
+from postseal.device import Command, Device, DeviceError, http, outbox, sync
 from postseal.errors import Unreachable
 from postseal.wire.identity import generate_credential
 
@@ -215,18 +216,16 @@ def test_a_trial_sends_nothing_to_production(
 
 def test_sync_returns_to_a_project_whose_pause_ends_during_a_round(device: Device, monkeypatch: pytest.MonkeyPatch):
     """The round skipped the project and then forgot the pause, so `sync()` returned with events pending."""
-    batches = device._syncer.batcher
-    batches.has_delivered = True
-    with pytest.raises(Unreachable):
-        batches.end_round({PROJECT: Unreachable("deferred", 60.0)})
-    pause, end_round = batches._projects[PROJECT], batches.end_round
-    pause.error = Unreachable("deferred")
+    syncer = device._syncer
+    device.sync()
+    pause = syncer._batchers[PROJECT].pause = sync._Pause(Unreachable("deferred"), http.Backoff(), math.inf)
+    end_round = syncer._end_round
 
     def end_pause_and_round(failed: dict[str, Unreachable]) -> None:
         pause.until_s = 0
         end_round(failed)
 
-    monkeypatch.setattr(batches, "end_round", end_pause_and_round)
+    monkeypatch.setattr(syncer, "_end_round", end_pause_and_round)
     send(device, 1)
     assert device.sync().acknowledged == 1
 

@@ -272,9 +272,10 @@ def test_all_events_leave_a_disk_that_cannot_be_written(plane: Plane, tmp_path: 
         with (
             nullcontext() if is_full else read_only(disk),
             Device(disk / "home") as device,
-            pytest.raises(DeviceError, match="disk"),
+            pytest.raises(DeviceError, match=r"received 300 events.*disk") as raised,
         ):
             device.sync()
+        assert "nothing was stored" not in str(raised.value)
         assert plane.cursor("sensor") == (300, 300)
         (disk / "others").unlink(missing_ok=True)
         with Device(disk / "home") as device:

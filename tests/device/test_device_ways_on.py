@@ -5,8 +5,10 @@ import gzip
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -36,17 +38,30 @@ def body(request: bytes) -> bytes:
     return request.partition(b"\r\n\r\n")[2]
 
 
+@pytest.mark.parametrize("shift_s", [0, -86_400], ids=["right clock", "slow clock"])
 @pytest.mark.parametrize(
     ("hours", "is_down", "numbers"), [(2, False, [0, 2]), (0, False, [2]), (2, True, [2])], ids=["old", "new", "outage"]
 )
 def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
-    plane: Plane, device: Device, hours: int, is_down: bool, numbers: list[int]
+    plane: Plane,
+    device: Device,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    hours: int,
+    is_down: bool,
+    numbers: list[int],
+    shift_s: int,
 ):
-    has_failed = False
+    has_failed, now, now_ns = False, time.time, time.time_ns
+    clock = SimpleNamespace(
+        monotonic=time.monotonic, time=lambda: now() + shift_s, time_ns=lambda: now_ns() + shift_s * 10**9
+    )
+    for module in ("sync", "outbox", "identity"):
+        monkeypatch.setattr(f"postseal.device.{module}.time", clock)
 
     def refuses(request: bytes) -> bool:
         lines = body(request).splitlines() if b"/envelopes" in request else []
-        return has_failed or any(b'"uptimeMs":1}' in unwrap(line).payload for line in lines)
+        return (has_failed and bool(lines)) or any(b'"uptimeMs":1}' in unwrap(line).payload for line in lines)
 
     send(device, 1, 2)
     with firewall(plane, device, refuses):
@@ -55,7 +70,8 @@ def test_an_event_that_never_gets_through_holds_back_others_for_an_hour(
         device._store.write("UPDATE events SET ended_ms = ended_ms - ?", hours * 3_600_000)
         has_failed = is_down
         for _ in range(sync.MIN_LOSSES + 1):
-            for pause in (*device._syncer.batcher._events.values(), *device._syncer.batcher._projects.values()):
+            batcher = device._syncer._batchers[PROJECT]
+            for pause in filter(None, (*batcher.paused.values(), batcher.pause)):
                 pause.until_s = 0
             with suppress(Unreachable):
                 device.sync(retry_for_s=0)

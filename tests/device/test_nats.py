@@ -356,7 +356,7 @@ async def test_broker_that_forges_verdicts_loses_no_event(
 ):
     monkeypatch.setattr(device_nats, "REPLY_TIMEOUT_S", 0.5)
     send(device, 1)
-    [event] = device._syncer.batcher.next("apollo")
+    [event] = device.outbox.load([1])
     verdict = json.dumps({"outcome": "accepted", "eventIdentity": unwrap(event.envelope).identity.hex()})
     reply = Reply(200, {"content-type": "application/x-ndjson"}, verdict)
     of_other_batch = Exchange.accept(key, Exchange.start(key.public).batch_key).encrypt_reply(reply)

@@ -26,7 +26,7 @@ from postseal.device.repair import past_repairs, read_snapshot
 from postseal.device.report import Reporter, read_version
 from postseal.device.results import Results
 from postseal.device.store import Store
-from postseal.device.sync import Batcher, Syncer, SyncReport, rejected_condition
+from postseal.device.sync import Syncer, SyncReport, rejected_condition
 from postseal.errors import DeviceError, HomeUnusable, NotEnrolled, OutboxFull, Unreachable
 from postseal.private_files import close_to_group
 
@@ -171,9 +171,7 @@ class Device:
         except DeviceError as error:
             # A small report may get through where the events did not. During an outage, only a renewal is worth trying.
             is_reachable = isinstance(error, OutboxFull | HomeUnusable) or error.code == "request_too_large"
-            self._upkeep.start(
-                steps if is_reachable or self._syncer.batcher.is_partial else steps[:1], stop, waits=waits
-            )
+            self._upkeep.start(steps if is_reachable or self._syncer.is_partial else steps[:1], stop, waits=waits)
             raise
         self._upkeep.start(steps, stop, waits=waits)
         return result
@@ -231,7 +229,7 @@ class Device:
             _join(sender, self._up, background.aborting.set)
             _join(self._upkeep.thread, self._upkeep.http, background.aborting.set)
 
-        sender = background.start(partial(background.send, self._sync, self._syncer.batcher))
+        sender = background.start(partial(background.send, self._sync, self._syncer, self.outbox))
         if handler is not None:
             try:
                 receiver = background.start(partial(background.receive, self._receiver, handler))
@@ -384,16 +382,25 @@ class _Background:
                 has_work = isinstance(error, Unreachable) and not error.retry_after_s  # Try once more at shutdown.
                 self.draining.wait(_pause_after(error, backoff))
 
-    def send(self, sync: Callable[[float, threading.Event], object], batcher: Batcher) -> bool:
+    def send(self, sync: Callable[[float, threading.Event], object], syncer: Syncer, outbox: Outbox) -> bool:
+        newest, is_unwritable = 0, False
+        with suppress(DeviceError):  # The sync reports it.
+            newest = outbox.newest_number()
+
+        def has_work() -> bool:  # A new event shows that the disk is writable again.
+            return outbox.newest_number() != newest if is_unwritable else syncer.has_due()
+
         try:
             sync(0.0, self.aborting)
         except Unreachable:
-            if not batcher.is_partial:
+            if not syncer.is_partial:
                 raise
+        except (OutboxFull, HomeUnusable):
+            is_unwritable = True
         until_s = time.monotonic() + IDLE_SYNC_S
-        while not (self.flushing.is_set() or batcher.has_due() or time.monotonic() > until_s):
+        while not (self.flushing.is_set() or has_work() or time.monotonic() > until_s):
             self._wakeup.acquire(timeout=POLL_S)
-        return not self.flushing.is_set() or batcher.has_due()
+        return not self.flushing.is_set() or has_work()
 
     def receive(self, receiver: Receiver, handler: Handlers) -> bool:
         def handle(command: Command) -> object:

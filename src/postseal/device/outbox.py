@@ -280,13 +280,13 @@ class Outbox:
                 raise Damaged  # The index contradicts the rows or the counter.
         return {number: (size + 2) // 3 * 4 + FRAME_BYTES for number, size in sizes.items()}
 
-    def load(self, numbers: Sequence[int]) -> list[PendingEvent]:
-        """Return the events with these numbers that are still pending."""
-        select = (
-            "SELECT id, project, sequence, keyid, payload, signature FROM events WHERE id = ? AND state = 'pending'"
-        )
+    def load(self, numbers: Sequence[int], *, or_state: State = "pending") -> list[PendingEvent]:
+        """Return the events with these numbers that are still pending, or in `or_state`."""
+        select = """
+            SELECT id, project, sequence, keyid, payload, signature FROM events
+            WHERE id = ? AND state IN ('pending', ?)"""
         with self._store.reading() as database:
-            rows = [row for number in numbers for row in database.execute(select, [number])]
+            rows = [row for number in numbers for row in database.execute(select, [number, or_state])]
             if any(list(map(type, row)) != [int, str, int, str, bytes, bytes] for row in rows):
                 raise Damaged
         return [
@@ -374,13 +374,18 @@ class Outbox:
         select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
         return bool(self._store.query(select, project, newest))
 
-    def holds_back_s(self, event: PendingEvent) -> float:
-        """Seconds since the service acknowledged the next later event. 0 if there is none, or `event` is a filler."""
+    def held_back(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:
+        """Return the smallest later event that was acknowledged before `before_ms` or has this `number`, if any.
+
+        The result is empty for a filler, because nothing can replace it.
+        """
         select = """
-            SELECT ended_ms FROM events WHERE project = ? AND state = 'acknowledged' AND sequence > ?
-                AND NOT (SELECT is_filler FROM events WHERE id = ?) ORDER BY sequence LIMIT 1"""
-        rows = self._store.query(select, event.project, event.sequence, event.number)
-        return time.time() - rows[0][0] / 1_000 if rows and isinstance(rows[0][0], int) else 0.0
+            SELECT id FROM events WHERE id IN (
+                SELECT id FROM events WHERE project = ?1 AND state = 'acknowledged' AND sequence > ?2 AND ended_ms < ?3
+                UNION ALL SELECT id FROM events WHERE id = ?4 AND sequence > ?2
+            ) AND NOT (SELECT is_filler FROM events WHERE id = ?5) ORDER BY length(payload) LIMIT 1"""
+        rows = self._store.query(select, event.project, event.sequence, before_ms, number, event.number)
+        return self.load([row[0] for row in rows], or_state="acknowledged")
 
     def is_full(self) -> bool:
         """Whether any project has reached `max_pending`."""

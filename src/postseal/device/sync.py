@@ -3,7 +3,8 @@
 1. Reconcile each stream with the service, once. If the service was restored, resend the events that it lost. If it is
    ahead of the device, block the stream: the device was cloned or restored. No event leaves before this check, because
    verdicts do not reveal a copy whose sequences fall into a gap, or below the replay floor.
-2. Send batches round-robin across the projects, and apply the verdict for each event.
+2. Send batches round-robin across the projects, and apply the verdict for each event. After a failed request, the
+   projects that have not failed go first for as long as that request took.
 
 A round of these steps ends after ROUND_S, even if events remain. Otherwise a backlog or a steady flow of events would
 hold up the other projects, the renewal and the reports.
@@ -16,7 +17,7 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -43,19 +44,20 @@ from postseal.wire.envelope import unwrap
 
 ROUND_S: Final = 2.0
 BATCH_EVENTS: Final = 100
-PROBE_WINDOW: Final = 1_000  # The service accepts no events much further above a gap.
+PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe.
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
 MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
-MIN_LOSSES: Final = 5  # Fewer losses of the same event may be chance.
+MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
+MAX_CONTROLS: Final = 16  # The most control requests before one such loss.
 SMALLEST_BATCH_BYTES: Final = 512
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 RECONCILE_INTERVAL_S: Final = 600.0
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the other upkeep for its whole timeout.
-MAX_STALLED_PASSES: Final = 3  # Immediate retries that settle nothing.
+MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
 MAX_DETAIL_CHARS: Final = 200
 # The service gives these reasons before it has verified the signature, so a proxy may have damaged the event.
 UNVERIFIED: Final = {Reason.ENVELOPE_MALFORMED, Reason.IDENTITY_OUT_OF_BOUNDS, Reason.SIGNATURE_INVALID}
@@ -148,7 +150,8 @@ class _Verdict(msgspec.Struct, frozen=True, rename="camel"):
 
 class _Step(Enum):
     PROGRESS = auto()
-    SHRINK = auto()  # The request was lost: send a smaller batch.
+    LOST = auto()  # The request was lost: send a smaller batch, or a probe.
+    STUCK = auto()  # A single event was lost, although the requests before it arrived: try it again.
     RETRY = auto()  # Nothing was settled, but the cause of the refusal was fixed.
     DEFER = auto()
     DONE = auto()
@@ -156,7 +159,6 @@ class _Step(Enum):
 
 @dataclass(slots=True)
 class _Pause:
-    project: str
     error: Unreachable
     backoff: Backoff
     until_s: float = 0.0
@@ -185,124 +187,90 @@ def _active(pause: _Pause | None) -> bool:
 
 
 class Batcher:
-    """Chooses the events for the next request.
+    """Chooses the events of one project for the next request.
 
     A batch that is lost in transit is resent in smaller parts. If a single event is lost, the smallest other event is
-    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue. A project
-    that fails while others succeed is paused in the same way.
+    sent as a probe. If the probe arrives, the first event is paused with backoff and the others continue.
     """
 
-    def __init__(self, outbox: Outbox) -> None:
-        self.has_delivered = False  # A batch reached the service in this round.
-        self.is_partial = False  # The last round failed only for paused events or projects.
-        self.skipped: set[str] = set()  # Projects paused at the round's start. They need another round in any case.
-        self.losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
-        self.last_loss: RequestLost | None = None
+    def __init__(self, outbox: Outbox, project: str) -> None:
+        self.project = project
+        self.failure: Unreachable | None = None  # Why the project's last request failed.
+        self.pause: _Pause | None = None  # The project failed while others succeeded.
+        self.paused: dict[int, _Pause] = {}  # By event number.
+        self.suspects: dict[int, _Pause] = {}  # Events that were lost on their own in this round, and are not paused.
+        self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
+        self.beyond_window = 0  # The number of an event in the last batch that the full window kept out.
+        self.is_probing = False
         self._outbox = outbox
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
-        self._projects: dict[str, _Pause] = {}
-        self._events: dict[int, _Pause] = {}
-        self._suspects: dict[int, _Pause] = {}  # Events that were lost on their own since the last success.
+        self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
 
-    def begin_round(self) -> None:
-        """Discard the unconfirmed suspects of the previous round."""
-        self.has_delivered = self.is_partial = False
-        self.skipped = {project for project, pause in self._projects.items() if _active(pause)}
-        self._suspects.clear()
-
-    def has_due(self) -> bool:
+    def has_due(self, stream: Stream) -> bool:
         """Whether any pending event may be sent now."""
-        paused = Counter(pause.project for pause in self._events.values() if _active(pause))
-        streams = [stream for stream in self._outbox.streams() if not _active(self._projects.get(stream.project))]
-        return any(stream.pending > paused[stream.project] and stream.blocked is None for stream in streams)
+        paused = sum(map(_active, list(self.paused.values())))
+        return stream.pending > paused and stream.blocked is None and not _active(self.pause)
 
-    def next(self, project: str, after: int = 0) -> list[PendingEvent]:
+    def next(self, after: int = 0) -> list[PendingEvent]:
         """Return the next batch of events above sequence `after`."""
-        limit = PROBE_WINDOW if self._suspects else BATCH_EVENTS + len(self._events)
-        sizes = self._outbox.pending_sizes(project, limit, after)
-        for number, pause in list(self._events.items()):
-            if pause.project == project and number not in sizes:
-                del self._events[number]  # Another process has sent it.
-        due = [number for number in sizes if number not in self._suspects and not _active(self._events.get(number))]
-        if self._suspects:
-            return self._outbox.load(sorted(due, key=lambda number: (self.losses[number], sizes[number]))[:1])
-        if due and due[0] in self._events:
+        limit = (PROBE_WINDOW if self.is_probing else BATCH_EVENTS) + len(self.paused)
+        sizes = self._outbox.pending_sizes(self.project, limit, after)
+        self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
+        if self.beyond_window and self.paused and not self.is_probing:
+            return self._outbox.load([*self.paused][:1])  # The whole stream waits for it.
+        due = [number for number in sizes if number not in self.suspects and not _active(self.paused.get(number))]
+        if self.is_probing:
+            self.is_probing = bool(due)
+            return self._outbox.load(sorted(due, key=lambda number: (self._losses[number], sizes[number]))[:1])
+        if due and due[0] in self.paused:
             return self._outbox.load(due[:1])  # Retry it alone, so that it cannot make other events fail.
         batch, size_bytes = list[int](), 0
         for number in due[:BATCH_EVENTS]:
             size_bytes += sizes[number] + 1
-            if batch and (size_bytes > self._max_bytes or number in self._events):
+            if batch and (size_bytes > self._max_bytes or number in self.paused):
                 break
             batch.append(number)
         return self._outbox.load(batch)
 
-    def on_delivered(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float) -> None:
+    def on_delivered(self, events: Sequence[PendingEvent], elapsed_s: float) -> None:
         """Grow the batch size, and pause the suspects: the network works for other events."""
-        self.has_delivered = True
         may_grow = elapsed_s < FAST_BATCH_S or self._max_bytes < FIRST_BATCH_BYTES // 2  # Latency slows any batch.
-        if may_grow and size_bytes > self._max_bytes // 2:  # A small batch proves nothing.
+        if may_grow and _size_bytes(events) > self._max_bytes // 2:  # A small batch proves nothing.
             grown_bytes = max(min(self._max_bytes * 2, self._threshold_bytes), self._max_bytes * 9 // 8)
             self._max_bytes = min(grown_bytes, MAX_BATCH_BYTES)
-        for event in events:
-            self._events.pop(event.number, None)
-            del self.losses[event.number]
-        self._pause_suspects()
+        self.failure, self.is_probing = None, False
+        self.forget(events)
+        self.pause_suspects()
 
-    def on_lost(self, events: Sequence[PendingEvent], size_bytes: int, elapsed_s: float, error: RequestLost) -> None:
-        """Shrink the batch size. Raises `error` if the lost request was a probe."""
-        self._threshold_bytes, self._max_bytes = size_bytes // 2, size_bytes // 4
-        if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
-            self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
-        self.last_loss = error
+    def on_lost(self, events: Sequence[PendingEvent], elapsed_s: float, error: RequestLost) -> None:
+        """Shrink the batch size, or suspect a single event. Raises `error` if the lost request was a probe."""
+        self.failure = error
         if len(events) > 1:
+            self._threshold_bytes, self._max_bytes = _size_bytes(events) // 2, _size_bytes(events) // 4
+            if elapsed_s >= FAST_BATCH_S:  # Each further step would cost another timeout.
+                self._max_bytes = min(self._max_bytes, SMALLEST_BATCH_BYTES)
             return
         [event] = events
-        self.losses[event.number] += 1
-        if self._suspects:
-            self._threshold_bytes = MAX_BATCH_BYTES  # The size was not the cause.
+        self._losses[event.number] += 1
+        if self.is_probing:
+            self._threshold_bytes, self.is_probing = MAX_BATCH_BYTES, False  # The size was not the cause.
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
         named = Unreachable(problem, None, error.advice, code=error.code)
-        self._suspects[event.number] = _Pause(event.project, named, Backoff(MAX_EVENT_PAUSE_S))
+        self.suspects[event.number], self.is_probing = _Pause(named, Backoff(MAX_EVENT_PAUSE_S)), True
 
-    def end_round(self, failed: dict[str, Unreachable]) -> None:
-        """Pause the projects that failed while others succeeded. Raises Unreachable if anything failed or is paused."""
-        self._projects = {name: pause for name, pause in self._projects.items() if name in {*failed, *self.skipped}}
-        failed_before = self._projects.keys() | {pause.project for pause in self._events.values()}
-        failed_now = failed.keys() | {pause.project for pause in self._suspects.values()}
-        self.is_partial = self.has_delivered or failed_now <= failed_before
-        if self.is_partial:
-            self._pause_suspects()
-            for project, error in failed.items():
-                pause = self._projects.setdefault(project, _Pause(project, error, Backoff()))
-                pause.error = error
-                pause.restart()
-        if failed or self._suspects or self._projects or self._events:
-            raise self.combine(failed)
+    def forget(self, events: Sequence[PendingEvent]) -> None:
+        """Discard the record of these events' losses."""
+        for event in events:
+            for record in (self.paused, self.evidence, self._losses):
+                record.pop(event.number, None)
 
-    def combine(self, failed: dict[str, Unreachable]) -> Unreachable:
-        """Return one error for all failed and paused projects. Projects with the same problem share its text."""
-        pauses = [*self._suspects.values(), *self._projects.values(), *self._events.values()]
-        errors = {pause.project: pause.error for pause in reversed(pauses)} | failed
-        first, projects = errors[min(errors)], dict[str, list[str]]()
-        if len(self._outbox.streams()) == 1:
-            return first
-        for project in sorted(errors):
-            projects.setdefault(errors[project].problem, []).append(project)
-        problem = "; ".join(f"{', '.join(names)}: {text}" for text, names in projects.items())
-        advice = " ".join(sorted({error.advice for error in errors.values()}))
-        retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
-        return Unreachable(problem, retry_after_s, advice, code=first.code)
-
-    def paused_events(self, project: str) -> list[PendingEvent]:
-        """Return the paused events at the head of a stream."""
-        return self._outbox.load([n for n in self._outbox.pending_sizes(project, BATCH_EVENTS) if n in self._events])
-
-    def _pause_suspects(self) -> None:
-        for number, pause in self._suspects.items():
-            self._events.setdefault(number, pause).restart()
-        self._suspects.clear()
+    def pause_suspects(self) -> None:
+        """Start or extend the pauses of the events that were lost on their own."""
+        for number, pause in self.suspects.items():
+            self.paused.setdefault(number, pause).restart()
+        self.suspects.clear()
 
 
 class Syncer:
@@ -314,8 +282,15 @@ class Syncer:
         self._reconciled_inode = store.inode
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
         self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
-        self._failures = Counter[str]()  # A round may end early, so the next starts with the other projects.
-        self.batcher = Batcher(outbox)
+        self._batchers: dict[str, Batcher] = {}  # By project. The one that has waited longest comes first.
+        self._reserved_until_s = 0.0  # Until then, the projects that have not failed go first.
+        self._has_delivered = False  # A batch reached the service in this round.
+        self.is_partial = False  # The last round failed only for paused events or projects.
+
+    def has_due(self) -> bool:
+        """Whether any pending event may be sent now."""
+        streams = self._outbox.streams()
+        return any(self._batchers.get(s.project, Batcher(self._outbox, s.project)).has_due(s) for s in streams)
 
     def sync(self, *, retry_for_s: float, stop: threading.Event, between_rounds: Callable[[], object]) -> SyncReport:
         """Send the pending events unless `stop` is set. Give up after `retry_for_s` without progress."""
@@ -340,15 +315,17 @@ class Syncer:
     def _sync_locked(
         self, report: SyncReport, unfinished: list[str], patience: _Patience, stop: threading.Event
     ) -> None:
-        self.batcher.is_partial = False  # The sync may fail before its first round.
+        self.is_partial = False  # The sync may fail before its first round.
         try:
             with self._home.conditions.watch("sending", stop), self._home.lock("syncing", stop) as is_locked:
                 if is_locked:
                     self._send_with_retries(report, unfinished, patience, stop)
-        except (OutboxFull, HomeUnusable):
-            with suppress(DeviceError):  # The disk is the problem to report.
-                self._send_unrecorded(stop, patience)
-            raise
+        except (OutboxFull, HomeUnusable) as error:
+            if not (count := self._send_unrecorded(stop, patience)):
+                raise
+            cause = error.problem.removesuffix("; nothing was stored")
+            problem = f"the service received {count} events, but they stay pending here: {cause}"
+            raise type(error)(problem, error.advice, code=error.code) from None
         except Unreachable:
             self._report_streams(report)  # One project's failure must not hide that another is blocked.
             raise
@@ -407,55 +384,104 @@ class Syncer:
         The projects that are still sending after `limit_s` are added to `unfinished`.
         """
         unchecked, patience = self._begin_round(), patience or _Patience(math.inf, 0.0)
-        active, failed, losses, stalled = list(unchecked), dict[str, Unreachable](), dict[str, Unreachable](), 0
-        deadline_s = time.monotonic() + limit_s
+        started, active, stalled = set(unchecked), set(unchecked), Counter[str]()
+        failed, losses, deadline_s = dict[str, Unreachable](), dict[str, Unreachable](), time.monotonic() + limit_s
         deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
-        while active and stalled <= MAX_STALLED_PASSES and not stop.is_set():
-            steps: dict[str, _Step] = {}
-            for project in active:
-                if losses and patience.is_over():
-                    failed = losses | failed
-                    break
-                try:
-                    if project not in unchecked or self._reconcile(unchecked.pop(project), report):
-                        steps[project] = self._send_batch(project, report)
-                except Unreachable as error:
-                    failed[project] = error
-                    if len(failed) > 1 and not (self.batcher.has_delivered or isinstance(error, RequestLost)):
-                        self._failures[project] += 1
-                        raise  # The failure is not specific to one project.
-                if steps.get(project) is _Step.PROGRESS:
-                    patience.progress_s = time.monotonic()
-                    losses.pop(project, None)
-                elif loss := self.batcher.last_loss if steps.get(project) is _Step.SHRINK else failed.get(project):
-                    losses[project] = loss
-                    self._failures[project] += 1
-                    if time.monotonic() >= deadline_s and not stop.is_set():  # The round may take much longer.
-                        loss = self.batcher.combine(losses)
-                        self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
-            active = [project for project, step in steps.items() if step not in (_Step.DEFER, _Step.DONE)]
-            failed |= {project: deferred for project, step in steps.items() if step is _Step.DEFER}
-            stalled = 0 if _Step.PROGRESS in steps.values() else stalled + (_Step.RETRY in steps.values())
-            if _Step.PROGRESS in steps.values() and time.monotonic() >= deadline_s:
+        for project, batcher in self._take_turns(active, stop):
+            try:
+                may_send = project not in unchecked or self._reconcile(unchecked.pop(project), report)
+                step = self._send_batch(batcher, report, stop) if may_send else _Step.DONE
+            except Unreachable as error:
+                failed[project], batcher.failure, step = error, error, _Step.LOST
+                if len(failed) > 1 and not (self._has_delivered or isinstance(error, RequestLost)):
+                    raise  # The failure is not specific to one project.
+            is_late = time.monotonic() >= deadline_s
+            stalled[project] = 0 if step is _Step.PROGRESS else stalled[project] + (step is _Step.RETRY)
+            if step is _Step.DEFER or stalled[project] > MAX_STALLED_PASSES:
+                failed[project] = deferred
+            if step is _Step.DONE or project in failed:
+                active.remove(project)
+            if step in (_Step.PROGRESS, _Step.STUCK):
+                patience.progress_s = time.monotonic()
+            if step in (_Step.PROGRESS, _Step.DONE):
+                batcher.pause = None
+            elif batcher.failure:
+                losses[project] = batcher.failure
+                pending = {each.project for each in self._outbox.streams() if each.pending and not each.blocked}
+                active |= (started & pending) - losses.keys() - failed.keys()  # They may have new events by now.
+                if is_late and not stop.is_set():  # The round may take much longer.
+                    loss = self._combine(losses)
+                    self._home.conditions.report("sending", loss.code, f"sending: {loss.problem}", loss.advice)
+            losses = {name: error for name, error in losses.items() if self._batchers[name].failure}
+            if losses and patience.is_over():
+                failed = losses | failed
+                break
+            if step is _Step.PROGRESS and is_late and all(self._batchers[name].failure for name in unchecked):
                 unfinished += active
-                active = []
-        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
-        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
-        for stream in self._outbox.streams():
-            self._outbox.prune(stream.project, now_ms)
-        self.batcher.end_round(failed if stop.is_set() else failed | dict.fromkeys(active, deferred))
+                break
+        self._end_round(failed)
 
     def _begin_round(self) -> dict[str, Stream]:
-        """Return the streams to send, by project. Those that have failed least come first."""
-        streams = self._outbox.streams()  # This reopens a repaired database.
+        """Return the streams that are not paused, by project."""
+        streams = {stream.project: stream for stream in self._outbox.streams()}  # This reopens a repaired database.
         if self._store.inode != self._reconciled_inode:  # After a repair or a restore, events may be missing.
             self._reconciled_inode = self._store.inode
             self._reconciled.clear()
-        self.batcher.begin_round()
-        streams = [stream for stream in streams if stream.project not in self.batcher.skipped]
+        new = [project for project in streams if project not in self._batchers]
         if self._home.conditions.get("sending"):
-            random.shuffle(streams)  # A new process does not know which projects made the previous one give up.
-        return {each.project: each for each in sorted(streams, key=lambda each: self._failures[each.project])}
+            random.shuffle(new)  # A new process does not know which projects made the previous one give up.
+        known = {project: batcher for project, batcher in self._batchers.items() if project in streams}
+        self._batchers = known | {project: Batcher(self._outbox, project) for project in new}
+        self._has_delivered = self.is_partial = False
+        for batcher in self._batchers.values():
+            batcher.suspects.clear()
+        return {project: stream for project, stream in streams.items() if not _active(self._batchers[project].pause)}
+
+    def _take_turns(self, active: set[str], stop: threading.Event) -> Iterator[tuple[str, Batcher]]:
+        """Yield the project that sends next, until the caller has emptied `active`."""
+        while active and not stop.is_set():
+            started_s = time.monotonic()
+            waiting = [batcher for project, batcher in self._batchers.items() if project in active]
+            chosen = min(waiting, key=lambda each: started_s <= self._reserved_until_s and each.failure is not None)
+            self._batchers[chosen.project] = self._batchers.pop(chosen.project)
+            try:
+                yield chosen.project, chosen
+            finally:
+                if chosen.failure:
+                    lost_s = time.monotonic() - started_s
+                    self._reserved_until_s = max(self._reserved_until_s, time.monotonic() + lost_s)
+
+    def _end_round(self, failed: dict[str, Unreachable]) -> None:
+        """Prune, and pause the projects that failed while others succeeded. Raises if anything failed or is paused."""
+        # Either clock may be wrong, and events that are pruned early would be missing after a restore of the service.
+        now_ms = min(read_identity(self._store).contact_ms or 0, time.time_ns() // 1_000_000)
+        for project in self._batchers:
+            self._outbox.prune(project, now_ms)
+        failed_now = [each for each in self._batchers.values() if each.project in failed or each.suspects]
+        self.is_partial = self._has_delivered or all(each.pause or each.paused for each in failed_now)
+        for batcher in failed_now if self.is_partial else ():
+            batcher.pause_suspects()
+            if error := failed.get(batcher.project):
+                batcher.pause = _Pause(error, batcher.pause.backoff if batcher.pause else Backoff())
+                batcher.pause.restart()
+        if failed or any(each.suspects or each.pause or each.paused for each in self._batchers.values()):
+            raise self._combine(failed)
+
+    def _combine(self, failed: dict[str, Unreachable]) -> Unreachable:
+        """Return one error for all failed and paused projects. Projects with the same problem share its text."""
+        errors = dict(failed)
+        for project, batcher in self._batchers.items():
+            for pause in filter(None, [*batcher.suspects.values(), batcher.pause, *batcher.paused.values()]):
+                errors.setdefault(project, pause.error)
+        first, projects = errors[min(errors)], dict[str, list[str]]()
+        if len(self._batchers) == 1:
+            return first
+        for project in sorted(errors):
+            projects.setdefault(errors[project].problem, []).append(project)
+        problem = "; ".join(f"{', '.join(names)}: {text}" for text, names in projects.items())
+        advice = " ".join(sorted({error.advice for error in errors.values()}))
+        retry_after_s = max(error.retry_after_s or 0 for error in errors.values()) or None
+        return Unreachable(problem, retry_after_s, advice, code=first.code)
 
     @retry_repaired
     def retry_known_kinds(self, http: HttpClient, stop: threading.Event) -> bool:
@@ -526,14 +552,16 @@ class Syncer:
         is_missing = response.reason == Reason.NOT_FOUND and not response.is_path_unknown
         return None if is_missing else response.read(_RemoteStream)
 
-    def _send_batch(self, project: str, report: SyncReport) -> _Step:
-        if not (events := self.batcher.next(project)):
+    def _send_batch(self, batcher: Batcher, report: SyncReport, stop: threading.Event) -> _Step:
+        if not (events := batcher.next()):
             return _Step.DONE
-        if (result := self._post(events)) and any(verdict.reason in UNVERIFIED for verdict in result[0]):
-            result = self._post(events)
-        if not result:
-            return _Step.RETRY if self._is_stuck(events) and self._give_up(events, report) else _Step.SHRINK
+        project, is_tested = batcher.project, len(events) == 1 and self._send_controls(batcher, events[0])
+        if not (result := self._deliver(batcher, events)):
+            is_stuck = is_tested and not stop.is_set() and self._is_missing(events[0])
+            return self._on_stuck(batcher, events[0], report) if is_stuck else _Step.LOST
         verdicts, now_ms = result
+        beyond = [e for e, v in zip(events, verdicts, strict=True) if v.reason == Reason.SEQUENCE_BEYOND_WINDOW]
+        batcher.beyond_window = min(beyond, key=lambda event: len(event.envelope)).number if beyond else 0
         refusals = [verdict.refusal() for verdict in verdicts]
         reasons = [None if refused is None else refused.reason for refused in refusals]
         contiguous, highest = max(each.contiguous_through for each in verdicts), max(each.highest for each in verdicts)
@@ -544,65 +572,103 @@ class Syncer:
         if None in actions and self._outbox.update_cursors(project, contiguous, highest, unblock=True):
             self._reconciled.discard(project)  # The service has lost events. Find out which.
             return _Step.DEFER
-        if Reason.SEQUENCE_BEYOND_WINDOW in reasons and self._give_up(self.batcher.paused_events(project), report):
-            return _Step.RETRY
         if RefusalAction.BLOCK in actions:
             reason = reasons[actions.index(RefusalAction.BLOCK)]
-            if self._renewer.replace_refused_key(reason):
+            if self._renewer.replace_refused_key(reason, stop):
                 return _Step.RETRY
             self._outbox.block(project, reason)
             return _Step.DONE
         if RefusalAction.WAIT in actions:
             self._reconciled.discard(project)  # An earlier event may be missing.
-            return _Step.DEFER
+            return _Step.RETRY if beyond and batcher.paused else _Step.DEFER
         return _Step.PROGRESS if {None, RefusalAction.REJECT, RefusalAction.ARRIVED} & set(actions) else _Step.RETRY
 
-    def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
-        """Return the verdicts and the service's time, or None if a smaller batch should be tried."""
-        body, started_s = b"\n".join(event.envelope for event in events), time.monotonic()
+    def _deliver(self, batcher: Batcher, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int] | None:
+        """Post a batch and tell `batcher` the result. Return None if the request was lost."""
+        started_s = time.monotonic()
         try:
-            response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
-            verdicts = response.read_lines(_Verdict, len(events))
+            result = self._post(events)
+            if any(verdict.reason in UNVERIFIED for verdict in result[0]):
+                result = self._post(events)
         except RequestLost as error:
-            self.batcher.on_lost(events, len(body) + 1, time.monotonic() - started_s, error)
+            batcher.on_lost(events, time.monotonic() - started_s, error)
             return None
+        batcher.on_delivered(events, time.monotonic() - started_s)
+        return result
+
+    def _post(self, events: Sequence[PendingEvent]) -> tuple[list[_Verdict], int]:
+        """Return the verdicts and the service's time."""
+        body = b"\n".join(event.envelope for event in events)
+        response = self._http.send("/v1/envelopes/batch", body, "application/x-ndjson")
+        verdicts = response.read_lines(_Verdict, len(events))
         for event, verdict in zip(events, verdicts, strict=True):
             if verdict.outcome and verdict.event_identity != unwrap(event.envelope).identity.hex():
                 problem = "the response does not match the events that were sent"
                 raise Unreachable(problem, advice="Look for a caching proxy.", code="not_the_service")
-        self.batcher.on_delivered(events, len(body) + 1, time.monotonic() - started_s)
+        self._has_delivered = True
         return verdicts, response.now_ms or 0
 
-    def _send_unrecorded(self, stop: threading.Event, patience: _Patience) -> None:
-        """Send while the outbox is unwritable. The events stay pending, and are later acknowledged as duplicates."""
-        for stream in self._outbox.streams():
-            self.batcher.begin_round()
-            while not (stream.blocked or stop.is_set() or patience.is_over()):
-                if not (events := self.batcher.next(stream.project, self._unrecorded.get(stream.project, 0))):
-                    break
-                if result := self._post(events):
+    def _send_unrecorded(self, stop: threading.Event, patience: _Patience) -> int:
+        """Send while the outbox is unwritable, and return how many events the service acknowledged.
+
+        The events stay pending, and are later acknowledged as duplicates.
+        """
+        count, active = 0, set[str]()
+        with suppress(DeviceError):  # The disk is the problem to report.
+            active = {project for project, stream in self._begin_round().items() if not stream.blocked}
+        for project, batcher in self._take_turns(active, stop):
+            active.remove(project)
+            with suppress(DeviceError):
+                if patience.is_over() or not (events := batcher.next(self._unrecorded.get(project, 0))):
+                    continue
+                if result := self._deliver(batcher, events):
                     verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
+                    count += sum(bool(each.outcome) for each in verdicts)
                     if any(each.retryable for each in verdicts) or (verdicts and not any(v.outcome for v in verdicts)):
-                        break
-                    self._unrecorded[stream.project] = events[-1].sequence
-                    patience.progress_s = time.monotonic()
+                        continue
+                    self._unrecorded[project], patience.progress_s = events[-1].sequence, time.monotonic()
+                active.add(project)
+        return count
 
-    def _is_stuck(self, lost: Sequence[PendingEvent]) -> bool:
-        """Whether a single event has long held back later ones, although the service can be reached."""
-        event, *others = lost
-        if others or self.batcher.losses[event.number] < MIN_LOSSES or self._outbox.holds_back_s(event) < MAX_GAP_S:
+    def _send_controls(self, batcher: Batcher, event: PendingEvent) -> bool:
+        """If `event` has held back another for too long, send that one repeatedly. Return whether it always arrived.
+
+        The number of these control requests is random. So a fault that does not depend on the content, whatever its
+        pattern, spares them all and then hits `event` with a probability of at most 1 / MAX_CONTROLS.
+        """
+        # An acknowledgement is dated by the later of the two clocks.
+        now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
+        if not (control := self._outbox.held_back(event, batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
             return False
-        remote = self._fetch_stream(event.project, self._http)
-        return remote is not None and any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+        try:
+            for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
+                self._post(control)
+        except RequestLost:
+            batcher.evidence -= Counter([event.number])
+            return False
+        batcher.on_delivered([], 0.0)
+        return True
 
-    def _give_up(self, events: Sequence[PendingEvent], report: SyncReport) -> bool:
-        """Give up on events that never reach the service, because their gap now stops all later events."""
-        refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
-        actions = self._outbox.settle([(event, refused) for event in events], 0)
-        for event in events:
-            del self.batcher.losses[event.number]
-        _count(actions, report)
-        return RefusalAction.REJECT in actions
+    def _is_missing(self, event: PendingEvent) -> bool:
+        """Whether the service lacks an event. Otherwise only the response was lost."""
+        if (remote := self._fetch_stream(event.project, self._http)) is None:
+            return False
+        return event.sequence > remote.highest or any(gap.first <= event.sequence <= gap.last for gap in remote.missing)
+
+    def _on_stuck(self, batcher: Batcher, event: PendingEvent, report: SyncReport) -> _Step:
+        """Count the loss, and reject the event after MIN_LOSSES, because its gap stops all later events."""
+        batcher.suspects, batcher.is_probing = {}, False  # The control requests served as the probe.
+        batcher.evidence[event.number] += 1
+        if batcher.evidence[event.number] >= MIN_LOSSES:
+            refused = Refused(Reason.BODY_TOO_LARGE, "a proxy or firewall did not let it through")
+            _count(self._outbox.settle([(event, refused)], 0), report)
+            batcher.forget([event])
+            batcher.beyond_window = 0  # The filler goes next, and moves the window.
+        return _Step.STUCK
+
+
+def _size_bytes(events: Sequence[PendingEvent]) -> int:
+    return sum(len(event.envelope) + 1 for event in events)
 
 
 def _count(actions: list[RefusalAction | None], report: SyncReport) -> None:
