@@ -128,6 +128,7 @@ class _RunningHandlers:
     """The state that a receiver shares with its threads while it holds the `receiving` lock."""
 
     has_threads: bool = False
+    stop: threading.Event | None = None
     projects: set[str] = field(default_factory=set[str])  # Those that have a thread.
     ended: SimpleQueue[tuple[str, _Settlements]] = field(default_factory=SimpleQueue[tuple[str, _Settlements]])
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards `count` and the waiting results.
@@ -168,7 +169,7 @@ class Receiver:
             self._home.lock("receiving", stop, waits=handler is not None) as is_locked,
         ):
             if is_locked:
-                self._handlers = _RunningHandlers(in_threads)
+                self._handlers = _RunningHandlers(in_threads, stop)
                 if self._home.report_crash():
                     self._claim_size = 1  # A delivery that kills the process must not use up others' attempts.
                 try:
@@ -357,7 +358,7 @@ class Receiver:
 
     def _post(self, path: str, document: dict[str, Any], wait_s: float = 0.0) -> Response:
         response = self._http.post(path, document, wait_s=wait_s)
-        if self._renewer.replace_refused_key(response.reason):
+        if self._renewer.replace_refused_key(response.reason, self._handlers.stop):
             response = self._http.post(path, document, wait_s=wait_s)
         if response.reason in KEY_PROBLEMS:
             raise NotEnrolled(KEY_PROBLEMS[response.reason], NEW_CODE, code=response.reason)
