@@ -34,7 +34,7 @@ POLL_S: Final = 1.0  # How often a connected device looks for events from other 
 IDLE_SYNC_S: Final = 60.0
 ERROR_PAUSE_S: Final = 60.0  # After an error that only a person can fix.
 SHUTDOWN_GRACE_S: Final = 3.0
-UPKEEP_WAIT_S: Final = 45.0  # A request can time out within this, so that its failure is reported.
+UPKEEP_WAIT_S: Final = 45.0  # Longer than a request's timeout, so that its failure is reported.
 UNATTENDED_S: Final = 3_600.0
 MAX_SKEW_S: Final = 10
 
@@ -73,7 +73,7 @@ class Device:
         self._store = store = Store(self._home.database)
         self._wakeup = threading.Lock()  # Released to wake the sender. An Event could deadlock in a signal handler.
         # Sending, receiving and upkeep have a connection each, so that none of them delays another.
-        self._up, self._down, side = (HttpClient(StoredSession(store, keys)) for _ in range(3))
+        self._up, self._down, upkeep = (HttpClient(StoredSession(store, keys)) for _ in range(3))
         if nats := nats or os.environ.get("POSTSEAL_DEVICE_NATS"):
             from postseal.device.nats import NatsClient  # noqa: PLC0415 - other devices start faster without asyncio
 
@@ -83,15 +83,15 @@ class Device:
                 store.close()
                 raise
         renewer = partial(Renewer, self._home, store, keys)
-        self._renewer = renewer(side)
+        self._renewer = renewer(upkeep)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
-        self._reporter = Reporter(self._home, store, self.outbox, side)
+        self._reporter = Reporter(self._home, store, self.outbox, upkeep)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, renewer(self._up))
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
         self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer(self._down), self._results)
         # The upkeep fetches built-in commands itself, because many applications never receive.
-        self._built_ins = Receiver(self._home, store, self.outbox, side, self._renewer, self._results)
-        self._upkeep = _Upkeep(side)
+        self._built_ins = Receiver(self._home, store, self.outbox, upkeep, self._renewer, self._results)
+        self._upkeep = _Upkeep(upkeep)
         with _devices_lock:
             _devices.add(self)
 
@@ -134,8 +134,8 @@ class Device:
     def sync(self, *, retry_for_s: float = 30.0) -> SyncReport:
         """Send the pending events. Raises Unreachable after `retry_for_s` seconds without progress, and NotEnrolled.
 
-        If requests time out, no attempt starts later than `retry_for_s` or 65 s, whichever is more, after the last
-        progress. An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
+        If requests time out, attempts continue for `retry_for_s` after the last progress, and for at least 65 s.
+        An attempt times out within 40 s. The call then waits up to 50 s for a due renewal or report.
         """
         stop = threading.Event()
         result = self._sync(retry_for_s, stop, waits=True)
@@ -204,7 +204,7 @@ class Device:
         """Send in the background during the block. With `handler`, also handle commands, one per project at a time.
 
         Leaving the block waits for the handlers, and a few seconds for pending events. Forked children get no threads.
-        Raises DeviceError if the process can start no thread or open no file.
+        Raises DeviceError if the process cannot start a thread or open a file.
         """
         try:
             # Import now what the threads would import later. A child that is forked during an import deadlocks on it.
@@ -331,7 +331,7 @@ class _Upkeep:
         self._wait_s = UPKEEP_WAIT_S
 
     def start(self, steps: Sequence[Callable[[], object]], stop: threading.Event, *, waits: bool = False) -> None:
-        """Run the steps unless earlier ones still run. A caller `waits` if its process may end afterwards."""
+        """Run the steps unless earlier steps still run. Set `waits` if the process may exit after the call."""
         if waits:
             self._wait()
         if not (self.thread and self.thread.is_alive()):
@@ -345,7 +345,7 @@ class _Upkeep:
         if self.thread:
             self.thread.join(self._wait_s)
         if time.monotonic() - started_s > SLOW_UPKEEP_S:
-            self._wait_s = 0.0  # A process that calls again lives long enough, and its events must not wait again.
+            self._wait_s = 0.0  # If the process calls again, it is long-lived, so its events need not wait again.
 
     def _run(self, steps: Sequence[Callable[[], object]], stop: threading.Event) -> None:
         for step in steps:

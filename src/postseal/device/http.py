@@ -193,7 +193,7 @@ def _decompress(response: http.client.HTTPResponse, raw: bytes) -> bytes:
         body = stream.decompress(raw, MAX_RESPONSE_BYTES)
         if stream.eof:
             return body
-    return raw  # It fails to parse, unless the proxy has only mislabelled it.
+    return raw  # The proxy may have mislabelled an uncompressed body.
 
 
 class HttpClient:
@@ -307,7 +307,7 @@ class HttpClient:
                 self._disconnect()
             if response.headers.get("postseal-nonce", nonce) != nonce:
                 advice = "Look for a caching proxy, and turn its cache off for the service."
-                raise RequestLost("the response repeats an earlier one", advice=advice, code="not_the_service")
+                raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
             return self._parse(response.status, response.headers, _decompress(response, raw), received_s)
         except BaseException as error:
             self._disconnect()  # Also after a signal: the next request would read this request's response.

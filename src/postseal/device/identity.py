@@ -325,7 +325,7 @@ class Renewer:
             return key.keyid
 
     def replace_refused_key(self, reason: str | None, stop: threading.Event | None = None) -> bool:
-        """Return whether a key that was refused for `reason` works now, or has a successor.
+        """Register or replace a key that was refused for `reason`. Return whether the caller should retry.
 
         An interrupted rotation may have retired the key, and a restored service may know only an earlier one.
         The result is also true if `stop` ends the wait for another process, so that the caller blocks no stream.

@@ -374,7 +374,7 @@ class Outbox:
         select = "SELECT 1 FROM events WHERE state = 'pending' AND project = ? AND (id <= ? OR is_filler) LIMIT 1"
         return bool(self._store.query(select, project, newest))
 
-    def held_back(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:
+    def find_delayed(self, event: PendingEvent, number: int, before_ms: float) -> list[PendingEvent]:
         """Return the smallest later event that was acknowledged before `before_ms` or has this `number`, if any.
 
         The result is empty for a filler, because nothing can replace it.

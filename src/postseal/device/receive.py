@@ -129,7 +129,7 @@ class _RunningHandlers:
 
     has_threads: bool = False
     stop: threading.Event | None = None
-    projects: set[str] = field(default_factory=set[str])  # Those that have a thread.
+    projects: set[str] = field(default_factory=set[str])  # The projects that have a thread.
     ended: SimpleQueue[tuple[str, _Settlements]] = field(default_factory=SimpleQueue[tuple[str, _Settlements]])
     lock: threading.Lock = field(default_factory=threading.Lock)  # Guards `count` and the waiting results.
     count: int = 0
@@ -291,7 +291,7 @@ class Receiver:
         except RequestLost:
             self._claim_size, self._max_wait_s = max(1, self._claim_size // 2), max(1, wait_s // 2)
             raise
-        # The service offers these commands again, so a settlement that never gets through does not stay forever.
+        # Drop the settlements of expired leases, which may never get through. The service offers those commands again.
         self._unconfirmed = [each for each in self._unconfirmed if each[0] > started_s]
         self._max_wait_s = min(self._max_wait_s + 1, MAX_WAIT_S)
         if claim.disabled:

@@ -51,7 +51,7 @@ FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
 MAX_EVENT_PAUSE_S: Final = 600.0
 MAX_GAP_S: Final = 3_600.0  # How long an event that never gets through may hold back later events.
 MIN_LOSSES: Final = 5  # Losses that must depend on the event itself before it is rejected.
-MAX_CONTROLS: Final = 16  # The most control requests before one such loss.
+MAX_CONTROLS: Final = 16  # The most control requests before each of these losses.
 SMALLEST_BATCH_BYTES: Final = 512
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 RECONCILE_INTERVAL_S: Final = 600.0
@@ -200,7 +200,7 @@ class Batcher:
         self.paused: dict[int, _Pause] = {}  # By event number.
         self.suspects: dict[int, _Pause] = {}  # Events that were lost on their own in this round, and are not paused.
         self.evidence = Counter[int]()  # By event number, the losses that count towards MIN_LOSSES.
-        self.beyond_window = 0  # The number of an event in the last batch that the full window kept out.
+        self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
         self._outbox = outbox
         self._max_bytes = FIRST_BATCH_BYTES
@@ -218,7 +218,7 @@ class Batcher:
         sizes = self._outbox.pending_sizes(self.project, limit, after)
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
         if self.beyond_window and self.paused and not self.is_probing:
-            return self._outbox.load([*self.paused][:1])  # The whole stream waits for it.
+            return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
         due = [number for number in sizes if number not in self.suspects and not _active(self.paused.get(number))]
         if self.is_probing:
             self.is_probing = bool(due)
@@ -282,7 +282,7 @@ class Syncer:
         self._reconciled_inode = store.inode
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
         self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
-        self._batchers: dict[str, Batcher] = {}  # By project. The one that has waited longest comes first.
+        self._batchers: dict[str, Batcher] = {}  # By project, in round-robin order.
         self._reserved_until_s = 0.0  # Until then, the projects that have not failed go first.
         self._has_delivered = False  # A batch reached the service in this round.
         self.is_partial = False  # The last round failed only for paused events or projects.
@@ -387,7 +387,7 @@ class Syncer:
         started, active, stalled = set(unchecked), set(unchecked), Counter[str]()
         failed, losses, deadline_s = dict[str, Unreachable](), dict[str, Unreachable](), time.monotonic() + limit_s
         deferred = Unreachable("the service deferred some events", advice="The device resends them automatically.")
-        for project, batcher in self._take_turns(active, stop):
+        for project, batcher in self._schedule_projects(active, stop):
             try:
                 may_send = project not in unchecked or self._reconcile(unchecked.pop(project), report)
                 step = self._send_batch(batcher, report, stop) if may_send else _Step.DONE
@@ -437,7 +437,7 @@ class Syncer:
             batcher.suspects.clear()
         return {project: stream for project, stream in streams.items() if not _active(self._batchers[project].pause)}
 
-    def _take_turns(self, active: set[str], stop: threading.Event) -> Iterator[tuple[str, Batcher]]:
+    def _schedule_projects(self, active: set[str], stop: threading.Event) -> Iterator[tuple[str, Batcher]]:
         """Yield the project that sends next, until the caller has emptied `active`."""
         while active and not stop.is_set():
             started_s = time.monotonic()
@@ -616,7 +616,7 @@ class Syncer:
         count, active = 0, set[str]()
         with suppress(DeviceError):  # The disk is the problem to report.
             active = {project for project, stream in self._begin_round().items() if not stream.blocked}
-        for project, batcher in self._take_turns(active, stop):
+        for project, batcher in self._schedule_projects(active, stop):
             active.remove(project)
             with suppress(DeviceError):
                 if patience.is_over() or not (events := batcher.next(self._unrecorded.get(project, 0))):
@@ -631,14 +631,14 @@ class Syncer:
         return count
 
     def _send_controls(self, batcher: Batcher, event: PendingEvent) -> bool:
-        """If `event` has held back another for too long, send that one repeatedly. Return whether it always arrived.
+        """Test the link by repeatedly sending an event that `event` has delayed too long. Return whether all arrived.
 
-        The number of these control requests is random. So a fault that does not depend on the content, whatever its
-        pattern, spares them all and then hits `event` with a probability of at most 1 / MAX_CONTROLS.
+        The number of these control requests is random. So the chance is at most 1 / MAX_CONTROLS that a fault unrelated
+        to the content passes all of them and then drops `event`.
         """
-        # An acknowledgement is dated by the later of the two clocks.
+        # An acknowledgement's timestamp comes from the later of the two clocks.
         now_ms = time.time_ns() // 1_000_000 - min(read_identity(self._store).skew_ms or 0, 0)
-        if not (control := self._outbox.held_back(event, batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
+        if not (control := self._outbox.find_delayed(event, batcher.beyond_window, now_ms - MAX_GAP_S * 1_000)):
             return False
         try:
             for _ in range(random.randint(1, MAX_CONTROLS)):  # noqa: S311 - not a secret
