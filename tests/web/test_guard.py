@@ -273,7 +273,7 @@ def test_pipelined_input_is_limited(site: Site, monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("raw", [get("/"), post(None, get("/")), CHUNKED + b"\r\n4;x=y\r\n\r\n\r\n\r\n0\r\n\r\n"])
 def test_request_boundary_does_not_depend_on_read_size(raw: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "STEPS_A_TURN", 1000)
+    monkeypatch.setattr(server, "STEPS_PER_ROUND", 1000)
     framing, stream = server._Framing(), raw + get("/next")
     for size in range(1, len(stream) + 1):
         assert sum(framing.scan(stream[start : start + size]) for start in range(0, len(stream), size)) == len(raw)

@@ -373,7 +373,7 @@ class SenderEndpoints:
         )
 
     def _encode(self, caller: VerifiedIdentity, data: dict[str, Any]) -> bytes:
-        """Return canonical JSON, and charge its time: some numbers take far longer than others. Raises Refused."""
+        """Return canonical JSON, and charge for the time, because some numbers encode slowly. Raises Refused."""
         began_s = time.thread_time()
         try:
             return canonical_json(data)

@@ -214,7 +214,7 @@ class DeviceEndpoints:
         is_proven = await find_tenant(self._service.admin, body.code, public_key, proof, name)
         # A valid proof costs a transaction, and a reused code also writes rows. So every attempt is charged first, and
         # refunded only after an outage or the first use of a code.
-        charged = await authenticator.charge(request.peer, holder_of=digest.hex() if digest and is_proven else "")
+        charged = await authenticator.charge(request.peer, proven=digest.hex() if digest and is_proven else "")
         try:
             enrolled = await enrol(
                 self._service.admin,
@@ -271,8 +271,8 @@ class DeviceEndpoints:
         is_proven = await is_key_proven(
             self._service.admin, tenant=body.tenant, device=body.device, public_key=public_key, proof=proof, code=code
         )
-        holder = f"{body.tenant}/{public_key.hex()}" if is_proven else ""
-        await self._service.authenticator.charge(request.peer, holder_of=holder)
+        proven = f"{body.tenant}/{public_key.hex()}" if is_proven else ""
+        await self._service.authenticator.charge(request.peer, proven=proven)
         expires_at = await recover_credential(
             self._service.admin,
             tenant=body.tenant,

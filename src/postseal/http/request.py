@@ -17,7 +17,7 @@ SHARES = 8
 MAX_NONCE_BYTES = 64
 MIN_SHARE_BYTES = 2 * 1024 * 1024  # Twice the largest body.
 UNCOUNTED_BYTES = 16 * 1024
-"""Anonymous bodies with at most this limit bypass the budget, so that a neighbour cannot block enrolment or sign-in."""
+"""Anonymous bodies with at most this limit bypass the budget, so that a flood cannot block enrolment or sign-in."""
 _WITH_PORT = re.compile(r"\A(?:([0-9.]+)|\[([^]]+)\]):[0-9]{1,5}\Z")
 """Some gateways append the client's port to its address."""
 
@@ -70,13 +70,13 @@ class BodyRefused(Refused):
 
 
 class BodyBudget:
-    """A memory budget for request bodies. Each client gets a share, in which unfinished bodies give way to others."""
+    """A memory budget for request bodies. Each client gets a share. New bodies can evict unfinished ones."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._share_bytes = max(limit_bytes // SHARES, MIN_SHARE_BYTES)
         self.used_bytes: dict[str, int] = {}
-        self.unfinished: dict[Request, str] = {}  # With its peer's key. The one that has stalled longest is first.
+        self.unfinished: dict[Request, str] = {}  # The values are peer keys. The longest stalled body is first.
 
     def limits_of(self, caller: VerifiedIdentity | None, peer: str) -> dict[str, int]:
         """Return the byte limits that a body counts against, widest first. Anonymous clients have their own total."""
@@ -95,10 +95,11 @@ class BodyBudget:
         return True
 
     def make_room(self, request: "Request", size_bytes: int, body_bytes: int) -> None:
-        """End other unfinished bodies until `size_bytes` of a body of `body_bytes` fit.
+        """Evict other unfinished bodies until `size_bytes` more fit. `body_bytes` is the size of the whole new body.
 
-        The tenant that uses most goes first, then its caller and that caller's peer, so a thief's bodies end before a
-        slow device's. A caller that uses no more than `body_bytes` is spared, or equal bodies would end each other.
+        Bodies are ranked by the memory use of their tenant, then caller, then peer. So a stolen credential's bodies are
+        evicted before a slow device's. Callers that use at most `body_bytes` are exempt, because equal bodies would
+        otherwise evict each other.
         """
         used = Counter(self.used_bytes)
         rivals = [(each, (*each.limits, peer)) for each, peer in self.unfinished.items() if each is not request]
@@ -111,7 +112,7 @@ class BodyBudget:
             if not full:
                 return
             if full[-1] in names and used[names[-1]] > body_bytes:
-                rival.give_way()
+                rival.evict()
 
     def release(self, limits: dict[str, int], size_bytes: int) -> None:
         """Return reserved bytes to the budget."""
@@ -199,7 +200,7 @@ class Request:
             async with timeout as self._timeout:
                 return await self._read_into(body, max_bytes)
         except TimeoutError:
-            if timeout.when() != self.deadline:  # See `give_way`.
+            if timeout.when() != self.deadline:  # See `evict`.
                 raise _no_room() from None
             raise BodyRefused(Reason.REQUEST_TIMEOUT, "The body did not arrive in time.", bytes(body)) from None
         finally:
@@ -211,7 +212,7 @@ class Request:
         self._budget.release(self.limits, self.reserved_bytes)
         self.reserved_bytes = 0
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Release an unfinished body, and make `read_body` raise Unavailable unless the rest has just arrived."""
         self.release()
         if self._timeout and not self._timeout.expired():

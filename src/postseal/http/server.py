@@ -1,7 +1,7 @@
 """Serves HTTP on uvicorn, with the connection limits that make the service safe without a reverse proxy.
 
 `listening` runs the server. A `Connection` sits between the socket and uvicorn's protocol and uses only the asyncio and
-ASGI interfaces. It passes on one request at a time, parses costly input in turns, rejects oversized and ambiguous
+ASGI interfaces. It passes on one request at a time, parses costly input in rounds, rejects oversized and ambiguous
 requests, closes connections of slow clients, and cancels the handler when the client disconnects. Body sizes are
 limited in `request.py`.
 """
@@ -52,12 +52,12 @@ ACCEPT_PAUSE_S = 0.002
 MAX_HEAD_BYTES = 16 * 1024  # Includes chunk extensions.
 MAX_HEADERS = 64
 MAX_CHUNKS = 2048
-STEPS_A_TURN = 32  # A read, a chunk's size and its data are one step each. Steps cost time, however small they are.
-HEAD_BYTES_A_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
+STEPS_PER_ROUND = 32  # A read, a chunk's size and its data are one step each. Even a small step costs time.
+HEAD_BYTES_PER_STEP = 64  # Decoding a path, cookies or proxy hops takes long for their size.
 MAX_PIPELINED_BYTES = 64 * 1024
 MAX_UNREAD = 128  # Connections per process with an unread response, which may be large.
 MAX_EXCESS = 16  # Connections over the limit that stay open until the client has read the 503.
-SHARES = 16  # A full process evicts only from a peer, a tenant or strangers with more than 1/SHARES of it.
+SHARES = 16  # A peer, a tenant or all anonymous clients may keep 1/SHARES of the connections of a full process.
 WRITE_BUFFER_BYTES = 16 * 1024
 WRITE_PART_BYTES = 64 * 1024
 IDLE_S = 20
@@ -239,14 +239,14 @@ class _Owners:
                 del self._connections[owner]
 
     def find_oldest(self) -> "Connection | None":
-        """Return the oldest connection if all together exceed one share. An owner that has many goes first."""
+        """Return the oldest connection if the total exceeds one share. Prefer an owner with many connections."""
         if len(self._owners) <= self._share:
             return None
         most = max(self._connections.values(), key=len)
         return next(iter(most if len(most) * SHARES > len(self._owners) else self._owners))
 
     def find_greedy(self, owner: str) -> "Connection | None":
-        """Return the newest connection of an owner that has far more than `owner` would have with one more."""
+        """Return the newest connection of the largest owner, if that owner has far more than `owner`."""
         most = max(self._connections.values(), key=len)
         is_greedy = len(most) > max(self._share, 2 * (len(self._connections.get(owner, ())) + 1))
         return next(reversed(most)) if is_greedy else None
@@ -255,7 +255,7 @@ class _Owners:
 class Guard:
     """The connections of one process, and the ASGI application that uvicorn calls for them.
 
-    A *stranger* is a connection without a tenant. Strangers are the first to be closed when a limit is reached.
+    A connection without a tenant is anonymous. Anonymous connections are closed first when a limit is reached.
     """
 
     def __init__(self, app: App, receive_deadline_s: float, max_connections: int) -> None:
@@ -263,7 +263,7 @@ class Guard:
         self.receive_deadline_s = receive_deadline_s
         self.max_connections = max_connections
         self.connections: set[Connection] = set()
-        self.by_peer, self.by_tenant, self.strangers = (_Owners(max_connections) for _ in range(3))
+        self.by_peer, self.by_tenant, self.anonymous = (_Owners(max_connections) for _ in range(3))
         # Both are ordered oldest first.
         self.idle_since: OrderedDict[Connection, float] = OrderedDict()
         self.unread: dict[Connection, asyncio.TimerHandle] = {}
@@ -276,7 +276,7 @@ class Guard:
         """Close a connection for a new one from `network`. Return whether one could be closed."""
         idle, since_s = next(iter(self.idle_since.items()), (None, math.inf))
         victim = (
-            self.strangers.find_oldest()
+            self.anonymous.find_oldest()
             or (idle if time.monotonic() - since_s >= EVICTABLE_S else None)
             or self.by_peer.find_greedy(network)
             or self.by_tenant.find_greedy(UNKNOWN_TENANT)
@@ -288,7 +288,7 @@ class Guard:
 
     def discard(self, connection: "Connection") -> None:
         """Stop counting a connection."""
-        for group in (self.connections, self.by_peer, self.by_tenant, self.strangers):
+        for group in (self.connections, self.by_peer, self.by_tenant, self.anonymous):
             group.discard(connection)
         self.idle_since.pop(connection, None)
 
@@ -326,10 +326,10 @@ class _Framing:
         self.is_complete = True
 
     def scan(self, data: bytes) -> int:
-        """Return how many bytes of `data` were scanned. Stops at the end of the request or turn, or sets `error`."""
+        """Return how many bytes of `data` were scanned. Stops at the end of the request or round, or sets `error`."""
         offset = 0
         try:
-            while offset < len(data) and not self.is_complete and self.steps < STEPS_A_TURN:
+            while offset < len(data) and not self.is_complete and self.steps < STEPS_PER_ROUND:
                 self.steps += 1
                 offset += self._scan_data(data, offset) if self._data_bytes else self._scan_lines(data, offset)
         except httptools.HttpParserUpgrade:
@@ -349,12 +349,12 @@ class _Framing:
         return len(part)
 
     def _scan_lines(self, data: bytes, offset: int) -> int:
-        window = self._pending + data[offset : offset + (STEPS_A_TURN - self.steps + 1) * HEAD_BYTES_A_STEP]
+        window = self._pending + data[offset : offset + (STEPS_PER_ROUND - self.steps + 1) * HEAD_BYTES_PER_STEP]
         end = b"\r\n" if self.has_head else b"\r\n\r\n"
         found = window.find(end, max(0, len(self._pending) - len(end)))  # Earlier input is not searched again.
         text, end = (window, b"") if found < 0 else (window[:found], end)
         part = window[len(self._pending) : len(text) + len(end)]
-        self.steps += len(part) // HEAD_BYTES_A_STEP
+        self.steps += len(part) // HEAD_BYTES_PER_STEP
         self._lines += 0 if self.has_head else part.count(b"\n")
         if self._overhead_bytes + len(text) > MAX_HEAD_BYTES or self._lines > MAX_HEADERS + 2:
             raise InvalidRequest("The request headers are too large.", 431)
@@ -402,7 +402,7 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._handler: tuple[asyncio.Task[Any], Request] | None = None
         self._output: list[bytes] | None = None  # Set while a response is being sent.
-        self._turn: asyncio.Task[None] | None = None  # Set while input waits for its turn.
+        self._next_round: asyncio.Task[None] | None = None  # Set while input waits for its next round.
         self._is_discarding = self._is_closed = self._is_paused = False
         self.tenant: str | None = None  # None until a request is authenticated, and after an anonymous request.
 
@@ -458,18 +458,20 @@ class Connection(asyncio.Protocol):
             timer.cancel()
 
     def _parse(self) -> None:
-        """Parse as much as one turn allows. A request's first turn needs no wait, and is enough for most requests."""
+        """Parse one round of input. A request's first round starts immediately, and is enough for most requests."""
         if self._buffer and not self._framing.is_complete:
             self._forward()
         if self._framing.is_complete and len(self._buffer) > MAX_PIPELINED_BYTES:
             self._buffer, self._is_discarding = b"", True
-        if self._framing.steps >= STEPS_A_TURN and not (self._turn or self._is_discarding or self.is_closing()):
+        if self._framing.steps >= STEPS_PER_ROUND and not (
+            self._next_round or self._is_discarding or self.is_closing()
+        ):
             self.transport.pause_reading()
-            self._turn = self._loop.create_task(self._parse_in_turn())
+            self._next_round = self._loop.create_task(self._parse_next_round())
 
-    async def _parse_in_turn(self) -> None:
+    async def _parse_next_round(self) -> None:
         await wait_in_line(f"input of {self.tenant or self.network}", "all input")
-        self._turn, self._framing.steps = None, 0
+        self._next_round, self._framing.steps = None, 0
         if not self._is_paused:
             self.resume_reading()
         if not self.is_closing():
@@ -532,9 +534,9 @@ class Connection(asyncio.Protocol):
         self.tenant = tenant
         self._guard.by_tenant.assign(self, tenant or UNKNOWN_TENANT)
         if tenant is None:
-            self._guard.strangers.assign(self, self.network)
+            self._guard.anonymous.assign(self, self.network)
         else:
-            self._guard.strangers.discard(self)
+            self._guard.anonymous.discard(self)
 
     async def _send(self, send: Send, response: responses.Response) -> None:
         headers = _headers(response, is_last=self._is_discarding or not self._framing.is_complete)
@@ -565,8 +567,8 @@ class Connection(asyncio.Protocol):
         http, self._http, self._buffer = self._http, asyncio.Protocol(), b""
         http.connection_lost(None)
         self._framing.reset()
-        if self._turn is not None:
-            self._turn.cancel()
+        if self._next_round is not None:
+            self._next_round.cancel()
         if self._handler is not None:
             (task, _), self._handler = self._handler, None
             task.cancel()
@@ -618,9 +620,9 @@ class Connection(asyncio.Protocol):
             self.transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Continue reading from the socket, unless earlier input still waits for its turn."""
+        """Continue reading from the socket, unless earlier input still waits to be parsed."""
         self._is_paused = False
-        if (self._is_closed or not self._turn) and not self.transport.is_closing():
+        if (self._is_closed or not self._next_round) and not self.transport.is_closing():
             self.transport.resume_reading()
 
 

@@ -142,12 +142,12 @@ class Authenticator:
         self._refused: Cache[bytes, bool] = Cache(entries=CACHE_SIZE, ttl_s=REFUSED_TTL_S, clock=clock)
         self._verifying: dict[bytes, asyncio.Task[VerifiedIdentity | None]] = {}
 
-    async def charge(self, peer: str, *, was_refused: bool = False, holder_of: str = "") -> str:
+    async def charge(self, peer: str, *, was_refused: bool = False, proven: str = "") -> str:
         """Take one of the peer's permits and return the key for `refund`. Raises RateLimited.
 
-        `holder_of` names a code or key with a valid proof. Its holder has separate permits, safe from its neighbours.
+        `proven` names a code or key with a valid proof. It gets separate permits, which other clients cannot use up.
         """
-        key = f"{peer_key(peer)} {holder_of}" if holder_of else peer_key(peer)
+        key = f"{peer_key(peer)} {proven}" if proven else peer_key(peer)
         quota = self.limiter.take(key, within_s=REFUSED_WAIT_S if was_refused else PEER_WAIT_S)
         if not quota.granted:
             raise RateLimited(Reason.PEER_RATE_LIMITED, quota, new_correlation_id())

@@ -319,7 +319,7 @@ async def recover_credential(
     `enrolment_refused`, `conflict` if `new_id` is taken, and Unavailable.
     """
     keyid, code = ed25519.thumbprint(public_key), recovery_code(new_id, secret_hash)
-    # This check comes first, so that a stranger can neither lock the device nor use the tenant's connections.
+    # This check comes first, so that an attacker can neither lock the device nor use the tenant's connections.
     if not await is_key_proven(database, tenant=tenant, device=device, public_key=public_key, proof=proof, code=code):
         _refuse()
 
