@@ -368,7 +368,7 @@ async def cancel_broadcast(operator: Operator, request: OneBroadcast) -> Cancell
         result.in_flight += step.in_flight
         return keys[-1][0] if keys else None
 
-    # The passes follow the life of a command, so that a command that moves on meanwhile meets a later pass.
+    # The passes follow a command's lifecycle, so a later pass finds a command that changes its state meanwhile.
     for database, cancel in (
         (operator_outbox(operator).database, cancel_unsigned),
         (operator.database, partial(cancel_signed, pending.CANCEL_LISTED)),

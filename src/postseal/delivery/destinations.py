@@ -366,7 +366,7 @@ SET url = coalesce(%(url)s::text, url), max_pending = coalesce(%(max_pending)s::
     unordered = coalesce(%(unordered)s::boolean, unordered)
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
-# This restarts the three days of failure. `failing_since` stays, so that a success brings the other retries forward.
+# This restarts the three-day failure period. `failing_since` stays, so that a success brings the other retries forward.
 FORGET_FAILURE: LiteralString = """
 UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s AND stream = %(stream)s
 """

@@ -70,7 +70,7 @@ from postseal.wire.payload import (
 PRODUCER: Final = "controlplane"
 MAX_ENQUEUED: Final = 100  # per call
 SIGNING_BUDGET_S: Final = 3.0
-"""A transaction starts on no new request after this time, because it holds the destinations' locks."""
+"""A transaction takes no further request after this time, because it holds the destinations' locks."""
 MAX_SIGNED_BYTES: Final = 8 * 1024 * 1024
 """A transaction starts no signature after this many bytes of payloads."""
 GROUP_BUDGET_S: Final = 1.0
@@ -111,7 +111,7 @@ class DeliveryRequest(Struct, frozen=True, kw_only=True):
     delivery: UUID = field(default_factory=new_id)
     traceparent: str | None = field(default_factory=tracing.current_traceparent)
     canonical: bytes = b""
-    """The canonical JSON of `data`, if the caller has made it. The transaction then holds its locks for less time."""
+    """The canonical JSON of `data`, if the caller has encoded it. This shortens the transaction's locks."""
 
     def __repr__(self) -> str:
         return f"DeliveryRequest({self.delivery})"  # keeps the data out of logs

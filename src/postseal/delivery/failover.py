@@ -283,7 +283,7 @@ async def watched_database(
     async def run() -> None:
         nonlocal scan
         while True:
-            with suppress(Unavailable, psycopg.Error):  # The pool logs both. A provider may hide replication's state.
+            with suppress(Unavailable, psycopg.Error):  # The pool logs both. A provider may hide replication status.
                 on_risk(await database.transact(find_failover_risk, tenant=None, kind=OPTIONAL))
             with logging_errors("database_not_checked"), suppress(Unavailable):  # The pool logs an outage.
                 if (scan := await database.transact(check, tenant=None)) != START:

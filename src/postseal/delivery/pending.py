@@ -345,7 +345,7 @@ async def cancel_all(operator: Operator, request: PendingDeliveries) -> Cancelle
     async def cancel_unsigned(connection: Connection, tenant: str, stream: int, **_: Any) -> Step:
         return Step(await broadcast_queue.cancel_for_destination(connection, tenant, stream), None, 0)
 
-    # The commands of broadcasts come first, so that the second pass finds those that are signed meanwhile.
+    # The commands of broadcasts come first, so that the second pass finds any that are signed meanwhile.
     steps: list[Step] = []
     if request.code is None:
         steps += await _change_all(operator, request, "delivery.cancel", cancel_unsigned, _HAS_UNSIGNED)

@@ -332,20 +332,20 @@ class Settled(Struct, frozen=True, gc=False):
 
 
 # `owned` locks all rows in order first, because the deletes and updates of one statement run in no defined order.
-# A failure says nothing about a destination whose URL has changed since: it is fenced, and the lease is released.
+# If the destination's URL has changed since the push, a failure is fenced and its lease is released.
 # A receiver that asks for fewer requests is not failing, unless it has accepted nothing for ten minutes.
 SETTLE: LiteralString = """
 WITH presented AS MATERIALIZED (
-    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, d.is_moved,
-           CASE WHEN d.is_moved THEN 'release' ELSE a.verdict END AS verdict,
-           CASE WHEN d.is_moved THEN NULL ELSE a.code END AS code,
-           CASE WHEN d.is_moved THEN 0 ELSE a.delay_ms END AS delay_ms
+    SELECT a.tenant, a.stream, a.sequence, a.attempt, a.token, a.status, a.pause_ms, d.has_new_url,
+           CASE WHEN d.has_new_url THEN 'release' ELSE a.verdict END AS verdict,
+           CASE WHEN d.has_new_url THEN NULL ELSE a.code END AS code,
+           CASE WHEN d.has_new_url THEN 0 ELSE a.delay_ms END AS delay_ms
     FROM unnest(%(tenant)s::text[], %(stream)s::bigint[], %(sequence)s::bigint[], %(attempt)s::bigint[],
                 %(token)s::uuid[], %(verdict)s::text[], %(code)s::text[], %(delay_ms)s::bigint[],
                 %(pause_ms)s::bigint[], %(status)s::bigint[], %(failed_url)s::text[])
          AS a (tenant, stream, sequence, attempt, token, verdict, code, delay_ms, pause_ms, status, failed_url)
     LEFT JOIN LATERAL (
-        SELECT d.url <> a.failed_url AS is_moved FROM destinations d
+        SELECT d.url <> a.failed_url AS has_new_url FROM destinations d
         WHERE a.failed_url IS NOT NULL AND d.tenant = a.tenant AND d.stream BETWEEN a.stream AND a.stream
         ORDER BY d.stream LIMIT 1
     ) AS d ON true
@@ -411,7 +411,7 @@ WITH presented AS MATERIALIZED (
         paused_until = greatest(h.paused_until, clock_timestamp() + f.pause_ms * interval '1 ms')
     FROM health f WHERE (h.tenant, h.stream) BETWEEN (f.tenant, f.stream) AND (f.tenant, f.stream)
 )
-SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE is_moved IS NOT TRUE
+SELECT stream, sequence, NULL AS state, NULL AS lasted_s FROM owned WHERE has_new_url IS NOT TRUE
 UNION ALL
 SELECT f.stream, NULL, CASE WHEN f.delivered THEN 'recovered' ELSE 'failing' END,
        extract(epoch FROM clock_timestamp() - f.was_failing_since)::float8

@@ -243,8 +243,8 @@ class RoundRobin:
 class Concurrency:
     """Limits one worker's pushes in flight. Each push needs a permit, which the worker acquires before it claims.
 
-    A tenant gets at most as many of `total` permits as it leaves free, so other tenants always find some. Quick
-    destinations share one such total, and the other destinations a second, so slow receivers do not delay quick ones.
+    Quick and slow destinations have separate pools of `total` permits, so slow receivers do not delay quick ones.
+    A tenant gets at most as many permits of a pool as it leaves free, so other tenants always find some.
     An idle destination may take one permit beyond the share, because only a push can show that it is quick.
     """
 
@@ -327,7 +327,7 @@ class Concurrency:
         share = _share(self._total - used, own)
         if share <= 0 and not self._by_destination[tenant, stream]:
             share = min(1, _share(self._total * 3 // 2 - used, own))
-        # Both kinds can exceed their totals, through idle destinations and through permits that move.
+        # A pool can exceed `total`, through idle destinations and through permits that change pools.
         return min(share, _share(2 * self._total - self.in_flight, own + self._by_tenant[tenant, not is_quick]))
 
 

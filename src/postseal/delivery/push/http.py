@@ -168,7 +168,7 @@ class HttpSender:
             return result
 
     async def _list_origins(self, attempt: _Attempt, limit: asyncio.Timeout) -> list[Origin]:
-        """List the origins to try in turn. A proxy gets one address at a time, the one with fewest failures first."""
+        """List the origins to try, sorted by their failure count. A proxy gets one address at a time."""
         origin = attempt.origin
         if not self._pool.proxy or (self._proxy_resolves and not addresses.is_address(origin.host)):
             return [origin]
