@@ -166,6 +166,6 @@ def allow_open_files(count: int) -> None:
 def file_share(needed: int) -> float:
     """Return the factor by which a process that needs `needed` descriptors must reduce its numbers of connections."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (
-        1.0 if limit == resource.RLIM_INFINITY else min(1.0, (limit - SPARE_DESCRIPTORS) / (needed - SPARE_DESCRIPTORS))
-    )
+    if limit == resource.RLIM_INFINITY:
+        return 1.0
+    return min(1.0, (limit - SPARE_DESCRIPTORS) / (needed - SPARE_DESCRIPTORS))

@@ -27,8 +27,8 @@ SENSITIVE = (
 )
 
 
-class _HidingSecrets:
-    """Wraps stderr. Errors of every origin quote arguments and settings, where a secret can land by mistake."""
+class _SecretFilter:
+    """Masks secrets on stderr. Any error may quote an argument or a setting that contains a secret by mistake."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -42,7 +42,7 @@ class _HidingSecrets:
 
 def main() -> None:
     """Run `postseal`, importing only the requested command."""
-    sys.stderr = sys.stderr and _HidingSecrets(sys.stderr)  # pythonw has no stderr.
+    sys.stderr = sys.stderr and _SecretFilter(sys.stderr)  # pythonw has no stderr.
     words = sys.argv[1:]
     match words:
         case ["--version"]:

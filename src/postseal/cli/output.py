@@ -135,7 +135,7 @@ def _explain_database_error(error: BaseException | None) -> str | None:
     """Return the problem and the remedy of a psycopg error, or None for any other error."""
     if (diagnostic := getattr(error, "diag", None)) is None:
         return None
-    # Only the primary message, because the details quote rows and parameters.
+    # Use only the primary message, because the details quote rows and parameters.
     problem = (diagnostic.message_primary or str(error)).partition("\n")[0].rstrip(".")
     is_lost = type(error).__name__ in ("OperationalError", "NotBegun") or diagnostic.severity_nonlocalized == "FATAL"
     if is_lost:

@@ -361,8 +361,9 @@ def stop_postmaster(home: Home, pid: int | None = None) -> bool:
 
 
 def ping(home: Home) -> pq.Ping:
-    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE. Raises OSError in OUT_OF_RESOURCES.
+    """Return OK, REJECT while the server starts, recovers or stops, or NO_RESPONSE.
 
+    Raises OSError if this process is out of descriptors or memory.
     psycopg's own ping holds the GIL while it waits and while it hashes the password, which stops the event loop.
     """
     try:
@@ -649,7 +650,7 @@ def monitor(home: Home, disk: Disk, log: FilteringBoundLogger) -> Generator[None
                 if server_lives(home) and time.monotonic() - answered_at < UNRESPONSIVE_SECONDS:
                     continue  # PostgreSQL recovers from a crashed session by itself
             except OSError as error:  # the data directory may be gone
-                if error.errno in OUT_OF_RESOURCES:  # this says nothing about the server
+                if error.errno in OUT_OF_RESOURCES:  # a local shortage is not a failure of the server
                     answered_at = time.monotonic()
                     continue
             log.error("embedded_database_failed", log_file=str(home.log_file))

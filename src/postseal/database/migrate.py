@@ -82,7 +82,7 @@ def _require_utf8(connection: psycopg.Connection) -> None:
     if (encoding := connection.info.parameter_status("server_encoding")) != "UTF8":
         raise StartupError(
             f"The database has the encoding {encoding}, but postseal needs UTF8. "
-            "Use a new one: CREATE DATABASE name ENCODING 'UTF8' TEMPLATE template0"
+            "Use a new database: CREATE DATABASE name ENCODING 'UTF8' TEMPLATE template0"
         )
 
 

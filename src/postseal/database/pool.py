@@ -75,7 +75,7 @@ LOG_EVERY_S = 10.0
 """Rate limit for logging one error. In an outage every request has it."""
 
 UNUSABLE = "the database cannot be used at the moment: retry, and see `database_failed` in the service's log"
-BUSY = "the request timed out because the database is busy with other work: repeat it"
+BUSY = "the request timed out because the database is busy with other work: retry it"
 NO_SUCH_STATEMENT = ("26000", "42P05")
 """A prepared statement is missing or already exists, so a pooler shares the session between clients."""
 POOLER_ADVICE = (

@@ -384,7 +384,7 @@ def decide_entry(group: Group, entry: Entry, window: int) -> Verdict | None:
     if stream is None:
         return None
     if (stream.project, stream.producer) != (entry.project, entry.caller.device):
-        return unavailable(entry.correlation_id, identity)  # The id is from a cache, and a restore has reassigned it.
+        return unavailable(entry.correlation_id, identity)  # A restore has reassigned the cached stream id.
     cursor = group.cursors.get(key, stream.cursor)
     result = decide(
         cursor,

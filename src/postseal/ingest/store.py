@@ -195,19 +195,8 @@ async def open_group(
     _, _, locked, states, found, *fences = await exchange(connection, [*begin, lock, read, look_up, *read_fences])
     group.fenced.update(tenant for result in fences for (tenant,) in result.rows)
     with_archive: set[StreamKey] = set()
-    for (
-        tenant,
-        stream,
-        project,
-        producer,
-        floor,
-        contiguous,
-        highest,
-        above,
-        retired,
-        archived,
-        retention_s,
-    ) in locked.rows:
+    for row in locked.rows:
+        tenant, stream, project, producer, floor, contiguous, highest, above, retired, archived, retention_s = row
         if archived:
             with_archive.add(StreamKey(tenant, stream))
         cursor = Cursor(floor, contiguous, highest, bitmap_from_bytes(above))

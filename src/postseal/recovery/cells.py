@@ -53,7 +53,7 @@ class Cell:
 
     async def query(self, statement: LiteralString | sql.Composed, **parameters: Any) -> list[TupleRow]:
         """Run a statement and return its rows, if it has any."""
-        # This cursor sends one message. No timeout runs between the several messages of an ordinary statement.
+        # This cursor sends one message. An ordinary statement sends several, and no timeout applies between them.
         cursor = psycopg.AsyncClientCursor(self.connection)
         await cursor.execute(statement, {"tenant": self.tenant, **parameters})
         return await cursor.fetchall() if cursor.description else []

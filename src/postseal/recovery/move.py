@@ -362,7 +362,7 @@ async def _copy_table(source: Cell, target: Cell, table: str) -> None:
         async with target.connection.cursor().copy(write) as copy:
             await copy.write(header + chunk)
 
-    # Each chunk has its own COPY, because a COPY that waits for the source looks like that of a frozen client.
+    # Each chunk has its own COPY, because a client that waits for the source in a COPY looks frozen.
     async with source.connection.cursor().copy(read) as rows:
         header, chunk = bytes(await rows.read()), bytearray()
         async for row in rows:

@@ -152,7 +152,7 @@ class CommandResult(Closed, frozen=True, tag_field="kind", tag="command-result")
 def describe_excess(data: object, max_bytes: int) -> str | None:
     """Return an error message if decoded data is too large. Call this before the much slower canonical form.
 
-    None proves nothing, because the canonical form can be longer than this estimate.
+    Data that passes can still be too large, because the canonical form can be longer than this estimate.
     """
     with suppress(RecursionError):  # `canonical_json` reports this.
         raw = msgspec.json.encode(data)
@@ -185,7 +185,7 @@ Data = (
 )
 BUILT_IN_KINDS: Final[frozenset[str]] = frozenset(kind.__struct_config__.tag for kind in get_args(Data))
 RESERVED_KINDS: Final = (OUTBOX_RETRY, "alert", "command-result")
-"""Receivers take these kinds for the word of an operator, the service or a device, so senders cannot enqueue them."""
+"""Receivers trust that these kinds come from an operator, the service or a device, so senders cannot enqueue them."""
 
 
 def describe_reserved(kind: object) -> str | None:
