@@ -322,3 +322,12 @@ async def test_polling_many_projects_takes_one_statement(
     assert [len(some) for some in leases] == [1, 7, 30, 42]
     assert len({(lease.project, lease.sequence) for some in leases for lease in some}) == 80
     assert len(asked) <= 1 + 2 * 4
+
+
+async def test_a_cached_stream_id_that_now_belongs_to_another_device_yields_nothing(access: Access, database: Database):
+    """After a restore, stream ids are assigned again."""
+    destination, pulling = pull_destination(access), pulling_on(database)
+    fill(access, destination, 1)
+    await pulling.find_destinations(caller(destination))
+    sql(access, "UPDATE destinations SET destination = 'device-02'")
+    assert await pulling.claim(caller(destination)) == []

@@ -185,7 +185,8 @@ class PullQueue:
 
         async def read(connection: Connection) -> list[tuple[Lease, float]]:
             rows = await (await connection.execute(FIND_LEASES, parameters)).fetchall()
-            return [(Lease(*row[:-1]), row[-1]) for row in rows]
+            found = [(Lease(*row[:-1]), row[-1]) for row in rows]
+            return [each for each in found if each[0].destination == caller.device]
 
         return await self._database.transact(read, tenant=caller.tenant)
 
@@ -271,7 +272,8 @@ class PullQueue:
             claimed = await self._claim_once(caller.tenant, streams[first:] + streams[:first], limit, token)
             self._reports.add_exhausted(claimed.dead)
             if claimed.leases or not claimed.ended or self._waiters.has_ended or self._clock() >= deadline_s:
-                return claimed.leases
+                # The stream ids are cached, and a restore can give them to another device.
+                return [lease for lease in claimed.leases if lease.destination == caller.device]
 
     async def _claim_once(self, tenant: str, streams: Sequence[int], limit: int, token: UUID | None) -> Claimed:
         """Split `limit` between first attempts and retries, then give the unused part to either."""
