@@ -250,6 +250,20 @@ def test_command_with_a_waiting_result_does_not_run_again(
     assert opened(home).receive(echo).duplicates == 1
 
 
+def test_each_running_handler_needs_room_for_its_result(
+    device: Device, commands: Commands, monkeypatch: pytest.MonkeyPatch
+):
+    send(commands)
+    monkeypatch.setattr(Store, "growing", full)
+    monkeypatch.setattr(results, "FILE_BYTES", 5 * MAX_VALUE_BYTES)
+    receiver = device._receiver
+    assert device.receive(echo).handled == 1
+    receiver._handlers.projects |= {"apollo", "gemini"}
+    assert receiver._has_room()
+    receiver._handlers.projects.add("mercury")
+    assert not receiver._has_room()
+
+
 @pytest.mark.usefixtures("unordered")
 def test_commands_wait_when_no_further_result_fits(plane: Plane, device: Device, commands: Commands):
     sent = [send(commands, number) for number in (1, 2)]

@@ -239,7 +239,7 @@ class Receiver:
 
     def _has_room(self) -> bool:
         with self._handlers.lock:
-            return self._results.has_room()
+            return self._results.has_room(max(1, len(self._handlers.projects)))
 
     def _forget_ended_commands(self, lease_s: float) -> None:
         """Clear the conditions about commands that the service no longer offers."""

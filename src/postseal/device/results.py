@@ -63,9 +63,10 @@ class Results:
                     results.append(msgspec.json.decode(line, type=Result))
         return results + [result for result in self._in_memory if result not in results]
 
-    def has_room(self) -> bool:
-        """Whether the file can take another result of any size."""
-        return len(msgspec.json.encode(self.waiting())) + 2 * MAX_VALUE_BYTES <= FILE_BYTES
+    def has_room(self, count: int) -> bool:
+        """Whether the file is unused, or can take `count` more results of any size."""
+        waiting = self.waiting()
+        return not waiting or len(msgspec.json.encode(waiting)) + count * 2 * MAX_VALUE_BYTES <= FILE_BYTES
 
     def is_writable(self) -> bool:
         """Whether the file can be overwritten. On a full disk, a copy-on-write file system refuses that."""
