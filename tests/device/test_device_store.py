@@ -296,6 +296,22 @@ def test_an_unknown_kind_holds_up_nothing_while_the_outbox_is_unwritable(
     assert plane.numbers("sensor") == [1]
 
 
+def test_a_restored_device_sends_nothing_while_its_outbox_is_unwritable(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    """The device skipped its stream check, and filled a gap of the original with another event."""
+
+    def refuse(*_: object) -> None:
+        raise HomeUnusable("the disk is read-only")
+
+    send(device, 1)
+    plane.query("UPDATE streams SET highest = 2, above = '\\x02' WHERE tenant = %s")
+    monkeypatch.setattr(device.outbox, "block", refuse)
+    with pytest.raises(HomeUnusable):
+        device.sync()
+    assert plane.numbers("sensor") == []
+
+
 def send_on(device: Device, sent: dict[str, int]) -> None:
     """Send until it fails."""
     while True:

@@ -613,14 +613,19 @@ class Syncer:
 
         The events stay pending, and are later acknowledged as duplicates.
         """
-        count, active = 0, set[str]()
+        count, unchecked = 0, dict[str, Stream]()
         with suppress(DeviceError):  # The disk is the problem to report.
-            active = {project for project, stream in self._begin_round().items() if not stream.blocked}
+            unchecked = {project: stream for project, stream in self._begin_round().items() if not stream.blocked}
+        active = set(unchecked)
         for project, batcher in self._schedule_projects(active, stop):
             active.remove(project)
             with suppress(DeviceError):
                 if patience.is_over() or not (events := batcher.next(self._unrecorded.get(project, 0))):
                     continue
+                if (stream := unchecked.pop(project, None)) and project not in self._reconciled:
+                    remote = self._fetch_stream(project, self._http)
+                    if remote is None or remote.highest >= stream.next:  # The device was cloned or restored.
+                        continue
                 if result := self._deliver(batcher, events):
                     verdicts = [each for each in result[0] if each.reason != Reason.KIND_UNKNOWN]
                     count += sum(bool(each.outcome) for each in verdicts)
