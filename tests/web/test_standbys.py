@@ -126,6 +126,28 @@ async def test_connections_follow_a_promotion_while_the_old_primary_is_frozen(
                 assert [transaction.is_discarded(each) for each in (old, new, unrelated)] == [True, False, False]
 
 
+@pytest.mark.anyio
+async def test_a_process_never_returns_to_a_superseded_primary(pair: Pair):
+    """While the new primary restarted, all sessions moved to the old one, where a revoked credential still worked."""
+    primary, standby = pair
+    hosts = [conninfo_to_dict(server.access.owner)["host"] for server in pair]
+    conninfo = make_conninfo(primary.access.of(Part.INGEST), host=",".join(hosts))
+
+    async def connect_once() -> str:
+        async with await connect(conninfo, prepare=False) as connection:
+            return connection.info.host
+
+    primary.stop()
+    execute(standby, "SELECT pg_promote()")
+    assert await connect_once() == hosts[1]
+    primary.start()
+    standby.stop()
+    with pytest.raises(psycopg.OperationalError, match="superseded"):
+        await connect_once()
+    standby.start()
+    assert await connect_once() == hosts[1]
+
+
 async def went_back(server: OwnServer, conninfo: str) -> bool:
     """Whether the server is found to have lost commits. The log must agree with the database."""
     host = conninfo_to_dict(server.access.owner)["host"]

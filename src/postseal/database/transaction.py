@@ -288,7 +288,7 @@ RETRY_HOST_S = 0.5
 # The remaining settings change the meaning of SQL or the format of values. The server, the database, the role or a PG*
 # variable may have set them differently.
 SET_UP: LiteralString = """
-SELECT pg_backend_pid(),
+SELECT pg_backend_pid(), (pg_control_system()).system_identifier,
        CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
        set_config('tcp_keepalives_idle', '4', false), set_config('tcp_keepalives_interval', '2', false),
        set_config('tcp_keepalives_count', '3', false), set_config('tcp_user_timeout', '6000', false),
@@ -309,7 +309,8 @@ class Session(psycopg.AsyncConnection[TupleRow]):
 
     _last_endpoint: ClassVar[Endpoint] = ("", "", "")
     _by_loop: ClassVar = WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet["Session"]]()
-    _cluster: frozenset[Endpoint]
+    _newest_timelines: ClassVar = dict[tuple[frozenset[Endpoint], int], int]()  # By hosts and system identifier.
+    _hosts: frozenset[Endpoint]
     _timeline: int
     last_failure: ClassVar[str | None] = None
     """libpq's message if the latest attempt to connect failed. The pool's time-out does not include it."""
@@ -324,31 +325,29 @@ class Session(psycopg.AsyncConnection[TupleRow]):
             Session.last_failure = first_line(error)
             raise
         Session.last_failure = None
-        timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
-        try:
-            arrays.register(connection)
-            [[pid, timeline, *_]] = await (await connection.execute(SET_UP, prepare=False)).fetchall()
-        except BaseException:
-            await connection.close()
-            raise
-        finally:
-            timeout.cancel()
-        # A pooler reports a made-up backend pid, because the real one changes.
-        if pid != connection.info.backend_pid:
-            connection.prepare_threshold = None
-        if timeline is not None:
-            cls._discard_outdated(connection, frozenset(hosts), int(timeline, 16))
         return connection
 
-    def _discard_outdated(self, cluster: frozenset[Endpoint], timeline: int) -> None:
-        """Register this session, and discard the sessions of earlier primaries. Each promotion raises the timeline.
+    async def _set_up(self, hosts: frozenset[Endpoint]) -> None:
+        """Apply the settings, and discard the sessions of earlier primaries. Each promotion raises the timeline.
 
         A frozen primary keeps its connections open, so each of them would delay a request until its deadline.
+        Raises psycopg.OperationalError if this server is itself an earlier primary, which lacks the latest commits.
         """
-        self._cluster, self._timeline = cluster, timeline
+        arrays.register(self)
+        [[pid, system, timeline, *_]] = await (await self.execute(SET_UP, prepare=False)).fetchall()
+        # A pooler reports a made-up backend pid, because the real one changes.
+        if pid != self.info.backend_pid:
+            self.prepare_threshold = None
+        if timeline is None:
+            return
+        self._hosts, self._timeline = hosts, int(timeline, 16)
+        if self._timeline < self._newest_timelines.get((hosts, system), 0):
+            advice = "stop it, or restart postseal if you went back to it on purpose"
+            raise psycopg.OperationalError(f"the primary at {self.info.host} was superseded by a promotion: {advice}")
+        self._newest_timelines[hosts, system] = self._timeline
         sessions = self._by_loop.setdefault(asyncio.get_running_loop(), WeakSet())
         for other in sessions:
-            if other._cluster == cluster and other._timeline < timeline:  # noqa: SLF001 - the same class
+            if other._hosts == hosts and other._timeline < self._timeline:  # noqa: SLF001 - the same class
                 discard(other)
         sessions.add(self)
 
@@ -361,6 +360,14 @@ class Session(psycopg.AsyncConnection[TupleRow]):
     @classmethod
     async def _connect_endpoint(cls, endpoint: Endpoint, conninfo: str, options: dict[str, Any]) -> Self:
         connection = await super().connect(_conninfo_of(endpoint, conninfo), **options)
+        timeout = asyncio.get_running_loop().call_later(SET_UP_TIMEOUT_S, discard, connection)
+        try:
+            await connection._set_up(frozenset(_hosts(conninfo)))  # noqa: SLF001 - the same class
+        except BaseException:
+            await connection.close()
+            raise
+        finally:
+            timeout.cancel()
         cls._last_endpoint = endpoint
         return connection
 
