@@ -104,6 +104,35 @@ def test_an_isolated_timeout_causes_no_pause():
     assert flow.room(15.0, 0) == 16
 
 
+def test_deliveries_that_hang_a_quick_receiver_slow_nothing():
+    """Each probe took the next of them, so the other deliveries waited for many minutes."""
+    flow = Flow(16, 0.0)
+    flow.record(AttemptResult(), began_s=0.0, now_s=0.1)
+    for now_s in range(16, 100, 15):
+        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=now_s - 15, now_s=now_s)
+        assert flow.room(now_s, 0) == 16
+
+
+def test_timeouts_of_a_slow_receiver_cause_single_requests_for_a_limited_time():
+    """A receiver with one thread must work off its queue, or no later request succeeds."""
+    flow, rooms = Flow(16, 0.0), list[int]()
+    flow.record(AttemptResult(), began_s=0.0, now_s=14.0)
+    for began_s in range(15, 900, 50):
+        flow.record(AttemptResult(Code.SEND_TIMEOUT), began_s=began_s, now_s=began_s + 15)
+        rooms.append(flow.room(began_s + 49, 0))
+    assert (rooms[:10], rooms[-1]) == ([1] * 10, 16)
+
+
+@pytest.mark.parametrize("code", [Code.SEND_TIMEOUT, Code.STATUS_5XX])
+def test_a_failed_probe_that_reaches_the_receiver_raises_the_concurrency(code: Code):
+    flow = Flow(16, 0.0)
+    flow.record(REFUSED, began_s=1.0, now_s=1.0)
+    flow.record(AttemptResult(code), began_s=0.0, now_s=15.0)
+    assert flow.room(15.0, 0) == 1
+    flow.record(AttemptResult(code), began_s=15.0, now_s=30.0)
+    assert flow.room(30.0, 0) == 2
+
+
 def test_other_failures_pause_nothing():
     """These failures may be specific to one delivery."""
     flow = Flow(16, 0.0)

@@ -63,7 +63,7 @@ ADVICE: Final[dict[str, str]] = {
 }
 """How an operator can fix a failed push."""
 
-UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED, Code.SEND_TIMEOUT}
+UNREACHABLE = {Code.DNS_FAILED, Code.ADDRESS_REFUSED, Code.CONNECT_TIMEOUT, Code.CONNECT_FAILED}
 """Failures that the receiver, our network or our settings may have caused."""
 
 
@@ -194,6 +194,7 @@ SLOWEST_GROWTH_S = 300.0
 UNLIMITED_GROWTH = 50.0  # the rate limit is dropped after growing by this factor
 MEASURED_S = 10.0
 LONG_S = 600.0  # a pause after this long without pauses counts as a first pause
+DURATION_DECAY = 0.8  # each pause discounts the duration of the latest success, so probing for overload ends
 AHEAD_S = 1.0  # how far ahead of their send time deliveries are claimed
 
 
@@ -211,6 +212,8 @@ class Flow:
       accepted rate. The rate recovers within seconds at first, and slowly once a second refusal confirms a limit.
     * Rare refusals without `Retry-After` cause no pause, because they may be random or concern a single delivery.
     * An unreachable receiver or a failure on our side causes growing pauses, each followed by a single probe request.
+    * A timeout does the same only if the receiver is so slow that our concurrent requests can explain it. Otherwise
+      the payload may be the cause, and probing with such payloads would block the other deliveries.
 
     Pauses that a receiver requests are stored in the database, so all workers obey them. Other pauses stay in memory,
     because their cause may be local to one machine. A worker replaces the flow when the destination's `resumes` rises.
@@ -222,6 +225,7 @@ class Flow:
         self._concurrency = self._limit = concurrency
         self._pauses = 0  # since the last success
         self._paused_s = self._succeeded_s = -inf  # the times of the latest pause and the latest success
+        self._duration_s = 0.0  # of the latest success
         self._accepted = 0.0  # successes since `_since_s`
         self._since_s = now_s
         self._refused_s: float | None = None  # the time of the refusal, until the new rate is set
@@ -263,12 +267,16 @@ class Flow:
         if attempted.delivered:
             self._accept(began_s, now_s)
             return None
-        unreachable = attempted.ours or attempted.code in UNREACHABLE
+        is_overloaded = attempted.code is Code.SEND_TIMEOUT and self._duration_s * self._concurrency > now_s - began_s
         is_refusal = attempted.throttled or attempted.status == HTTPStatus.SERVICE_UNAVAILABLE
         if is_refusal:
             is_ignored = attempted.retry_after_s is None and self._tolerate(attempted, now_s)
+        elif attempted.ours or attempted.code in UNREACHABLE or is_overloaded:
+            is_ignored = began_s < self._succeeded_s
         else:
-            is_ignored = not unreachable or began_s < self._succeeded_s
+            is_ignored = True
+            if began_s > self._paused_s:  # The probe has reached the receiver.
+                self._limit = min(self._concurrency, 2 * self._limit)
         if is_ignored:
             return None
         requested_s = min(attempted.retry_after_s or 0.0, LONGEST_ASKED_S)
@@ -286,6 +294,7 @@ class Flow:
         self._local_until_s = now_s + (min(pause_s, KEPT_S) if attempted.throttled else pause_s)
         if not is_refusal:
             self._limit = 1
+            self._duration_s *= DURATION_DECAY
             return None
         self._refused_s = now_s
         if self._accepted:  # Otherwise the previous pause was too short, which says nothing about the rate.
@@ -317,7 +326,7 @@ class Flow:
         if began_s > self._paused_s:  # Also if an operator ended the pause.
             self.paused_until_s = min(self.paused_until_s, now_s)
         self._pauses = 0
-        self._succeeded_s = now_s
+        self._succeeded_s, self._duration_s = now_s, now_s - began_s
         self._tolerance = min(MAX_TOLERATED, self._tolerance + TOLERATED_SHARE)
         self._limit = min(self._concurrency, 2 * self._limit)
         passed_s = now_s - self._since_s
