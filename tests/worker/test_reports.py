@@ -33,6 +33,21 @@ async def test_ten_thousand_dead_letters_are_one_line(monkeypatch: pytest.Monkey
     ]
 
 
+async def test_the_last_line_about_a_destination_gives_its_state():
+    collected = Reports()
+    with capture_logs() as logs:
+        collected.add("recovered", "up")
+        for name in ("up", "down"):
+            collected.add("failing", name)
+            collected.add("recovered", name)
+        collected.add("failing", "down")
+        collected.flush()
+    assert [(line["event"], line["examples"]) for line in logs] == [
+        ("destinations_failing", ["down", "up"]),
+        ("destinations_recovered", ["up"]),
+    ]
+
+
 async def test_each_change_of_a_destination_is_logged(access: Access, database: Database):
     destination = make_destination(access, queued=10, limit=2)
     lines: list[tuple[object, ...]] = []

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, Self
+from typing import Literal, Self, get_args
 from urllib.parse import urlsplit
 
 import msgspec
@@ -621,7 +621,7 @@ class OutageDetector:
         return msgspec.structs.replace(attempted, ours=attempted.ours or len(self._hosts) >= OUTAGE_HOSTS)
 
 
-ReportKind = Literal["failing", "paused", "disabled", "recovered", "dead"]
+ReportKind = Literal["paused", "failing", "disabled", "dead", "recovered"]
 
 
 class Reports:
@@ -635,6 +635,8 @@ class Reports:
     def add(self, kind: ReportKind, destination: str, code: str | None = None, count: int = 1) -> None:
         """Record an event. `destination` has the form `tenant/project/destination`."""
         self._destinations[kind][destination] += count
+        if kind in ("failing", "disabled"):  # Recoveries are logged last, so they must still be true.
+            self._destinations["recovered"].pop(destination, None)
         if code is not None:
             self._codes[kind][code] += count
         if self._timer is None:
@@ -650,7 +652,9 @@ class Reports:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for kind, destinations in self._destinations.items():
+        for kind in get_args(ReportKind):
+            if not (destinations := self._destinations[kind]):
+                continue
             log = _log.bind(destinations=len(destinations), examples=sorted(destinations)[:REPORT_EXAMPLES])
             codes = dict(self._codes.pop(kind, {}))
             match kind:
