@@ -264,9 +264,9 @@ async def test_a_hanging_receiver_does_not_delay_another_tenant(project: Project
 
 
 def test_busy_and_failing_tenants_leave_room_for_others():
-    busy = [DueWebhook(f"tenant-{n // 10}", n, is_failing=False) for n in range(200)]
-    failing = [each._replace(is_failing=True) for each in busy]
-    quiet = DueWebhook("quiet", 999, is_failing=False)
+    busy = [DueWebhook(f"tenant-{n // 10}", n, is_degraded=False) for n in range(200)]
+    failing = [each._replace(is_degraded=True) for each in busy]
+    quiet = DueWebhook("quiet", 999, is_degraded=False)
     assert [len(choose(due, [])) for due in (busy, busy[:10], failing, failing[:10])] == [64, 4, 32, 2]
     assert choose([*busy, quiet], choose(busy, [])[:-1]) == [quiet]
 
@@ -293,22 +293,43 @@ async def test_hanging_receivers_do_not_delay_a_webhook_of_their_tenant(project:
             await until_async(lambda: bool(healthy.requests))
 
 
+async def test_slow_receivers_that_succeed_leave_room_for_a_webhook_of_their_tenant(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+):
+    """They took all pushes of the tenant, and its quick webhook waited for them at every event."""
+    operator = Operator(project.service.admin, project.service.settings, "ada", "acme")
+    monkeypatch.setattr(pusher, "QUICK_S", 0.0, raising=False)  # every push is slow
+    async with receiving(NO_CONTENT) as slow, receiving(NO_CONTENT) as healthy:
+        for n in range(pusher.MAX_TENANT_PUSHES):
+            await webhooks.create_webhook(operator, webhooks.NewWebhook("apollo", f"slow-{n}", slow.url))
+        await project.drain()
+        monkeypatch.setattr(pusher, "QUICK_S", 3600.0)
+        await project.create(healthy)
+        await project.drain()
+        await project.send(4)
+        await project.pusher.once()
+        assert positions(healthy) == [[1, 2, 3], [4]]
+        await project.drain()
+        await project.send(5)
+        assert await project.pusher.once() == pusher.MAX_TENANT_PUSHES  # They are quick again.
+
+
 def test_hanging_retries_leave_room_for_other_retries_and_for_healthy_webhooks():
     """Two hanging receivers stopped all retries of their tenant."""
     slow = range(1000)
-    failing = [DueWebhook("one", n, is_failing=True) for n in range(100)]
+    failing = [DueWebhook("one", n, is_degraded=True) for n in range(100)]
     assert [len(choose(failing[count:], failing[:count], slow)) for count in (20, 31, 32)] == [2, 1, 0]
-    healthy = DueWebhook("one", 999, is_failing=False)
+    healthy = DueWebhook("one", 999, is_degraded=False)
     assert choose([*failing, healthy], failing[:32], slow) == [healthy]
 
 
 def test_slow_receivers_are_bounded_and_leave_the_last_push_to_another_tenant():
     slow = range(1000)
-    one = [DueWebhook("one", n, is_failing=False) for n in range(100)]
+    one = [DueWebhook("one", n, is_degraded=False) for n in range(100)]
     assert [len(choose(one[count:], one[:count], slow)) for count in (10, 63, 64)] == [4, 1, 0]
-    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, is_failing=False) for n in range(pusher.MAX_IN_FLIGHT - 1))
+    *many, quiet = (DueWebhook(f"tenant-{n}", 100 + n, is_degraded=False) for n in range(pusher.MAX_IN_FLIGHT - 1))
     assert choose([one[1], quiet], [one[0], *many], slow) == [quiet]
-    assert choose(one, [*many, quiet, DueWebhook("last", 999, is_failing=False)], slow) == []
+    assert choose(one, [*many, quiet, DueWebhook("last", 999, is_degraded=False)], slow) == []
 
 
 async def test_a_stopping_pusher_releases_its_lease(project: Project, monkeypatch: pytest.MonkeyPatch):

@@ -21,6 +21,7 @@ from msgspec import Struct, structs
 from postseal import tracing
 from postseal.database.pool import Connection, Database
 from postseal.delivery.push.http import PushRequest, Sender
+from postseal.delivery.schedule import QUICK_S
 from postseal.delivery.worker import Reports, Targets
 from postseal.feed.events import CLOUDEVENTS, FeedItem, FeedReader, Selection, encode_cloudevents
 from postseal.logs import cause_of, logging_errors
@@ -36,6 +37,8 @@ SLOW_S: Final = 0.25
 """A push is slow once it has waited this long for its receiver."""
 MAX_IN_FLIGHT: Final = 128
 """Also counts slow pushes, because each keeps its batch in memory. A tenant gets at most as many as it leaves free."""
+MAX_REMEMBERED: Final = 10_000
+"""How many webhooks a pusher remembers as having taken long."""
 RELEASE_TIMEOUT_S: Final = 1.0
 DRAIN_S: Final = 1.0
 """How long a webhook with a backlog continues before it competes with the other webhooks again."""
@@ -51,7 +54,8 @@ class DueWebhook(NamedTuple):
 
     tenant: str
     stream: int
-    is_failing: bool
+    is_degraded: bool
+    """The webhook is failing, or its latest request took QUICK_S or longer."""
 
 
 class WebhookLease(Struct, frozen=True):
@@ -89,6 +93,7 @@ class Pusher:
         self._limit = limit
         self._lease_s = max(settings.lease_s, 2 * settings.send_timeout_s)
         self._sent_at_s: dict[int, float] = {}  # by stream, for the requests in flight
+        self._took_long: set[int] = set()  # the streams whose latest request took QUICK_S or longer
         self._reports = Reports()
         self.totals = Counter[str]()
         """Requests by result: `delivered` or `failed`."""
@@ -111,7 +116,7 @@ class Pusher:
     async def _schedule(self, running: dict[asyncio.Task[None], DueWebhook], stop: asyncio.Event) -> None:
         while not stop.is_set():
             with logging_errors("webhooks_not_read"):
-                due = await self._database.transact(find_due, tenant=None)
+                due = await self._database.transact(partial(find_due, took_long=self._took_long), tenant=None)
                 slow = {stream for stream, at_s in self._sent_at_s.items() if time.monotonic() - at_s > SLOW_S}
                 for webhook in choose(due, running.values(), slow, self._limit):
                     task = asyncio.create_task(self._drain(webhook, stop))
@@ -133,7 +138,7 @@ class Pusher:
 
     async def once(self) -> int:
         """Push one batch for each webhook that `choose` selects, and return their number. Raises Unavailable."""
-        due = await self._database.transact(find_due, tenant=None)
+        due = await self._database.transact(partial(find_due, took_long=self._took_long), tenant=None)
         try:
             return sum(await asyncio.gather(*map(self._push, choose(due, [], limit=self._limit))))
         finally:
@@ -184,12 +189,18 @@ class Pusher:
         request = PushRequest(webhook_id, *feed, name, lease.url, body, target.secrets, lease.failures + 1, media_type)
         with tracing.span("webhook", "CLIENT", [commits.get(item.position) for item in items]):
             tracing.describe(**feed._asdict(), subscription=name, events=len(items), attempt=request.attempt)
-            self._sent_at_s[lease.stream] = time.monotonic()
+            self._sent_at_s[lease.stream] = sent_at_s = time.monotonic()
             try:
                 result = await self._sender.send(request)
             finally:
                 self._sent_at_s.pop(lease.stream, None)
             tracing.describe({"http.response.status_code": result.status}, error=result.code)
+        if time.monotonic() - sent_at_s < QUICK_S:
+            self._took_long.discard(lease.stream)
+        else:
+            if len(self._took_long) >= MAX_REMEMBERED:  # Nothing else removes deleted webhooks.
+                self._took_long.clear()
+            self._took_long.add(lease.stream)
         self.totals["delivered" if result.delivered else "failed"] += 1
         return result
 
@@ -199,30 +210,30 @@ def choose(
 ) -> list[DueWebhook]:
     """Return the webhooks to start. Every tenant gets its first push before any tenant gets a second.
 
-    `slow` has the streams of the slow pushes among `running`. Failing webhooks get half of each limit.
+    `slow` has the streams of the slow pushes among `running`. Degraded webhooks get half of each limit.
     """
     active = {each.stream: each for each in running}
     in_flight = Counter(each.tenant for each in running)
     pushes = Counter(each.tenant for each in running if each.stream not in slow)
-    failing = Counter(each.tenant for each in running if each.is_failing)
-    retries = Counter(each.tenant for each in running if each.is_failing and each.stream not in slow)
+    degraded = Counter(each.tenant for each in running if each.is_degraded)
+    degraded_pushes = Counter(each.tenant for each in running if each.is_degraded and each.stream not in slow)
     for share in range(MAX_TENANT_PUSHES):
         for each in due:
             if each.stream in active or in_flight[each.tenant] >= limit - len(active):
                 continue
             if pushes[each.tenant] > share or pushes.total() >= MAX_PUSHES:
                 continue
-            if each.is_failing and (
-                failing[each.tenant] >= limit // 2 - failing.total()
-                or 2 * retries[each.tenant] >= MAX_TENANT_PUSHES
-                or 2 * retries.total() >= MAX_PUSHES
+            if each.is_degraded and (
+                degraded[each.tenant] >= limit // 2 - degraded.total()
+                or 2 * degraded_pushes[each.tenant] >= MAX_TENANT_PUSHES
+                or 2 * degraded_pushes.total() >= MAX_PUSHES
             ):
                 continue
             active[each.stream] = each
             in_flight[each.tenant] += 1
             pushes[each.tenant] += 1
-            failing[each.tenant] += each.is_failing
-            retries[each.tenant] += each.is_failing
+            degraded[each.tenant] += each.is_degraded
+            degraded_pushes[each.tenant] += each.is_degraded
     return list(active.values())[len(running) :]
 
 
@@ -235,24 +246,26 @@ c.position < f.head AND (
 )
 """
 FIND_DUE: LiteralString = """
-SELECT tenant, stream, is_failing
+SELECT tenant, stream, is_degraded
 FROM (
-    SELECT tenant, w.stream, w.failing_since IS NOT NULL AS is_failing, w.claimed_at, is_due,
+    SELECT tenant, w.stream, is_degraded, w.claimed_at, is_due,
            max(w.claimed_at) OVER (PARTITION BY tenant) AS tenant_claimed_at,
-           row_number() OVER (PARTITION BY tenant, is_due, w.failing_since IS NULL ORDER BY w.claimed_at) AS ordinal
+           row_number() OVER (PARTITION BY tenant, is_due, is_degraded ORDER BY w.claimed_at) AS ordinal
     FROM webhooks w
     JOIN subscription_cursors c USING (tenant, project, subscription)
     JOIN feeds f USING (tenant, project)
-    CROSS JOIN LATERAL (SELECT {is_due}) AS d (is_due)
+    CROSS JOIN LATERAL (
+        SELECT {is_due}, w.failing_since IS NOT NULL OR w.stream IN (SELECT unnest(%(took_long)s::bigint[]))
+    ) AS d (is_due, is_degraded)
 ) AS ranked
 WHERE is_due AND ordinal <= %(per_tenant)s AND tenant NOT IN (SELECT tenant FROM fences)
 ORDER BY tenant_claimed_at, claimed_at
 """.replace("{is_due}", IS_DUE)
 
 
-async def find_due(connection: Connection) -> list[DueWebhook]:
+async def find_due(connection: Connection, took_long: Collection[int] = ()) -> list[DueWebhook]:
     """Return a few due webhooks of each tenant, starting with the tenant and webhook that have waited longest."""
-    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES})
+    cursor = await connection.execute(FIND_DUE, {"per_tenant": MAX_TENANT_PUSHES, "took_long": list(took_long)})
     return [DueWebhook(*row) for row in await cursor.fetchall()]
 
 
