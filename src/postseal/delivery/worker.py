@@ -652,7 +652,8 @@ class Reports:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for kind in get_args(ReportKind):
+        kinds: tuple[ReportKind, ...] = get_args(ReportKind)
+        for kind in kinds:
             if not (destinations := self._destinations[kind]):
                 continue
             log = _log.bind(destinations=len(destinations), examples=sorted(destinations)[:REPORT_EXAMPLES])
