@@ -217,6 +217,20 @@ def test_a_small_event_passes_many_stuck_ones(plane: Plane, tmp_path: Path, open
     assert list(plane.retained("sensor", "d")) == [small.sequence]
 
 
+@pytest.mark.parametrize(("later", "syncs"), [(0, 1), (12, 3)], ids=["newest", "in the middle"])
+def test_a_probe_is_found_beyond_the_first_events(
+    plane: Plane, device: Device, monkeypatch: pytest.MonkeyPatch, later: int, syncs: int
+):
+    monkeypatch.setattr(sync, "PROBE_WINDOW", 5)
+    large = Event("acme.note", {"text": "x" * 2000})
+    device.send_all([*[large] * 12, Event("heartbeat", beat(1)), *[large] * later])
+    with through(device, plane, refusing(2000, answer("413 Too Large", PAGE))):
+        for _ in range(syncs):
+            with pytest.raises(Unreachable):
+                device.sync(retry_for_s=0)
+    assert list(plane.retained("sensor")) == [13]
+
+
 def test_two_events_that_a_firewall_refuses_stop_no_others(plane: Plane, device: Device):
     """Every round tried the same two events."""
     device.send_all([Event("heartbeat", beat(number)) for number in (7, 7, 10, 11, 12)])

@@ -44,7 +44,7 @@ from postseal.wire.envelope import unwrap
 
 ROUND_S: Final = 2.0
 BATCH_EVENTS: Final = 100
-PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe.
+PROBE_WINDOW: Final = 1_000  # How many pending events are searched for a probe, at the front and further back.
 FIRST_BATCH_BYTES: Final = 16_384  # A slow link transfers this within the service's deadline of 15 s.
 MAX_BATCH_BYTES: Final = 1 << 20
 FAST_BATCH_S: Final = 5.0  # Batches grow while they take less time than this.
@@ -203,6 +203,7 @@ class Batcher:
         self.beyond_window = 0  # The number of an event of the last batch that was refused as beyond the window.
         self.is_probing = False
         self._outbox = outbox
+        self._lost_probes = 0
         self._max_bytes = FIRST_BATCH_BYTES
         self._threshold_bytes = MAX_BATCH_BYTES  # Batches grow slowly above this, like TCP's congestion window.
         self._losses = Counter[int]()  # How often each event was lost on its own. A firewall may refuse a probe too.
@@ -219,6 +220,12 @@ class Batcher:
         self.paused = {number: self.paused[number] for number in sizes if number in self.paused}  # Others were sent.
         if self.beyond_window and self.paused and not self.is_probing:
             return self._outbox.load([*self.paused][:1])  # The whole stream waits for this event.
+        if self.is_probing and len(sizes) == limit:
+            # Searching a whole backlog takes too long. Each lost probe moves a second window from the end to the front.
+            [stream] = [each for each in self._outbox.streams() if each.project == self.project]
+            windows = 1 + max(stream.next - stream.contiguous, 0) // PROBE_WINDOW
+            start = stream.next - 1 - (1 + self._lost_probes % windows) * PROBE_WINDOW
+            sizes |= self._outbox.pending_sizes(self.project, PROBE_WINDOW, max(start, after))
         due = [number for number in sizes if number not in self.suspects and not _active(self.paused.get(number))]
         if self.is_probing:
             self.is_probing = bool(due)
@@ -255,6 +262,7 @@ class Batcher:
         self._losses[event.number] += 1
         if self.is_probing:
             self._threshold_bytes, self.is_probing = MAX_BATCH_BYTES, False  # The size was not the cause.
+            self._lost_probes += 1
             raise error
         problem = f"event {event.sequence} of {event.project}: {error.problem}"
         named = Unreachable(problem, None, error.advice, code=error.code)
