@@ -14,9 +14,10 @@ from plane import PROJECT, Opened, Plane, require_once, running_plane, send
 from databases import copied
 from fleet import as_owner
 from postseal.database.access import Access
-from postseal.device import Command, Device, DeviceError, http, outbox, sync
+from postseal.device import Command, Device, DeviceError, client, http, outbox, sync
 from postseal.errors import Unreachable
 from postseal.wire.identity import generate_credential
+from until import until
 
 Running = Callable[[Access], AbstractContextManager[Plane]]
 
@@ -109,6 +110,43 @@ def test_running_device_detects_a_restored_service(access: Access, running: Runn
             assert (report.lost, report.filled) == (3, 2)
             assert plane.numbers("sensor") == [0, 0, 3, 4, 5, 6]
             assert plane.cursor("sensor") == (6, 6)
+
+
+def test_idle_devices_recover_from_a_restore(
+    access: Access, running: Running, tmp_path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
+):
+    """Without new events, no verdict shows that the service has lost a key or events."""
+    names = ("reports", "rotates", "resends")
+    with running(access) as fresh:
+        plane = fresh.with_tenant()
+        for name in names:
+            plane.enrol(tmp_path / name, name)
+    reports, rotates, resends = (opened(tmp_path / name) for name in names)
+    with copied(access) as older:
+        with running(access):
+            keyid = reports.rotate_key()
+            rotates.rotate_key()
+            send(resends, 1)
+            resends.sync()
+        with pytest.raises(Unreachable):
+            resends.receive(print)
+        monkeypatch.setattr(sync, "RECHECK_INTERVAL_S", 0.0)
+        monkeypatch.setattr(client, "IDLE_SYNC_S", 3_600.0)
+        with running(older):
+            plane = replace(plane, access=older)
+            reports.sync()
+            assert plane.query("SELECT 1 FROM keys WHERE tenant = %s AND keyid = %s", keyid)
+            rotates.rotate_key()
+            send(rotates, 1)
+            assert rotates.sync().acknowledged == 1
+            with resends.connected():
+                until(lambda: plane.cursor("resends") == (1, 1))
+
+
+def test_an_idle_device_reports_its_revoked_key(plane: Plane, device: Device):
+    plane.revoke_key(device.status().identity.keyid)
+    device.sync()
+    assert [condition.code for condition in device.status().conditions] == ["key_revoked"]
 
 
 def test_cloned_device_stops_until_told_to_continue(plane: Plane, home: Path, tmp_path: Path, opened: Opened):

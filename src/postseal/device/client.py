@@ -19,7 +19,7 @@ from postseal.device import system
 from postseal.device.commands import Command, Handlers, dispatch
 from postseal.device.home import Condition, FileLock, Home, file_error
 from postseal.device.http import NEW_CODE, SLOW_UPKEEP_S, Backoff, HttpClient, start_timer
-from postseal.device.identity import NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
+from postseal.device.identity import KEY_PROBLEMS, NO_DEVICE, Identity, KeyStore, Renewer, StoredSession, read_identity
 from postseal.device.outbox import MAX_PENDING, Event, Outbox, Sent, Stream
 from postseal.device.receive import MAX_WAIT_S, Receiver, ReceiveReport
 from postseal.device.repair import past_repairs, read_snapshot
@@ -85,7 +85,7 @@ class Device:
         renewer = partial(Renewer, self._home, store, keys)
         self._renewer = renewer(upkeep)
         self.outbox = Outbox(store, keys, max_pending=max_pending)
-        self._reporter = Reporter(self._home, store, self.outbox, upkeep)
+        self._reporter = Reporter(self._home, store, self.outbox, upkeep, self._renewer)
         self._syncer = Syncer(self._home, store, self.outbox, self._up, renewer(self._up))
         self._results = Results(self._home, self.outbox, partial(_wake, self._wakeup))
         self._receiver = Receiver(self._home, store, self.outbox, self._down, renewer(self._down), self._results)
@@ -155,11 +155,12 @@ class Device:
         if self._results.waiting():
             with suppress(DeviceError), self._home.lock("receiving", waits=False):  # Or the receiver stores them.
                 self._results.store()
+        failed_s = max(http.failed_s for http in (self._up, self._down, self._upkeep.http))
         steps = [
             partial(self._renewer.renew_if_due, stop),
             partial(self._syncer.retry_known_kinds, self._upkeep.http, stop),
             partial(self._report, stop),
-            partial(self._syncer.check_streams, self._upkeep.http, stop),
+            partial(self._syncer.check_streams, self._upkeep.http, failed_s, stop),
         ]
         try:
             with tracing.span("sync", "CLIENT"):
@@ -448,7 +449,8 @@ def _status(
                 home.report_crash()
     rejected, conditions = sum(stream.rejected for stream in streams), home.conditions.current()
     conditions += [each for each in home.find_suspended() if str(each) not in map(str, conditions)]
-    if home.conditions.get("sending"):  # An outage needs only one line.
+    has_key_problem = any(each.code in KEY_PROBLEMS and each.subject != "reporting" for each in conditions)
+    if has_key_problem or home.conditions.get("sending"):  # An outage or a refused key needs only one line.
         conditions = [condition for condition in conditions if condition.subject != "reporting"]
     if failure and failure.code not in {condition.code for condition in conditions}:
         conditions.append(Condition("database", failure.code, failure.problem, failure.advice))

@@ -7,6 +7,7 @@ Gateways, proxies and login pages also send responses. Only a response in the se
 import base64
 import errno
 import http.client
+import math
 import os
 import random
 import selectors
@@ -204,6 +205,7 @@ class HttpClient:
 
     def __init__(self, session: Session) -> None:
         self.is_connecting = False  # Name resolution and connect() cannot be aborted.
+        self.failed_s = -math.inf  # When a request last got no response from the service.
         self._session = session
         self._lock = threading.Lock()
         self._is_closed = self._is_long_poll = False
@@ -310,6 +312,7 @@ class HttpClient:
                 raise RequestLost("the response belongs to an earlier request", advice=advice, code="not_the_service")
             return self._parse(response.status, response.headers, _decompress(response, raw), received_s)
         except BaseException as error:
+            self.failed_s = time.monotonic()
             self._disconnect()  # Also after a signal: the next request would read this request's response.
             if not isinstance(error, OSError | http.client.HTTPException | ValueError):
                 raise

@@ -35,10 +35,7 @@ KEY_PROBLEMS: Final[dict[str, str]] = {
     Reason.KEY_REVOKED: "this device's key was revoked",
     Reason.KEY_RETIRED: "this device's key was retired",
 }
-ROTATION_ADVICE: Final[dict[str, str]] = {
-    Reason.CONFLICT: "The device has too many keys. Ask an operator to revoke old ones.",
-    Reason.KEY_UNKNOWN: f"If the service was restored, sync and try again. Otherwise: {NEW_CODE}",
-}
+TOO_MANY_KEYS: Final = "The device has too many keys. Ask an operator to revoke old ones."
 
 
 class SigningKey:
@@ -337,10 +334,17 @@ class Renewer:
                 return True
         if reason != Reason.KEY_UNKNOWN:
             return False
-        with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable):  # An earlier key may be gone.
+        with self._home.lock("renewing", stop) as is_locked, suppress(HomeUnusable):
             identity = read_identity(self._store)
-            key, earlier = self._keys.find(identity.keyid), earlier_keyids(self._store)
-            return not is_locked or any(not self._register(key, self._keys.find(each), identity) for each in earlier)
+            return not is_locked or self._register_after_restore(self._keys.find(identity.keyid), identity)
+        return False
+
+    def _register_after_restore(self, key: SigningKey, identity: Identity) -> bool:
+        """Return whether the service accepts `key` from one of the earlier keys."""
+        for keyid in earlier_keyids(self._store):
+            with suppress(KeyUnusable):  # An earlier key may be gone.
+                if not self._register(key, self._keys.find(keyid), identity):
+                    return True
         return False
 
     def _renew_credential(self, identity: Identity) -> None:
@@ -358,10 +362,12 @@ class Renewer:
 
     def _switch_key(self, key: SigningKey, signer: SigningKey, identity: Identity) -> None:
         reason = self._register(key, signer, identity)
+        if reason == Reason.KEY_UNKNOWN and self._register_after_restore(key, identity):
+            reason = ""
         # If a response was lost long ago, the old key is retired by now and the new key can sign for itself.
         if reason and self._register(key, key, identity):
             self._store.write("UPDATE device SET rotating = NULL")
-            advice = ROTATION_ADVICE.get(reason, NEW_CODE)
+            advice = TOO_MANY_KEYS if reason == Reason.CONFLICT else NEW_CODE
             raise NotEnrolled(f"the service refused this device's new key ({reason})", advice, code="key_refused")
         update = """
             UPDATE device SET keyid = ?, rotating = NULL,

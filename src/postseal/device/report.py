@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 
 from postseal.device.home import FileLock, Home
-from postseal.device.http import HttpClient, upkeep_pause_s
-from postseal.device.identity import KEY_PROBLEMS
+from postseal.device.http import NEW_CODE, HttpClient, upkeep_pause_s
+from postseal.device.identity import KEY_PROBLEMS, Renewer
 from postseal.device.outbox import Outbox, Stream
 from postseal.device.store import Store
 from postseal.errors import DeviceError, Unreachable
@@ -29,8 +29,8 @@ BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 class Reporter:
     """Sends the reports of one device."""
 
-    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient) -> None:
-        self._home, self._store, self._outbox, self._http = home, store, outbox, http
+    def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
+        self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
         self._sent_s = self._paused_until_s = -math.inf
         self._problems: list[tuple[int, str | None]] = []
 
@@ -49,7 +49,11 @@ class Reporter:
                 document = msgspec.to_builtins(self._describe(streams))
                 try:
                     response = self._http.post(report.REPORT_PATH, document)
-                    if response.reason in KEY_PROBLEMS:  # Sending and receiving report these, with their remedy.
+                    if self._renewer.replace_refused_key(response.reason, stop) and not stop.is_set():
+                        response = self._http.post(report.REPORT_PATH, document)
+                    if problem := KEY_PROBLEMS.get(response.reason):
+                        if not stop.is_set():
+                            self._home.conditions.report("reporting", response.reason, problem, NEW_CODE)
                         return False
                     receipt = response.read(ReportReceipt)
                 except Unreachable as error:

@@ -55,6 +55,7 @@ MAX_CONTROLS: Final = 16  # The most control requests before each of these losse
 SMALLEST_BATCH_BYTES: Final = 512
 TIMEOUTS_S: Final = 65.0  # Long enough for a batch and its first event to time out, and for a probe to start.
 RECONCILE_INTERVAL_S: Final = 600.0
+RECHECK_INTERVAL_S: Final = 55.0  # Applies instead after a failed request, because a restore interrupts the service.
 KINDS_INTERVAL_S: Final = 10.0  # The shortest time between two requests for the service's kinds.
 KINDS_RETRY_S: Final = 300.0  # A failed request may have delayed the other upkeep for its whole timeout.
 MAX_STALLED_PASSES: Final = 3  # A project's immediate retries that settle nothing.
@@ -287,7 +288,7 @@ class Syncer:
     def __init__(self, home: Home, store: Store, outbox: Outbox, http: HttpClient, renewer: Renewer) -> None:
         self._home, self._store, self._outbox, self._http, self._renewer = home, store, outbox, http, renewer
         self._reconciled: set[str] = set()
-        self._reconciled_inode = store.inode
+        self._reconciled_inode, self._is_reconcile_due = store.inode, False
         self._unrecorded: dict[str, int] = {}  # By project, the last sequence sent while the outbox was unwritable.
         self._kinds_due_s, self._checked_s = 0.0, time.monotonic()
         self._batchers: dict[str, Batcher] = {}  # By project, in round-robin order.
@@ -296,14 +297,16 @@ class Syncer:
         self.is_partial = False  # The last round failed only for paused events or projects.
 
     def has_due(self) -> bool:
-        """Whether any pending event may be sent now."""
+        """Whether a stream must be reconciled again, or any pending event may be sent now."""
+        if self._is_reconcile_due:
+            return True
         streams = self._outbox.streams()
         return any(self._batchers.get(s.project, Batcher(self._outbox, s.project)).has_due(s) for s in streams)
 
     def sync(self, *, retry_for_s: float, stop: threading.Event, between_rounds: Callable[[], object]) -> SyncReport:
         """Send the pending events unless `stop` is set. Give up after `retry_for_s` without progress."""
         report, newest, deadline_s = SyncReport(), 0, time.monotonic() + retry_for_s
-        patience = _Patience(retry_for_s, time.monotonic())
+        patience, self._is_reconcile_due = _Patience(retry_for_s, time.monotonic()), False
         while True:
             unfinished, failure = list[str](), None
             try:
@@ -510,9 +513,10 @@ class Syncer:
         self._kinds_due_s = time.monotonic() + KINDS_INTERVAL_S
         return bool(known)
 
-    def check_streams(self, http: HttpClient, stop: threading.Event) -> bool:
+    def check_streams(self, http: HttpClient, failed_s: float, stop: threading.Event) -> bool:
         """Return whether a stream must be reconciled again. An idle device gets no verdicts that reveal a restore."""
-        if time.monotonic() - self._checked_s < RECONCILE_INTERVAL_S:
+        interval_s = RECHECK_INTERVAL_S if failed_s >= self._checked_s else RECONCILE_INTERVAL_S
+        if time.monotonic() - self._checked_s < interval_s:
             return False
         self._checked_s, has_changed = time.monotonic(), False
         with self._home.conditions.watch("checking streams", stop):
@@ -520,7 +524,7 @@ class Syncer:
                 remote = self._fetch_stream(stream.project, http)
                 if remote is None or not remote.contiguous_through == remote.highest == stream.next - 1:
                     self._reconciled.discard(stream.project)
-                    has_changed = True
+                    has_changed = self._is_reconcile_due = True
         return has_changed
 
     def _reconcile(self, stream: Stream, report: SyncReport) -> bool:
