@@ -5,6 +5,7 @@ import os
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ import pytest
 from hostile import answer, between, listening
 from plane import Opened, Plane, program, run_program, send, set_url
 
-from postseal.device import Command, Device, OutboxFull, Unreachable
+from postseal.device import Command, Device, OutboxFull, Unreachable, store
 from postseal.device import home as home_module
 from postseal.device.home import Conditions
 from postseal.errors import Busy
@@ -166,6 +167,26 @@ def test_a_stopped_process_with_a_lock_is_shown_at_once(
             assert len(device.status().conditions) == 1
         finally:
             other.kill()
+
+
+def test_a_suspended_writer_is_named_and_delays_neither_status_nor_shutdown(
+    home: Path, device: Device, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(store, "BUSY_TIMEOUT_S", 3_600.0)
+    monkeypatch.setattr(store, "STOPPING_TIMEOUT_S", 0.0)
+    command = program(home, "with Device(home)._store.transaction(): os.kill(os.getpid(), signal.SIGSTOP)")
+    with ThreadPoolExecutor() as threads, subprocess.Popen(command) as other:
+        try:
+            os.waitpid(other.pid, os.WUNTRACED)
+            [condition] = threads.submit(device.status).result(20).conditions
+            assert f"kill -CONT {other.pid}" in condition.advice
+            connection = device.connected(print)
+            connection.__enter__()
+            sending = threads.submit(send, device, 1)
+            threads.submit(connection.__exit__, None, None, None).result(20)
+        finally:
+            other.kill()
+        assert sending.result()  # The application's own call keeps waiting.
 
 
 def test_condition_is_logged_once_per_process_and_keeps_its_start_time(

@@ -221,6 +221,7 @@ class Device:
         background, receiver = _Background(self._wakeup), None
 
         def disconnect() -> None:
+            self._store.is_stopping = True
             background.draining.set()
             while receiver and receiver.is_alive() and self._receiver.is_handling:
                 receiver.join(0.05)
@@ -229,6 +230,7 @@ class Device:
             _wake(self._wakeup)
             _join(sender, self._up, background.aborting.set)
             _join(self._upkeep.thread, self._upkeep.http, background.aborting.set)
+            self._store.is_stopping = False
 
         sender = background.start(partial(background.send, self._sync, self._syncer, self.outbox))
         if handler is not None:
@@ -247,7 +249,8 @@ class Device:
         except (HomeUnusable, OutboxFull) as error:
             return _status_from_snapshot(self._home, error)
         try:
-            self._store.require_writable()
+            if all(condition.subject != "database" for condition in self._home.find_suspended()):
+                self._store.require_writable()
         except (HomeUnusable, OutboxFull) as error:
             return _status(self._home, identity, streams, error)
         return _status(self._home, identity, streams, None, age_s)

@@ -2,6 +2,7 @@
 
 import errno
 import logging
+import math
 import os
 import sys
 import threading
@@ -170,7 +171,8 @@ class Home:
 
     def find_suspended(self) -> Generator["Condition"]:
         """Describe the suspended processes that hold a lock. They cannot report that themselves."""
-        for activity, subject in (("syncing", "sending"), ("receiving", "receiving"), ("renewing", "renewal")):
+        subjects = {"syncing": "sending", "receiving": "receiving", "renewing": "renewal", "writing": "database"}
+        for activity, subject in subjects.items():
             lock = FileLock(self.root / activity)
             with suppress(OSError):
                 (self.root / activity).stat()  # Creating the file would count as activity.
@@ -198,10 +200,13 @@ class FileLock:
     ) -> None:
         self._file, self._explain, self._records_holder = file.resolve(), explain, records_holder
         self.holder_pid = self.held_since_s = 0  # The other process at the last failed attempt, if known.
+        self.refused_since_s = math.inf  # Since then, every attempt has found another process's lock.
 
     @interruptible
-    def hold(self, timeout_s: float, poll_s: float, stop: threading.Event | None = None) -> Generator[bool]:
-        """Hold the lock, or yield False if `stop` is set first. Raises TimeoutError and OSError."""
+    def hold(
+        self, timeout_s: float, poll_s: float, stop: threading.Event | None = None, gives_up: Callable[[], bool] = bool
+    ) -> Generator[bool]:
+        """Hold the lock, or yield False if `stop` is set first. Raises OSError, and TimeoutError also on `gives_up`."""
         stop, deadline_s = stop or threading.Event(), time.monotonic() + timeout_s
         while not stop.is_set():
             attempts, attempt, descriptor = _attempts.setdefault(self._file, []), object(), None
@@ -225,17 +230,19 @@ class FileLock:
                         os.close(descriptor)
                 finally:
                     attempts.remove(attempt)
-            if time.monotonic() > deadline_s:
+            if time.monotonic() > deadline_s or gives_up():
                 raise self._explain(TimeoutError())
             stop.wait(poll_s)
         yield False
 
     def _try_lock(self, descriptor: int) -> bool:
         if not system.try_lock(descriptor):
-            self.holder_pid = 0
+            self.holder_pid = system.find_lock_holder(descriptor)
+            self.refused_since_s = min(self.refused_since_s, time.monotonic())
             with suppress(ValueError):
                 self.holder_pid, self.held_since_s = map(int, os.read(descriptor, 100).split())
             return False
+        self.holder_pid, self.refused_since_s = 0, math.inf
         if self._records_holder:
             with suppress(OSError):  # The lock also works on a full disk.
                 os.ftruncate(descriptor, 0)

@@ -8,10 +8,11 @@ import random
 import sqlite3
 import sys
 import threading
+import time
 import zlib
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -25,6 +26,7 @@ from postseal.private_files import open_private, sync_folder
 APPLICATION_ID: Final = 0x70737430  # "pst0"
 VERSION: Final = 5  # Change it only together with SCHEMA: another version with this schema counts as damage.
 BUSY_TIMEOUT_S: Final = 30.0
+STOPPING_TIMEOUT_S: Final = 3.0  # Applies instead during a shutdown, to all waits together.
 RESERVE_BYTES: Final = 1 << 20  # New events leave this much disk space for recording acknowledgements.
 CHECKPOINT_BYTES: Final = 4 << 20  # WAL size at which SQLite checkpoints by itself.
 READ_ERRORS: Final = {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
@@ -151,7 +153,8 @@ class Store:
         self.inode: Inode = None  # Changes with a repair or a restore.
         self._wal_inode: Inode = None
         self._wal_index_inode: Inode = None
-        self._file_lock = FileLock(file.with_name("writing"), partial(_lock_error, file))
+        self._file_lock = FileLock(file.with_name("writing"), self._explain_lock)
+        self.is_stopping = False  # A shutdown waits for the threads that use the store.
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._thread = threading.local()
@@ -184,9 +187,12 @@ class Store:
             self._lock.release()
 
     @interruptible
-    def transaction(self, *, durable: bool = True) -> Generator[sqlite3.Connection]:
-        """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes."""
-        with self._repair_on_damage(), self._write_lock(), self._connected() as connection:
+    def transaction(self, *, durable: bool = True, patient: bool = False) -> Generator[sqlite3.Connection]:
+        """Run a write transaction. Without `durable` a power cut may undo it: use that for repeatable changes.
+
+        With `patient`, a shutdown does not shorten the wait for another process.
+        """
+        with self._repair_on_damage(), self._write_lock(patient=patient), self._connected() as connection:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             if self.spare_bytes() < 2 * CHECKPOINT_BYTES:
                 # A WAL that no longer fits into the database would block every write, including deletions.
@@ -219,9 +225,9 @@ class Store:
                 connection.rollback()
 
     @interruptible
-    def growing(self, reserve_bytes: int = RESERVE_BYTES) -> Generator[sqlite3.Connection]:
+    def growing(self, reserve_bytes: int = RESERVE_BYTES, *, patient: bool = False) -> Generator[sqlite3.Connection]:
         """Run a durable transaction that raises OutboxFull instead of growing the database into the reserve."""
-        with self.transaction() as database:
+        with self.transaction(patient=patient) as database:
             [before] = database.execute("PRAGMA page_count").fetchone()
             yield database
             [after] = database.execute("PRAGMA page_count").fetchone()
@@ -252,10 +258,21 @@ class Store:
         with suppress(Repaired):
             self.write(f"PRAGMA user_version = {VERSION}", durable=False)  # A no-op UPDATE would write nothing.
 
-    def _write_lock(self) -> AbstractContextManager[bool]:
+    def _write_lock(self, *, patient: bool = True) -> AbstractContextManager[bool]:
         """Poll at a short random interval. SQLite's own backoff lets busy writers starve others for seconds."""
         self._require_usable()
-        return self._file_lock.hold(BUSY_TIMEOUT_S, random.uniform(0.0005, 0.004))  # noqa: S311 - jitter
+        lock, poll_s = self._file_lock, random.uniform(0.0005, 0.004)  # noqa: S311 - jitter
+
+        def gives_up() -> bool:
+            return self.is_stopping and not patient and time.monotonic() - lock.refused_since_s > STOPPING_TIMEOUT_S
+
+        return lock.hold(BUSY_TIMEOUT_S, poll_s, gives_up=gives_up)
+
+    def _explain_lock(self, error: OSError) -> DeviceError:
+        if isinstance(error, TimeoutError):
+            holder = f"process {pid}" if (pid := self._file_lock.holder_pid) else "another process"
+            return HomeUnusable(f"{self._file} is locked by {holder}", "If it hangs, stop it.")
+        return _disk_full(self._file) if error.errno in NO_SPACE else file_error(self._file, "written", error)
 
     @interruptible
     def _connected(self) -> Generator[sqlite3.Connection]:
@@ -476,12 +493,6 @@ def _translate_errors(file: Path) -> Generator[None]:
         if primary not in MESSAGES:
             raise  # A bug in postseal.
         raise _database_error(file, primary) from None
-
-
-def _lock_error(file: Path, error: OSError) -> DeviceError:
-    if isinstance(error, TimeoutError):
-        return _database_error(file, sqlite3.SQLITE_BUSY)
-    return _disk_full(file) if error.errno in NO_SPACE else file_error(file, "written", error)
 
 
 def _disk_full(file: Path) -> OutboxFull:

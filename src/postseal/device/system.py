@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import struct
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -22,6 +23,7 @@ else:
     import fcntl
 
 LOCKED_BYTE = 1024  # Windows refuses to read a locked range, so the lock lies beyond the file's content.
+LINUX_FLOCK = "hhqqi0q"  # The C structure: type, whence, start, length and process id.
 
 
 def state_folder(environment: Mapping[str, str]) -> Path:
@@ -47,6 +49,15 @@ def try_lock(descriptor: int) -> bool:
     except (BlockingIOError, PermissionError):
         return False
     return True
+
+
+def find_lock_holder(descriptor: int) -> int:
+    """Return the id of the other process that has locked a file, or 0 if it is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            query = struct.pack(LINUX_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+            return max(struct.unpack(LINUX_FLOCK, fcntl.fcntl(descriptor, fcntl.F_GETLK, query))[-1], 0)
+    return 0
 
 
 def unlock(descriptor: int) -> None:
