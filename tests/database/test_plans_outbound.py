@@ -175,7 +175,11 @@ PROBES: list[tuple[str, str, list[tuple[str, set[str]]]]] = [
     ("show", SHOW, [ID, DESTINATION, HEALTH, QUEUE, SETTLEMENT, HEAD]),
     ("replace", EXPIRE_REPLACED, [REPLACED, QUEUE, QUEUE]),
     ("replaceable", FIND_REPLACEABLE, [(REPLACED[0], REPLACED[1] - {"sequence"}), QUEUE]),
-    ("read commands", commands.READ, [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED]),
+    (
+        "read commands",
+        commands.READ,
+        [ID, DESTINATION, QUEUE, SETTLEMENT, REPLACED, ("devices_pkey", {"tenant", "device"})],
+    ),
     ("addressee", FIND_ADDRESSEE, [ID, DESTINATION]),
     (
         "date",

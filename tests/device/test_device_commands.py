@@ -26,6 +26,7 @@ from postseal.consumer import AsyncCommands, CommandFailed, CommandRejected, Com
 from postseal.delivery.commands import CommandsQuery, list_commands
 from postseal.delivery.dead_letters import RedriveAll, redrive_all
 from postseal.delivery.deliveries import TenantDelivery, show_delivery
+from postseal.delivery.destinations import delete_destination
 from postseal.device import Command, Device, HomeUnusable, OutboxFull, Reject, results
 from postseal.device.store import Store
 from postseal.errors import PostsealError
@@ -100,6 +101,21 @@ def test_rejection_reaches_the_sender(device: Device, commands: Commands, argume
     with pytest.raises(CommandRejected) as raised:
         commands.result(command)
     assert (raised.value.code, raised.value.text) == (code, text)
+
+
+def test_retirement_ends_the_wait_for_a_result(plane: Plane, device: Device, commands: Commands):
+    answered = send(commands)
+    device.receive(echo)
+    delivered = send(commands, 2)
+    device._receiver.receive({"heartbeat": echo}, wait_s=0, stop=threading.Event())  # This settles, but does not sync.
+    pending = send(commands, 3)
+    plane.retire("sensor")
+    assert commands.result(answered) == {"number": 1}
+    for command, state in ((delivered, "delivered"), (pending, "pending")):
+        with pytest.raises(CommandFailed, match=f"is {state}: device_retired"):
+            commands.result(command, wait_s=0)
+    plane.operate(delete_destination, delete_destination.request_type(PROJECT, "sensor"))
+    assert commands.status(delivered).done
 
 
 def test_rejection_without_a_result_ends_the_wait(plane: Plane, device: Device, commands: Commands):

@@ -90,7 +90,10 @@ class CommandRejected(CommandError):
 
 
 class CommandFailed(CommandError):
-    """No result will come: the command expired, was replaced, cancelled or dead-lettered, or its result has expired."""
+    """No result will come.
+
+    The command expired, was replaced, cancelled or dead-lettered, its device is retired, or its result has expired.
+    """
 
 
 class CommandTimeout(CommandError, TimeoutError):

@@ -58,7 +58,8 @@ class Command(Result):
     """A command and its result. `done` is false while the command or its result is on the way.
 
     `value` is the handler's return value. `code` and `text` come from the device's result. Without a result, `code` is
-    the cause of the last failed attempt. `kind` and the result disappear with their payloads, after the retention.
+    the cause of the last failed attempt, or `device_retired` if that ended the wait. `kind` and the result disappear
+    with their payloads, after the retention.
     """
 
     command: str
@@ -79,6 +80,7 @@ class _Row(Command):
     result: bytes | None = None
     is_replaced: bool = False
     is_result_overdue: bool = False
+    is_retired: bool = False
 
 
 class _ResultEvent(Struct):
@@ -95,7 +97,11 @@ SELECT v.delivery AS command, d.destination AS device, c.kind, v.sequence, {stat
              AND n.sequence > v.sequence
            ORDER BY n.replace_key, n.sequence LIMIT 1
        ) IS TRUE AS is_replaced,
-       (s.settled_at < statement_timestamp() - interval '10 seconds') IS TRUE AS is_result_overdue
+       (s.settled_at < statement_timestamp() - interval '10 seconds') IS TRUE AS is_result_overdue,
+       (
+           SELECT r.retired_at FROM devices r
+           WHERE r.tenant = d.tenant AND r.device BETWEEN d.destination AND d.destination ORDER BY r.device LIMIT 1
+       ) IS NOT NULL AS is_retired
 FROM unnest(%(commands)s::uuid[]) AS w (command)
 CROSS JOIN LATERAL (
     SELECT * FROM deliveries v WHERE v.tenant = %(tenant)s AND v.delivery BETWEEN w.command AND w.command
@@ -131,6 +137,8 @@ def _describe(row: _Row) -> Command:
     command.done = row.answered_at_ms is not None or not expects_result
     if is_rejected and command.done:
         command.state = "rejected"
+    if row.is_retired and not (command.done or is_rejected):  # The service refuses a retired device's results.
+        command.done, command.code = True, "device_retired"
     if row.result is not None:
         with suppress(ValueError):  # A device can use the key for an event of another kind.
             result = msgspec.json.decode(row.result, type=_ResultEvent).data
