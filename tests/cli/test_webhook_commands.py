@@ -21,5 +21,8 @@ def test_documented_commands_succeed(on_database: Cli, access: Access, tmp_path:
     page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text()
     output = "".join(on_database(*line.split()).text for line in re.findall("^postseal (.*)", page, re.MULTILINE))
     assert output.count("whsec_") == 2
+    for name in "ab":
+        on_database("webhook", "create", "acme", "apollo", name, "--url", "https://example.com/")
+    assert on_database("webhook", "send-now", "acme", "apollo", "a", "b").text.count("is due now") == 2
     assert len(re.findall(r"^secret +whsec_", output, re.MULTILINE)) == 2
     assert not re.search("whsec_|example.com", on_database("audit", "list", "acme", "--json").text)

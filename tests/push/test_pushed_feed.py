@@ -167,6 +167,21 @@ async def test_retry_after_holds_until_it_passes_or_an_operator_acts(project: Pr
     assert audited(project.access)[-1][:2] == ("ada", "subscription.seek")
 
 
+@pytest.mark.parametrize("has_new_url", [False, True])
+async def test_send_now_and_a_new_url_restart_the_backoff(project: Project, has_new_url: bool):
+    async with receiving(response(502)) as receiver:
+        await project.create(receiver)
+        with as_owner(project.access) as owner:
+            owner.execute("UPDATE webhooks SET failures = 20")
+        if has_new_url:
+            await project.run(webhooks.change_webhook, url=(await project.status()).url + "new")
+        else:
+            await project.run(webhooks.send_webhook_now)
+        assert await project.pusher.once() == 1
+        project.pass_time(1)
+        assert await project.pusher.once() == 1
+
+
 async def test_413_shrinks_the_batch_but_skips_no_item(project: Project):
     await project.send(4)
     async with receiving(*[response(413)] * 3, NO_CONTENT) as receiver:

@@ -92,7 +92,8 @@ async def create_webhook(operator: Operator, request: NewWebhook) -> NewSecrets:
 class Webhook(Result):
     """A webhook with its lag and health. The receiver has accepted everything up to `position`.
 
-    `batchItems` is below `maxItems` after a 413 or timeouts. `failures` counts the attempts since the last success.
+    `batchItems` is below `maxItems` after a 413 or timeouts. `failures` counts the attempts since the last success,
+    change or `send-now`.
     """
 
     project: str
@@ -154,7 +155,7 @@ class WebhookChange(SubscriptionName):
 CHANGE: LiteralString = """
 UPDATE webhooks
 SET url = coalesce(%(url)s::text, url), max_items = coalesce(%(max_items)s::integer, max_items),
-    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL
+    batch_items = coalesce(%(max_items)s::integer, batch_items), retry_at = NULL, failures = 0
 WHERE tenant = %(tenant)s AND stream = %(stream)s
 """
 
@@ -177,11 +178,11 @@ async def change_webhook(operator: Operator, request: WebhookChange) -> None:
 @operation(
     "POST",
     PATH + "/{subscription}/send-now",
-    command="webhook send-now TENANT PROJECT SUBSCRIPTION",
+    command="webhook send-now TENANT PROJECT SUBSCRIPTION...",
     show="webhook {subscription} is due now",
 )
 async def send_webhook_now(operator: Operator, request: SubscriptionName) -> None:
-    """Retry a failing webhook now."""
+    """Retry a failing webhook now, and restart its backoff."""
     await operator.execute(CHANGE, stream=await _lock(operator, request), url=None, max_items=None)
     await operator.audit("webhook.send-now", request.project, subscription=request.subscription)
 
