@@ -115,6 +115,7 @@ def test_a_released_attempt_is_shown_as_not_counting(access: Access):
         why = shown(orders, delivery).why
         assert why is not None
         assert why.sentence.startswith(f"{expected}the next attempt is due at ")
+        assert ("clock" in why.sentence) == (code is Code.STATUS_4XX)
 
 
 def test_send_now_ends_the_hour_after_repeated_crashes(access: Access):

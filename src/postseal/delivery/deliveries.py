@@ -378,6 +378,8 @@ def _explain_delay(delivery: DeliveryDetails) -> Why | None:
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({last_code}); {retry}")
         if code in (Code.RATE_LIMITED, Code.STATUS_5XX):
             return Why(Wait.RECEIVER_BUSY, f"The receiver asked for fewer requests ({code}); {retry}")
+        if code == Code.STATUS_4XX:  # A refunded attempt does not store its status, which can also be 403.
+            retry += " The receiver's clock may differ from the worker's: run `postseal destination test`."
         if code:
             return Why(Wait.BACKING_OFF, f"Attempt {delivery.attempt} failed ({code}) but does not count; {retry}")
     if delivery.mode == "push" and delivery.destination_failing_since_ms is not None:
