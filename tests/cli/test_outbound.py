@@ -6,6 +6,7 @@ import secrets
 import stat
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -18,7 +19,7 @@ from postseal.database.pool import Database, Part
 from postseal.delivery import pending
 from postseal.delivery.push.http import classify_response
 from postseal.registry.signing_keys import PemFolder
-from postseal.rules.delivery import AttemptResult
+from postseal.rules.delivery import AttemptResult, Code
 from postseal.service.status import Gauges, read_outbound_backlog
 from postseal.wire import ed25519
 
@@ -132,6 +133,22 @@ def test_a_failed_test_names_its_status(outbound: Cli, monkeypatch: pytest.Monke
     monkeypatch.setattr("postseal.delivery.push.http.HttpSender.send", send)
     outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "https://127.0.0.1:9/")
     assert "(status_4xx, HTTP 404)" in outbound("destination", "test", "acme", "apollo", "orders").err
+
+
+def test_commands_say_that_a_destination_is_disabled(outbound: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    results = [AttemptResult(), AttemptResult(Code.GONE)]
+    monkeypatch.setattr("postseal.delivery.push.http.HttpSender.send", AsyncMock(side_effect=results))
+    orders = ("acme", "apollo", "orders")
+    outbound("destination", "create", *orders, "--mode", "push", "--url", "https://127.0.0.1:9/")
+    outbound("destination", "disable", *orders)
+    assert "is disabled" in outbound("destination", "test", *orders).text
+    assert "is disabled" in outbound("destination", "test", *orders).out
+    assert "disabled" in outbound("delivery", "send-now", "acme", "--all").text
+
+
+def test_a_test_of_a_nats_destination_names_the_missing_setting(outbound: Cli) -> None:
+    outbound("destination", "create", "acme", "apollo", "orders", "--mode", "push", "--url", "nats:orders")
+    assert "Set nats_url" in outbound("destination", "test", "acme", "apollo", "orders").err
 
 
 def enqueued(outbound: Cli, *options: object) -> dict[str, Any]:

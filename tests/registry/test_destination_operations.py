@@ -106,7 +106,7 @@ async def test_pull_destination_limit_can_change_without_a_url(database: Databas
 @pytest.mark.parametrize(
     ("operation", "state"),
     [
-        (destinations.disable_destination, "disabled_at = now(), disabled_reason = 'gone'"),
+        (destinations.disable_destination, "disabled_at = now(), disabled_reason = 'operator'"),
         (destinations.enable_destination, "disabled_at = NULL, disabled_reason = NULL"),
     ],
     ids=["disable", "enable"],
@@ -123,6 +123,25 @@ async def test_disable_and_enable_are_idempotent(
     after = await find(database, *ORDERS)
     assert (after.disabled_at_ms, after.disabled_reason) == (before.disabled_at_ms, before.disabled_reason)
     assert trail(access, "acme") == []
+
+
+async def test_a_new_url_enables_a_gone_destination_unless_an_operator_disabled_it(
+    database: Database, access: Access
+) -> None:
+    new_destination(access)
+    operator = local_operator(database)
+
+    async def change(url: str | None) -> str | None:
+        return (await destinations.change_destination(operator, DestinationChange(*ORDERS, url, 5))).disabled_reason
+
+    with as_owner(access) as owner:
+        owner.execute("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone'")
+        old_url = (await find(database, *ORDERS)).url
+        assert [await change(url) for url in (None, old_url, NEW_URL)] == ["gone", "gone", None]
+        assert scalar(owner, "SELECT count(*) FROM audit_events WHERE action = 'destination.enable'") == 1
+        owner.execute("UPDATE destinations SET disabled_at = now(), disabled_reason = 'gone'")
+    await destinations.disable_destination(operator, DestinationName(*ORDERS))
+    assert await change(old_url) == "operator"
 
 
 async def test_a_retired_device_gets_no_destination(database: Database, access: Access) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -442,6 +442,26 @@ def test_destination_test_does_not_blame_the_receiver_for_the_proxy(
     advice = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator).document["advice"]
     assert "proxy" in advice
     assert "10.0.0.1" not in advice
+
+
+@pytest.mark.parametrize(
+    ("url", "result", "advice"),
+    [
+        ("https://a.example/", AttemptResult(Code.STATUS_4XX, retry_after_s=60, status=403), "limiting requests"),
+        ("nats:bills", AttemptResult(Code.STATUS_5XX, advice="Create the stream."), "Create the stream."),
+    ],
+    ids=["throttled", "nats"],
+)
+def test_destination_test_keeps_advice_that_reveals_no_address(
+    publisher: Publisher, monkeypatch: pytest.MonkeyPatch, url: str, result: AttemptResult, advice: str
+) -> None:
+    operator = publisher.credential("operator")
+    monkeypatch.setattr(HttpSender, "send", AsyncMock(return_value=result))
+    monkeypatch.setattr("postseal.delivery.destinations.require_valid_url", Mock())
+    create(publisher, operator, url=url)
+    document = publisher.order(f"{DESTINATIONS}/bills/test", credential=operator).document
+    assert advice in document["advice"]
+    assert "status" not in document
 
 
 def test_old_and_new_secrets_both_sign_during_the_overlap(publisher: Publisher, operator: str) -> None:

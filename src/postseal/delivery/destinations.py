@@ -380,7 +380,10 @@ UPDATE destination_health SET last_failure_at = NULL WHERE tenant = %(tenant)s A
     show=_summary,
 )
 async def change_destination(operator: Operator, request: DestinationChange) -> Destination:
-    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due."""
+    """Change a destination's URL, order or limit. Setting the URL ends a pause and makes up to 1,000 retries due.
+
+    A new URL also enables a destination that HTTP 410 disabled.
+    """
     if request.url:
         require_valid_url(operator, request.url)
     row = await _find(operator, request, lock=True, push_only=bool(request.url))
@@ -390,6 +393,9 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
         await resume(operator.connection, operator.tenant, row.stream)  # Also if no delivery is waiting.
         if request.url != row.url:
             await operator.execute(FORGET_FAILURE, stream=row.stream)
+            if row.disabled_reason == "gone":
+                await operator.execute(ENABLE, stream=row.stream)
+                await _audit(operator, "destination.enable", request)
     changed = await _describe(operator, row.stream)
     # A URL can contain a token, so the audit event only says whether it changed.
     detail = {"newUrl": changed.url != row.url, "maxPending": changed.max_pending} | _order_detail(request.unordered)
@@ -397,9 +403,10 @@ async def change_destination(operator: Operator, request: DestinationChange) -> 
     return changed
 
 
+# This replaces the reason `gone`, or a new URL would undo the operator's decision.
 DISABLE: LiteralString = """
-UPDATE destinations SET disabled_at = clock_timestamp(), disabled_reason = %(reason)s
-WHERE tenant = %(tenant)s AND stream = %(stream)s AND disabled_at IS NULL
+UPDATE destinations SET disabled_at = coalesce(disabled_at, clock_timestamp()), disabled_reason = %(reason)s
+WHERE tenant = %(tenant)s AND stream = %(stream)s AND (disabled_at IS NULL OR disabled_reason = 'gone')
 """
 
 
@@ -573,6 +580,7 @@ async def rotate_secret(operator: Operator, request: SecretRotation) -> NewSecre
 
 
 _CHECK_THE_SERVER: Final = "the server's proxy, network or clock may be the cause: run this test there for details"
+_STILL_DISABLED: Final = "The destination is disabled: its deliveries wait for `postseal destination enable`."
 _running_tests: list[str] = []  # The tenant of each test.
 
 
@@ -583,6 +591,7 @@ class TestResult(Result, omit_defaults=True):
     code: str | None
     status: int | None = None
     advice: str | None = None
+    disabled: bool = False
 
 
 def _test_failure(result: Document) -> str | None:
@@ -594,7 +603,8 @@ def _test_failure(result: Document) -> str | None:
 
 
 def _test_view(result: Document) -> View:
-    return f"the test of destination {result['destination']} succeeded" if result["delivered"] else []
+    lines: list[View] = [f"the test of destination {result['destination']} succeeded"] if result["delivered"] else []
+    return [*lines, _STILL_DISABLED] if result.get("disabled") else lines
 
 
 @operation(
@@ -614,17 +624,22 @@ async def send_test(operator: Operator, request: DestinationName) -> TestResult:
         raise Unavailable("too many destination tests are running")
     _running_tests.append(operator.tenant)
     try:
-        result = await _probe(operator, request)
+        return await _probe(operator, request)
     finally:
         _running_tests.remove(operator.tenant)
-    if result.delivered or not operator.is_local:  # The sender's advice can describe the server's network.
-        is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.TLS_FAILED, Code.STATUS_4XX)
-        return TestResult(result.delivered, result.code, advice=_CHECK_THE_SERVER if is_our_fault else None)
-    advice = result.advice or (ADVICE[Code.RATE_LIMITED] if result.throttled else None)
-    return TestResult(result.delivered, result.code, result.status, advice)
 
 
-async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
+def _advise(result: AttemptResult, url: str, *, is_local: bool) -> str | None:
+    """The sender's advice can describe the server's network. A broker's refusal names only the tenant's stream."""
+    if result.throttled:
+        return ADVICE[Code.RATE_LIMITED]
+    if is_local or (NATS_URL.fullmatch(url) and result.code is not Code.CONNECT_FAILED):
+        return result.advice
+    is_our_fault = result.ours and result.code in (Code.CONNECT_FAILED, Code.TLS_FAILED, Code.STATUS_4XX)
+    return _CHECK_THE_SERVER if is_our_fault else None
+
+
+async def _probe(operator: Operator, name: DestinationName) -> TestResult:
     async def begin(operator: Operator) -> tuple[int, DeploymentKey]:
         row = await _find(operator, name, lock=False, push_only=True)
         await _audit(operator, "destination.test", name)
@@ -641,8 +656,11 @@ async def _probe(operator: Operator, name: DestinationName) -> AttemptResult:
     try:
         secrets = key.open_all(tenant, stream, target.secrets)
     except SecretUnusable:
-        return AttemptResult(Code.SECRET_UNUSABLE)
+        return TestResult(delivered=False, code=Code.SECRET_UNUSABLE, disabled=target.disabled)
     async with nullcontext(operator.sender) if operator.sender else configured_sender(operator.settings, 1) as sender:
-        return await sender.send(
+        result = await sender.send(
             PushRequest(new_id(), tenant, name.project, name.destination, target.url, PROBE, secrets, 1)
         )
+    status = result.status if operator.is_local else None
+    advice = _advise(result, target.url, is_local=operator.is_local)
+    return TestResult(result.delivered, result.code, status, advice, target.disabled)

@@ -263,13 +263,17 @@ class DueNow(Result):
     charged_field = "due_now"
 
 
+def _format_due(result: Document) -> str:
+    return f"{result['dueNow']} due now" if result["dueNow"] else "0 due now (disabled destinations are skipped)"
+
+
 @operation(
     "POST",
     *admin_paths("deliveries/send-now"),
     checks_projects=True,
     atomic=False,
     command="delivery send-now [TENANT] [PROJECT] --all",
-    show="{dueNow} due now",
+    show=_format_due,
 )
 async def send_all_now(operator: Operator, request: PendingDeliveries) -> DueNow:
     """Retry all matching deliveries now, except to disabled destinations."""

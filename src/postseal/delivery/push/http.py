@@ -50,7 +50,7 @@ _NOT_VALID_YET = 9  # OpenSSL's X509_V_ERR code
 _CODE_BY_STATUS = {410: Code.GONE, 429: Code.RATE_LIMITED}
 _CODE_BY_CLASS = {2: None, 3: Code.STATUS_3XX, 4: Code.STATUS_4XX, 5: Code.STATUS_5XX}
 _SETTINGS_BY_CODE = {
-    Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http",
+    Code.ADDRESS_REFUSED: "allowed_cidrs, denied_cidrs, allow_http, nats_url",
     Code.CONNECT_FAILED: "egress_proxy, egress_proxy_resolves",
     Code.DNS_FAILED: "egress_proxy_resolves",
 }
@@ -242,6 +242,8 @@ def _paused(limit: asyncio.Timeout) -> Generator[None]:
 @lru_cache(maxsize=4_096)  # Parsing costs as much as signing.
 def _parse_url(url: str, allow_http: bool) -> tuple[Origin, str, str]:
     """Return the origin, the Host header, and the path and query exactly as written. Raises ValueError."""
+    if url.startswith("nats:"):
+        raise ValueError("This process does not use NATS. Set nats_url.")
     addresses.check_url(url, allow_http=allow_http)
     origin = Origin.parse(url)
     path = url.partition("://")[2].removeprefix(urlsplit(url).netloc)
