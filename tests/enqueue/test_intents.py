@@ -11,9 +11,9 @@ from typing import Any
 import asyncpg
 import pytest
 import sqlalchemy
-from applications import Application, new_application, new_intent
 from psycopg import errors
 
+from applications import Application, new_application, new_intent
 from fleet import as_owner
 from outgoing import Destination, decision, new_destination, new_tenant
 from postseal.database.access import Access

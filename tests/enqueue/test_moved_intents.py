@@ -2,8 +2,8 @@
 
 import psycopg
 import pytest
-from applications import new_application, new_intent
 
+from applications import new_application, new_intent
 from fleet import as_owner
 from outgoing import new_tenant
 from postseal.database.access import Access
