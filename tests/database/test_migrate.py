@@ -351,6 +351,14 @@ def test_an_application_cannot_exhaust_an_embedded_database(empty: Access):
             psycopg.connect(make_conninfo(login.conninfo, dbname="postgres"))
 
 
+def test_limiting_applications_leaves_the_databases_owner_its_advisory_locks(empty: Access):
+    """Without them, an owner that is no superuser could not migrate, archive or move a tenant."""
+    with psycopg.connect(empty.owner) as owner, owner.transaction(force_rollback=True):
+        owner.execute(module.LIMIT_APPLICATIONS)
+        owner.execute(f'CREATE ROLE deploy; ALTER DATABASE "{owner.info.dbname}" OWNER TO deploy'.encode())
+        owner.execute("SET LOCAL ROLE deploy; SELECT pg_try_advisory_lock(1), pg_try_advisory_lock(1, 2)")
+
+
 def test_an_application_cannot_log_in_as_its_group_or_change_its_neighbours(empty: Access):
     """As the group, it escaped its own connection limit and NOLOGIN."""
     empty.migrate()
